@@ -17,28 +17,21 @@ use crate::base::id::{Actor, Boot, MemberIndex, NodeId, VnodeId};
 use crate::base::limits::COLLECTION_SIZE_MAX;
 use crate::base::time::Hlc;
 use crate::base::wire::Cursor;
-use crate::command::spec::ExecKind;
-use crate::command::spec::handler::{AdminCommand, Script, SessionCommand};
-use crate::command::table::lookup_spec;
-use crate::command::txn::specs::internal_spec;
-use crate::coordinator::admission::AdmissionError;
+use crate::command::spec::handler::AdminCommand;
 use crate::coordinator::context_check;
 use crate::coordinator::handover::DeathVote;
-use crate::coordinator::quorum::QuorumOverride;
 use crate::membership::incarnation::{Incarnation, IncarnationTable};
 use crate::peer::frame;
 use crate::peer::identity::RemoteIdentity;
 use crate::peer::inbox::{GossipHelloOutcome, LinkRejection, PeerHandler, PersistFuture};
 use crate::peer::message::{
-    CHECK_FULL_RECORD, CheckResponse, FWD_READONLY, FWD_RESP3, FwdStatus, Message,
-    PUT_FROM_EXCHANGE, PUT_NO_ACK,
+    CHECK_FULL_RECORD, CheckResponse, Message, PUT_FROM_EXCHANGE, PUT_NO_ACK,
 };
 use crate::peer::outbox::Outbox;
 use crate::peer::state::DownReason;
 use crate::peer::stream_receiver::PendingSeqs;
-use crate::resp::reply::{Protocol, Reply};
-use crate::resp::scanner::{RequestLimits, RequestScanner};
-use crate::ring::database::Database;
+use crate::resp::reply::Reply;
+use crate::resp::scanner::RequestScanner;
 use crate::ring::topology::{Epoch, MEMBERS_MAX};
 use crate::value::entry::Entry;
 use crate::value::record::{self, encode_full_state};
@@ -47,12 +40,10 @@ use super::Node;
 use super::cluster::capabilities::Capability;
 use super::cluster::handover::StatusMessage;
 use super::cluster::handshake::HandshakeInfo;
-use super::common::batch::{Batch, ReplyTo};
-use super::common::{DONE, Request, RequestOutcome, VnodeRequest, reply_error};
+use super::common::batch::Batch;
 use super::engine::data_loss::DataLoss;
-use super::pubsub::monitor::RequestOrigin;
 use super::replication::pending_rpc::PendingRpc;
-use super::request::execute::{FWD_NO_TOUCH, FWD_OVERRIDE_R, FWD_OVERRIDE_W, FWD_PART, FWD_VNODES};
+use super::request::forward::{IncomingForward, peek_key};
 use super::request::replica::large_record::PartialRecord;
 
 /// The node's handler for its peer links.
@@ -95,24 +86,9 @@ fn key_of<'a>(message: &Message<'a>) -> Option<&'a [u8]> {
     match *message {
         Message::Rep { record, .. } => record::decode_key(record).ok(),
         Message::Check { key, .. } => Some(key),
-        Message::Fwd { request, .. } => {
-            // `*3\r\n$3\r\nSET\r\n$5\r\nmykey\r\n…`: our own encoder wrote it.
-            let mut lines = request.split(|&byte| byte == b'\n').skip(3);
-            let length: usize =
-                std::str::from_utf8(lines.next()?.get(1..)?).ok()?.trim_end().parse().ok()?;
-            lines.next()?.get(..length)
-        }
+        Message::Fwd { request, .. } => peek_key(request),
         _ => None,
     }
-}
-
-/// A forwarded request's fixed fields.
-struct IncomingForward<'a> {
-    id: u64,
-    flags: u8,
-    r: u8,
-    w: u8,
-    request: &'a [u8],
 }
 
 impl PeerHandler for NodePeerHandler {
@@ -441,8 +417,20 @@ impl Node {
                     except.chunks_exact(8).filter_map(|bytes| Cursor::new(bytes).u64().ok());
                 self.on_replication_ack(batch, peer, upto, &numbers.collect::<PendingSeqs>());
             }
-            Message::Fwd { id, flags, r, w, request, .. } => {
-                self.run_forwarded(reader, peer, &IncomingForward { id, flags, r, w, request });
+            Message::Fwd { id, options, request, .. } => {
+                let forward = IncomingForward { peer, id, options, request };
+                let (scanner, reply, repair) =
+                    (&mut reader.scanner, &mut reader.reply, &self.repair);
+                self.executor.on_forward(
+                    batch,
+                    &forward,
+                    scanner,
+                    reply,
+                    &|batch, request, what, vnodes, out, reply_to| match what {
+                        AdminCommand::GiveUp => repair.give_up_part(request.args, out),
+                        _ => repair.run_repair_part(batch, request, what, vnodes, out, || reply_to),
+                    },
+                );
             }
             Message::FwdReply { id, status, reply } => {
                 self.cluster.routes.set_slow(peer, false);
@@ -652,154 +640,5 @@ impl Node {
         // After the read: what it saw must be in the WAL before the reply is sent.
         self.engine.require_commit(batch, vnode);
         batch.to(peer).send(&Message::CheckReply { id, verdict });
-    }
-
-    fn run_forwarded(
-        &self,
-        reader: &mut LinkReader,
-        peer: MemberIndex,
-        forward: &IncomingForward<'_>,
-    ) {
-        self.metrics.forwarded_here.bump();
-        let LinkReader { batch, scanner, reply, .. } = reader;
-        reply.bytes.clear();
-        reply.protocol =
-            if forward.flags & FWD_RESP3 != 0 { Protocol::Resp3 } else { Protocol::Resp2 };
-        // The peer validated the request, so a parse error means that the peer is faulty.
-        let limits = RequestLimits::default();
-        let outcome = match scanner.scan(forward.request, &limits) {
-            Ok(Some(_)) => {
-                let mut args: SmallVec<[&[u8]; 8]> = SmallVec::new();
-                scanner.arguments().fill(forward.request, &mut args);
-                batch.events.forwarded = Some((peer, forward.id));
-                let outcome = self.run_arguments(batch, peer, forward, &args, reply);
-                batch.events.forwarded = None;
-                outcome
-            }
-            _ => {
-                *scanner = RequestScanner::new();
-                reply_error(reply, "ERR a peer forwarded a malformed request")
-            }
-        };
-        if let RequestOutcome::Replied(status) = outcome {
-            let id = forward.id;
-            batch.to(peer).send(&Message::FwdReply { id, status, reply: &reply.bytes });
-        }
-    }
-
-    /// Runs a request that a peer forwarded.
-    fn run_arguments(
-        &self,
-        batch: &mut Batch,
-        peer: MemberIndex,
-        forward: &IncomingForward<'_>,
-        args: &[&[u8]],
-        reply: &mut Reply,
-    ) -> RequestOutcome {
-        // A partial request may have fewer arguments than the spec requires; the sender validated
-        // the full one.
-        let spec = match internal_spec(args[0]).map_or_else(|| lookup_spec(args), Ok) {
-            Ok(spec) => spec,
-            Err(refusal) => {
-                refusal.write(args, reply);
-                return RequestOutcome::Replied(FwdStatus::NotRun);
-            }
-        };
-        let quorum_override = QuorumOverride {
-            r: (forward.flags & FWD_OVERRIDE_R != 0).then_some(forward.r & !FWD_NO_TOUCH),
-            w: (forward.flags & FWD_OVERRIDE_W != 0).then_some(forward.w),
-        };
-        let readonly = forward.flags & FWD_READONLY != 0;
-        let request = Request {
-            spec,
-            args,
-            database: Database::FIRST,
-            slot: None,
-            protocol: reply.protocol,
-            quorum_override,
-            readonly,
-            touches: forward.r & FWD_NO_TOUCH == 0,
-        };
-        let reply_to = || ReplyTo::Peer { peer, id: forward.id };
-        match spec.run {
-            ExecKind::Session(SessionCommand::Script(Script::Kill)) => {
-                self.executor.run_script_control_for_peer(args, reply);
-                return DONE;
-            }
-            ExecKind::Session(SessionCommand::Script(_)) => {
-                self.executor.reply_with_script(args, reply);
-                return DONE;
-            }
-            ExecKind::Session(SessionCommand::Connection(_)) => {
-                self.executor.answer_durability_query(args, reply_to());
-                return RequestOutcome::Pending;
-            }
-            ExecKind::FanOut(_) | ExecKind::Admin(_) if forward.flags & FWD_VNODES != 0 => {
-                return self.run_fan_out_part(batch, &request, reply, reply_to);
-            }
-            ExecKind::Slot(_) | ExecKind::Atomic(_) => {}
-            ExecKind::PerKey { .. } if forward.flags & FWD_PART != 0 => {}
-            _ => {
-                return reply_error(
-                    reply,
-                    "ERR a peer forwarded a command that cannot be forwarded",
-                );
-            }
-        };
-        let vnode = match spec.run {
-            ExecKind::Atomic(_) => self.executor.routing_vnode(&request).ok().flatten(),
-            _ => request.args.get(request.first_key()).map(|key| self.cluster.vnode_of(key)),
-        };
-        let Some(vnode) = vnode else {
-            return reply_error(reply, AdmissionError::CoordinatorChanging.to_string());
-        };
-        let (task, source) =
-            (VnodeRequest { request: &request, vnode }, RequestOrigin::Peer(peer, forward.id));
-        self.executor.run_timed(batch, Some(&source), &request, |batch| {
-            self.executor.execute_for_peer(batch, task, forward.flags, reply, reply_to())
-        })
-    }
-
-    /// Runs this node's part of a fan-out request. The last argument lists the vnodes.
-    fn run_fan_out_part(
-        &self,
-        batch: &mut Batch,
-        request: &Request<'_>,
-        out: &mut Reply,
-        reply_to: impl FnOnce() -> ReplyTo,
-    ) -> RequestOutcome {
-        let Some((list, args)) = request.args.split_last() else {
-            return reply_error(out, "ERR a peer forwarded no vnodes");
-        };
-        if !request.spec.accepts_arg_count(args.len()) {
-            return reply_error(out, "ERR a peer forwarded the wrong number of arguments");
-        }
-        if let ExecKind::Admin(AdminCommand::GiveUp) = request.spec.run {
-            // No eligibility check: this command is meant for nodes that are not quorum-eligible.
-            return self.repair.give_up_part(args, out);
-        }
-        let mut cursor = Cursor::new(list);
-        let mut vnodes = Vec::new();
-        while let Ok(vnode) = cursor.u16() {
-            vnodes.push(VnodeId(vnode));
-        }
-        let database = cursor.u8().map_or(Database::FIRST, Database);
-        let me = self.cluster.routes.me();
-        let known = |vnode: &VnodeId| {
-            vnode.0 < self.cluster.routes.vnodes() && self.cluster.routes.is_serving(*vnode, me)
-        };
-        if !vnodes.iter().all(known) || !self.cluster.routes.reachability(me).is_quorum_eligible() {
-            return reply_error(out, "TRYAGAIN the vnodes' owner is changing, nothing was done");
-        }
-        let request = Request { args, database, ..*request };
-        match request.spec.run {
-            ExecKind::Admin(what) => {
-                self.repair.run_repair_part(batch, &request, what, &vnodes, out, reply_to)
-            }
-            ExecKind::FanOut(whole) => {
-                self.executor.run_vnode_part(batch, &request, whole, &vnodes, out, reply_to)
-            }
-            _ => reply_error(out, "ERR a peer forwarded a command that cannot be forwarded"),
-        }
     }
 }

@@ -24,17 +24,11 @@ pub const SIZE_PREFIX: usize = 4;
 /// Largest size prefix, kind and fixed fields of any message ([`Message::Check`]'s 32 bytes fit).
 const HEADER_SIZE_MAX: usize = 48;
 
-/// Flag of [`Message::Fwd`]: the client speaks RESP3 and the reply must, too.
-pub const FWD_RESP3: u8 = 1;
-
 /// Flag in the id of a [`Message::Put`]: the record is part of an exchange.
 pub const PUT_FROM_EXCHANGE: u64 = 1 << 63;
 
 /// The id of an exchange's [`Message::Put`] that needs no acknowledgement.
 pub const PUT_NO_ACK: u64 = u64::MAX;
-
-/// Flag of [`Message::Fwd`]: the client's connection is in READONLY.
-pub const FWD_READONLY: u8 = 2;
 
 /// Flag in the kind of a [`Message::Publish`]: the receiver must publish it to all nodes, because
 /// it comes from a transaction of the receiver's own client.
@@ -75,6 +69,89 @@ mod kind {
     pub(super) const PUBLISH: u8 = 26;
     pub(super) const TOPOLOGY: u8 = 27;
     pub(super) const META: u8 = 28;
+}
+
+/// How the receiver of a forwarded request routes it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ForwardMode {
+    /// It is one part of a command that is split by key.
+    pub is_part: bool,
+    /// It is a fan-out command for the vnodes in its last argument.
+    pub is_fan_out: bool,
+    /// No replica is quorum-eligible, so the receiver acts as a fallback replica.
+    pub is_fallback: bool,
+    /// It was already forwarded once, to a node that was not the coordinator.
+    pub is_reforwarded: bool,
+}
+
+impl ForwardMode {
+    /// A whole request, for the coordinator of its keys.
+    pub const WHOLE: ForwardMode = ForwardMode {
+        is_part: false,
+        is_fan_out: false,
+        is_fallback: false,
+        is_reforwarded: false,
+    };
+    /// One part of a split command, for the coordinator of its key.
+    pub const PART: ForwardMode = ForwardMode { is_part: true, ..ForwardMode::WHOLE };
+}
+
+/// Everything about a forwarded request that is not in its arguments. It takes three bytes:
+///
+/// ```text
+///  flags   1 RESP3   2 READONLY   4 part   8 fan-out   16 has R   32 has W   64 fallback
+///          128 reforwarded
+///  r       R, or 0; plus 128 for NO-TOUCH
+///  w       W, or 0
+/// ```
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ForwardOptions {
+    /// How the receiver routes it.
+    pub mode: ForwardMode,
+    /// The reply must be in RESP3.
+    pub is_resp3: bool,
+    /// The client's connection is in READONLY.
+    pub is_readonly: bool,
+    /// Reads do not count as accesses. Sent only to peers that support pub/sub; older ones would
+    /// read it as part of R.
+    pub is_no_touch: bool,
+    /// The client's override of R, below 128.
+    pub r: Option<u8>,
+    /// The client's override of W.
+    pub w: Option<u8>,
+}
+
+impl ForwardOptions {
+    #[inline]
+    fn encode(self) -> [u8; 3] {
+        let flags = u8::from(self.is_resp3)
+            | u8::from(self.is_readonly) << 1
+            | u8::from(self.mode.is_part) << 2
+            | u8::from(self.mode.is_fan_out) << 3
+            | u8::from(self.r.is_some()) << 4
+            | u8::from(self.w.is_some()) << 5
+            | u8::from(self.mode.is_fallback) << 6
+            | u8::from(self.mode.is_reforwarded) << 7;
+        [flags, self.r.unwrap_or(0) | u8::from(self.is_no_touch) << 7, self.w.unwrap_or(0)]
+    }
+
+    #[inline]
+    fn decode([flags, r, w]: [u8; 3]) -> ForwardOptions {
+        let has = |bit: u8| flags >> bit & 1 == 1;
+        ForwardOptions {
+            mode: ForwardMode {
+                is_part: has(2),
+                is_fan_out: has(3),
+                is_fallback: has(6),
+                is_reforwarded: has(7),
+            },
+            is_resp3: has(0),
+            is_readonly: has(1),
+            is_no_touch: r >> 7 == 1,
+            r: has(4).then_some(r & 127),
+            w: has(5).then_some(w),
+        }
+    }
 }
 
 /// The outcome of a forwarded request.
@@ -165,12 +242,8 @@ pub enum Message<'a> {
     Fwd {
         /// The request id, echoed in the reply.
         id: u64,
-        /// [`FWD_RESP3`], [`FWD_READONLY`]; the `node` module defines the other bits.
-        flags: u8,
-        /// The read quorum.
-        r: u8,
-        /// The write quorum.
-        w: u8,
+        /// How to route and run it.
+        options: ForwardOptions,
         /// Milliseconds until the request times out; 0: it blocks until [`Self::FwdCancel`].
         deadline_ms: u32,
         /// The request as the client sent it, in RESP.
@@ -406,9 +479,9 @@ impl<'a> Message<'a> {
             Message::RepAckExcept { upto, pending } => {
                 header_with_u64(kind::REP_ACK_EXCEPT, upto).finish(pending, out)
             }
-            Message::Fwd { id, flags, r, w, deadline_ms, request } => {
+            Message::Fwd { id, options, deadline_ms, request } => {
                 let mut header = header_with_u64(kind::FWD, id);
-                header.put(&[flags, r, w]);
+                header.put(&options.encode());
                 header.put_u32(deadline_ms);
                 header.finish(request, out);
             }
@@ -514,9 +587,7 @@ impl<'a> Message<'a> {
             }
             kind::FWD => Message::Fwd {
                 id: cursor.u64()?,
-                flags: cursor.u8()?,
-                r: cursor.u8()?,
-                w: cursor.u8()?,
+                options: ForwardOptions::decode([cursor.u8()?, cursor.u8()?, cursor.u8()?]),
                 deadline_ms: cursor.u32()?,
                 request: cursor.rest(),
             },
@@ -678,9 +749,7 @@ pub(crate) mod tests {
                 2 => Message::RepAck { upto: id },
                 3 => Message::Fwd {
                     id,
-                    flags: a,
-                    r: b,
-                    w: c,
+                    options: ForwardOptions::decode([a, b, c]),
                     deadline_ms: wide as u32,
                     request: bytes,
                 },
@@ -790,6 +859,32 @@ pub(crate) mod tests {
             reply
         });
         assert_eq!(whole, placed);
+    }
+
+    #[test]
+    fn forward_options_match_golden_bytes() {
+        let (none, whole) = (ForwardOptions::default(), ForwardMode::default());
+        let routed = |mode| ForwardOptions { mode, ..none };
+        for (options, bytes) in [
+            (none, [0, 0, 0]),
+            (ForwardOptions { is_resp3: true, ..none }, [1, 0, 0]),
+            (ForwardOptions { is_readonly: true, ..none }, [2, 0, 0]),
+            (routed(ForwardMode { is_part: true, ..whole }), [4, 0, 0]),
+            (routed(ForwardMode { is_fan_out: true, ..whole }), [8, 0, 0]),
+            (ForwardOptions { r: Some(2), ..none }, [16, 2, 0]),
+            (ForwardOptions { w: Some(3), ..none }, [32, 0, 3]),
+            (routed(ForwardMode { is_fallback: true, ..whole }), [64, 0, 0]),
+            (routed(ForwardMode { is_reforwarded: true, ..whole }), [128, 0, 0]),
+            (ForwardOptions { is_no_touch: true, ..none }, [0, 128, 0]),
+            (ForwardOptions { is_no_touch: true, r: Some(2), ..none }, [16, 130, 0]),
+        ] {
+            let message = Message::Fwd { id: 7, options, deadline_ms: 9, request: b"x" };
+            let frame = [&[3, 7, 0, 0, 0, 0, 0, 0, 0][..], &bytes, &[9, 0, 0, 0, b'x']].concat();
+            let mut out = BytesMut::new();
+            message.encode(&mut out);
+            assert_eq!(out[SIZE_PREFIX..], frame);
+            assert_eq!(Message::decode(&frame), Ok(message));
+        }
     }
 
     #[test]

@@ -135,3 +135,7 @@ command_names! {
     /// Cluster administration commands: topology, keyspaces and repair.
     AdminCommand { Cluster Divergence GiveUp Join Keyspace Repair }
 }
+command_names! {
+    /// Internal requests that a node sends to all peers, each of which answers for itself.
+    PeerQuery { Durability ScriptControl ScriptText }
+}

@@ -78,6 +78,8 @@ pub enum ExecKind {
     FanOut(FanOutCommand),
     /// As a cluster administration command (topology, keyspaces, repair).
     Admin(AdminCommand),
+    /// By the peer that receives it; clients cannot send it.
+    Peer(handler::PeerQuery),
     /// In one piece on the keys' coordinator. All keys must be in one slot, else `-CROSSSLOT`.
     Slot(CommandFn),
     /// Atomically on the coordinator of all its keys, with all of them locked.

@@ -127,6 +127,11 @@ pub(crate) fn find(name: &[u8]) -> Option<&'static Spec> {
     }
 }
 
+/// Like [`lookup_spec`], but also finds the internal requests, which only nodes may send.
+pub(crate) fn lookup_internal(args: &[&[u8]]) -> Result<&'static Spec, LookupError> {
+    super::txn::specs::internal_spec(args[0]).map_or_else(|| lookup_spec(args), Ok)
+}
+
 /// The spec that a request names, which is the subcommand's if there is one. Does not check the
 /// arity.
 pub(crate) fn lookup_spec(args: &[&[u8]]) -> Result<&'static Spec, LookupError> {
@@ -320,6 +325,7 @@ mod tests {
                     assert!(entry.keys.is_empty() && (writes || reads), "{}", entry.name)
                 }
                 ExecKind::Atomic(_) => {}
+                ExecKind::Peer(_) => panic!("clients must not be able to send {}", entry.name),
                 ExecKind::Slot(_) => {
                     assert!(!entry.keys.is_empty() && (writes || reads), "{}", entry.name)
                 }

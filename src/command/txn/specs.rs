@@ -4,9 +4,7 @@
 use crate::command::spec::common_args::CONSTANT;
 use crate::command::spec::docs::{Arg, CommandGroup};
 use crate::command::spec::flags::{Access, AclCategory, Flag};
-use crate::command::spec::handler::{
-    AtomicCommand, Connection, Script, SessionCommand, Transaction,
-};
+use crate::command::spec::handler::{AtomicCommand, PeerQuery, SessionCommand, Transaction};
 use crate::command::spec::keyspec::KeySpec;
 use crate::command::spec::{ExecKind, Spec};
 
@@ -69,18 +67,15 @@ pub static FUNCTION_GROWS: Spec =
 
 /// Asks a peer for a script that this node does not have.
 pub static SCRIPT: Spec =
-    Spec::new("kv.script", 2, ExecKind::Session(SessionCommand::Script(Script::Exists)))
-        .flags(&[Readonly], &[]);
+    Spec::new("kv.script", 2, ExecKind::Peer(PeerQuery::ScriptText)).flags(&[Readonly], &[]);
 
 /// Asks a peer about the scripts that are running there.
 pub static SCRIPTS: Spec =
-    Spec::new("kv.scripts", 2, ExecKind::Session(SessionCommand::Script(Script::Kill)))
-        .flags(&[Readonly], &[]);
+    Spec::new("kv.scripts", 2, ExecKind::Peer(PeerQuery::ScriptControl)).flags(&[Readonly], &[]);
 
 /// Asks a peer which replicas have the earlier writes on disk (WAITAOF).
 pub static DISKS: Spec =
-    Spec::new("kv.disks", 2, ExecKind::Session(SessionCommand::Connection(Connection::WaitAof)))
-        .flags(&[Readonly], &[]);
+    Spec::new("kv.disks", 2, ExecKind::Peer(PeerQuery::Durability)).flags(&[Readonly], &[]);
 
 /// The spec of an internal request, by name.
 pub fn internal_spec(name: &[u8]) -> Option<&'static Spec> {

@@ -5,7 +5,7 @@ use crate::base::time::{MonotonicMs, UnixMs};
 use crate::command::spec::flags::Flag;
 use crate::coordinator::blocked_queue::UnblockReason;
 use crate::coordinator::quorum::Quorum;
-use crate::resp::reply::Protocol;
+use crate::peer::message::ForwardOptions;
 
 use super::batch::ReplyTo;
 use super::{OwnedRequest, Request};
@@ -43,9 +43,7 @@ pub(in crate::node) struct ReadRetry {
     pub(in crate::node) vnode: VnodeId,
     /// The quorum of its keys.
     pub(in crate::node) quorum: Quorum,
-    pub(in crate::node) flags: u8,
-    pub(in crate::node) protocol: Protocol,
-    pub(in crate::node) touches: bool,
+    pub(in crate::node) options: ForwardOptions,
     pub(in crate::node) request: Box<[u8]>,
     pub(in crate::node) since: MonotonicMs,
     /// Its coordinator is lost, and the successor must run it again.

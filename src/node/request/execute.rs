@@ -4,12 +4,10 @@
 //! asynchronous. Otherwise it leaves a [`ReplyTo`] behind, and the reply follows later.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use smallvec::{SmallVec, smallvec};
 
 use crate::base::id::{MemberIndex, VnodeId};
-use crate::base::limits::FORWARD_SIZE_MAX;
 use crate::base::time::UnixMs;
 use crate::command::spec::flags::Flag;
 use crate::command::spec::{ExecKind, ReplyMerge};
@@ -17,52 +15,20 @@ use crate::coordinator::admission::{AdmissionError, RouteDecision};
 use crate::coordinator::routing_table::{ReplicaSet, WriteRecipient};
 use crate::coordinator::sloppy_quorum::{Fallback, QuorumPlan};
 use crate::node::common::batch::{AckWait, AckWaiter, Batch, PendingWrite, ReplyTo};
-use crate::node::common::blocked_clients::{BlockedAt, session_of};
-use crate::node::common::forwarded_request::{ForwardedRequest, RemoteBlock};
 use crate::node::common::reply_queue::ReplyBytes;
 use crate::node::common::scatter_gather::{MergeRule, ScatterGather};
 use crate::node::common::{ColdKeys, DONE, Request, RequestOutcome, VnodeRequest, reply_error};
-use crate::peer::message::{FWD_READONLY, FWD_RESP3, FwdStatus, Message};
-use crate::resp::reply::{Protocol, Reply};
+use crate::peer::message::{ForwardMode, FwdStatus};
+use crate::resp::reply::Reply;
 use crate::ring::slot::slot_of;
 use crate::value::record::{decode_key, decode_txn, is_txn};
 
 use super::Executor;
-use super::blocking::FOREVER;
 use super::invoke::{Invocation, run_keyless};
 use super::txn::loads_on_demand;
 
-/// Forwarding flag: one part of a command that spans slots.
-pub(in crate::node) const FWD_PART: u8 = 4;
-/// Forwarding flag: a fan-out command for the vnodes in its last argument.
-pub(in crate::node) const FWD_VNODES: u8 = 8;
-/// Forwarding flag: R is the client's override, not the keyspace's default.
-pub(in crate::node) const FWD_OVERRIDE_R: u8 = 16;
-/// Forwarding flag: W is the client's override, not the keyspace's default.
-pub(in crate::node) const FWD_OVERRIDE_W: u8 = 32;
-/// Forwarding flag: no replica is quorum-eligible, so the receiver acts as a fallback replica.
-pub(in crate::node) const FWD_FALLBACK: u8 = 64;
-
-/// Forwarding flag: the request was already forwarded once, to a node that was not the coordinator.
-pub(in crate::node) const FWD_REFORWARDED: u8 = 128;
-
-/// High bit of a forwarded request's R, which is never that large: reads do not count as accesses
-/// (NO-TOUCH). Sent only to peers that support pub/sub; older ones would read it as part of R.
-pub(in crate::node) const FWD_NO_TOUCH: u8 = 128;
-
-/// The reply to a request that exceeds the frame size.
-const TOO_LONG_REPLY: &[u8] =
-    b"-ERR the request is too long to be passed on: send it to the key's coordinator (see KV.EXPLAIN)\r\n";
-
-/// The reply to a write on a node that is about to be removed. Cluster clients then reload the slot
-/// map.
-const LEAVING_REPLY: &[u8] = b"-CLUSTERDOWN this node leaves its cluster, nothing was done\r\n";
-
 /// Approximate size of the reply to one part of a command.
 const PART_REPLY_SIZE: usize = 8;
-
-/// Timeout for a forwarded request that may run for long, unless its node is lost earlier.
-const LONG_MS_MAX: u64 = 3_600_000;
 
 impl Executor {
     /// Runs a request on keys. `reply_to` is called only if the reply must wait.
@@ -83,7 +49,8 @@ impl Executor {
                     self.execute_as_txn(batch, request, out, reply_to)
                 }
                 Some(vnode) => {
-                    self.execute_at(batch, VnodeRequest { request, vnode }, 0, out, reply_to)
+                    let task = VnodeRequest { request, vnode };
+                    self.execute_at(batch, task, ForwardMode::WHOLE, out, reply_to)
                 }
                 None if request.key_indexes().is_empty() => {
                     // The key count is invalid, and the handler has the error reply for that.
@@ -94,7 +61,8 @@ impl Executor {
             },
             ExecKind::Atomic(what) => match self.routing_vnode(request) {
                 Ok(Some(vnode)) => {
-                    self.execute_at(batch, VnodeRequest { request, vnode }, 0, out, reply_to)
+                    let task = VnodeRequest { request, vnode };
+                    self.execute_at(batch, task, ForwardMode::WHOLE, out, reply_to)
                 }
                 // Without keys nothing is cold, and nothing changes.
                 Ok(None) => {
@@ -113,7 +81,7 @@ impl Executor {
                 self.execute_each(batch, request, stride, merge, out, reply_to)
             }
             ExecKind::FanOut(whole) => self.execute_fan_out(batch, request, whole, out, reply_to),
-            ExecKind::Admin(_) | ExecKind::Session(_) => {
+            ExecKind::Admin(_) | ExecKind::Session(_) | ExecKind::Peer(_) => {
                 unreachable!("{} is run by the node or the session", request.spec.name)
             }
         }
@@ -135,7 +103,7 @@ impl Executor {
         &self,
         batch: &mut Batch,
         task: VnodeRequest<'_, '_>,
-        flags: u8,
+        mode: ForwardMode,
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
     ) -> RequestOutcome {
@@ -148,7 +116,7 @@ impl Executor {
                         RouteDecision::Local | RouteDecision::Forward { is_fallback: false, .. }
                     ) && self.has_queued_requests(vnode) =>
             {
-                self.queue_for_coordinator(batch, task, flags, reply_to())
+                self.queue_for_coordinator(batch, task, mode, reply_to())
             }
             RouteDecision::Local => self.coordinate(batch, task, out, reply_to),
             RouteDecision::ReplicaRead => {
@@ -159,12 +127,13 @@ impl Executor {
             }
             RouteDecision::Forward { to, is_fallback: false } => {
                 if self.cluster.is_holding_all_requests() {
-                    return self.queue_or_forward(batch, task, to, flags, reply_to());
+                    return self.queue_or_forward(batch, task, to, mode, reply_to());
                 }
-                self.forward(batch, request, Some(vnode), to, flags, reply_to)
+                self.forward(batch, request, Some(vnode), to, mode, reply_to)
             }
             RouteDecision::Forward { to, is_fallback: true } => {
-                self.forward(batch, request, None, to, flags | FWD_FALLBACK, reply_to)
+                let mode = ForwardMode { is_fallback: true, ..mode };
+                self.forward(batch, request, None, to, mode, reply_to)
             }
             RouteDecision::Rejected(error) => self.reject(out, error),
         }
@@ -244,9 +213,9 @@ impl Executor {
             RouteDecision::ReplicaRead => self.run_read(batch, task, out).map(|()| DONE),
             RouteDecision::Rejected(error) => Ok(self.reject(out, error)),
             RouteDecision::Forward { to, is_fallback: false } => {
-                let part =
-                    if let ExecKind::PerKey { .. } = request.spec.run { FWD_PART } else { 0 };
-                Ok(self.forward(batch, request, Some(vnode), to, part, reply_to))
+                let is_part = matches!(request.spec.run, ExecKind::PerKey { .. });
+                let mode = ForwardMode { is_part, ..ForwardMode::WHOLE };
+                Ok(self.forward(batch, request, Some(vnode), to, mode, reply_to))
             }
             RouteDecision::Local | RouteDecision::Forward { .. } => {
                 self.coordinate_once(batch, task, out, reply_to)
@@ -449,95 +418,6 @@ impl Executor {
         (candidates, replicas)
     }
 
-    /// Forwards a request to its coordinator. Once sent it is never retried elsewhere, unless it is
-    /// a read of keys in `failover_vnode` that another replica may run.
-    pub(super) fn forward(
-        &self,
-        batch: &mut Batch,
-        request: &Request<'_>,
-        failover_vnode: Option<VnodeId>,
-        peer: MemberIndex,
-        flags: u8,
-        reply_to: impl FnOnce() -> ReplyTo,
-    ) -> RequestOutcome {
-        let writes = request.writes();
-        let (reply_to, remote_block) = (reply_to(), RemoteBlock::of(request));
-        batch.is_deferred |= reply_to.is_whole_request() && self.pubsub.is_peer_active(peer);
-        if let Some(origin) = reply_to.peer().filter(|_| self.is_script(request)) {
-            self.pubsub.lose_script_reads(batch, origin);
-        }
-        encode_request(request.args, &mut batch.records.bytes);
-        if batch.records.bytes.len() > FORWARD_SIZE_MAX {
-            batch.complete(reply_to, FwdStatus::NotRun, ReplyBytes::from_slice(TOO_LONG_REPLY));
-            return RequestOutcome::Pending;
-        }
-        // A blocking command has no deadline: the coordinator is notified when it ends.
-        let size = batch.records.bytes.len();
-        let timeout_ms =
-            if remote_block.is_some() { 0 } else { self.part_timeout_ms(request, size) };
-        let deadline = match remote_block {
-            Some(_) => FOREVER,
-            None if self.may_be_silent(request) => UnixMs(batch.now.0 + LONG_MS_MAX),
-            None => UnixMs(batch.now.0 + u64::from(timeout_ms)),
-        };
-        let retry =
-            failover_vnode.and_then(|vnode| self.read_retry_state(batch, request, vnode, flags));
-        let can_hedge = retry.as_ref().is_some_and(|retry| retry.quorum.is_strict());
-        let id = {
-            let mut forwards = self.inflight.forwards.lock();
-            if writes && self.inflight.is_leaving.load(Ordering::Relaxed) {
-                drop(forwards);
-                self.metrics.clusterdown.bump();
-                batch.complete(reply_to, FwdStatus::NotRun, ReplyBytes::from_slice(LEAVING_REPLY));
-                return RequestOutcome::Pending;
-            }
-            let waiter = remote_block.is_some().then(|| session_of(&reply_to)).flatten();
-            let id = forwards.insert(ForwardedRequest {
-                reply_to,
-                peer,
-                writes,
-                deadline,
-                remote_block,
-                retry,
-            });
-            if let Some(ending) = waiter.and_then(|replies| replies.block_at(BlockedAt::Remote(id)))
-                && let Some(forward) = forwards.find(id)
-            {
-                // The coordinator is notified at the next tick, and repeatedly until it replies.
-                forward.end(ending, self.deadline(batch.now, 0));
-            }
-            id
-        };
-        if can_hedge {
-            batch.forwards.started.push(id);
-        }
-        let mut flags = flags;
-        if request.protocol == Protocol::Resp3 {
-            flags |= FWD_RESP3;
-        }
-        if request.readonly {
-            flags |= FWD_READONLY;
-        }
-        if request.quorum_override.r.is_some() {
-            flags |= FWD_OVERRIDE_R;
-        }
-        if request.quorum_override.w.is_some() {
-            flags |= FWD_OVERRIDE_W;
-        }
-        let is_no_touch = !request.touches && self.pubsub.is_peer_active(peer);
-        let message = Message::Fwd {
-            id: id.number(),
-            flags,
-            r: request.quorum_override.r.unwrap_or(0) | if is_no_touch { FWD_NO_TOUCH } else { 0 },
-            w: request.quorum_override.w.unwrap_or(0),
-            deadline_ms: timeout_ms,
-            request: &batch.records.bytes,
-        };
-        batch.outgoing.to(peer).send(&message);
-        self.metrics.forwarded.bump();
-        RequestOutcome::Pending
-    }
-
     fn execute_each(
         &self,
         batch: &mut Batch,
@@ -606,7 +486,7 @@ impl Executor {
             let outcome = self.execute_at(
                 batch,
                 VnodeRequest { request: &request, vnode },
-                FWD_PART,
+                ForwardMode::PART,
                 &mut scratch,
                 later,
             );
@@ -641,13 +521,4 @@ impl Executor {
             }
         }
     }
-}
-
-/// Encodes a request as RESP.
-fn encode_request(args: &[&[u8]], out: &mut bytes::BytesMut) {
-    out.clear();
-    let mut request = Reply { bytes: std::mem::take(out), protocol: Protocol::Resp2 };
-    request.array(args.len());
-    args.iter().for_each(|arg| request.bulk(arg));
-    *out = request.bytes;
 }

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use smallvec::SmallVec;
 
 use crate::base::id::{MemberIndex, VnodeId};
-use crate::base::wire::WireWrite;
 use crate::command::args::scan::ScanArgs;
 use crate::command::spec::ReplyMerge;
 use crate::command::spec::handler::FanOutCommand;
@@ -29,7 +28,6 @@ use crate::value::mutation::Mutation;
 use crate::value::view::KeyReader;
 
 use super::Executor;
-use super::execute::FWD_VNODES;
 use super::scan::{self, PerVnodeReader};
 
 /// Keys whose causal contexts are loaded together before they are deleted.
@@ -119,25 +117,6 @@ impl Executor {
             .chain(here.then_some(me))
             .find(is_eligible)
             .or(coordinator)
-    }
-
-    pub(in crate::node) fn forward_vnode_part(
-        &self,
-        batch: &mut Batch,
-        request: &Request<'_>,
-        peer: MemberIndex,
-        vnodes: &[VnodeId],
-        reply_to: impl FnOnce() -> ReplyTo,
-    ) -> RequestOutcome {
-        let mut list = Vec::new();
-        vnodes.iter().for_each(|vnode| list.put_u16(vnode.0));
-        if request.database != Database::FIRST {
-            list.put_u8(request.database.0);
-        }
-        let mut args: SmallVec<[&[u8]; 8]> = SmallVec::from_slice(request.args);
-        args.push(&list);
-        let request = Request { args: &args, ..*request };
-        self.forward(batch, &request, None, peer, FWD_VNODES, reply_to)
     }
 
     /// Runs the part of this node, which serves `vnodes`.

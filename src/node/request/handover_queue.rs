@@ -30,12 +30,11 @@ use crate::node::common::blocked_clients::{BlockedAt, session_of};
 use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
 use crate::node::common::{OwnedRequest, Request, RequestOutcome, VnodeRequest};
 use crate::node::pubsub::monitor::RequestOrigin;
-use crate::peer::message::FwdStatus;
+use crate::peer::message::{ForwardMode, FwdStatus};
 use crate::resp::reply::Reply;
 
 use super::Executor;
 use super::blocking::reply_unblocked;
-use super::execute::{FWD_FALLBACK, FWD_PART, FWD_REFORWARDED};
 use super::slowlog::with_caller;
 
 /// Interval between checks whether earlier work has finished.
@@ -50,8 +49,7 @@ const QUIET_PERIOD: Duration = Duration::from_millis(20);
 struct QueuedRequest {
     request: OwnedRequest,
     vnode: VnodeId,
-    /// The forwarding flags of [`super::execute`].
-    flags: u8,
+    mode: ForwardMode,
     reply_to: ReplyTo,
     deadline: UnixMs,
 }
@@ -69,11 +67,11 @@ pub(super) struct HandoverQueue {
     is_paused: AtomicBool,
 }
 
-/// Why a peer forwarded a request with these flags.
-const fn forward_reason(flags: u8) -> ForwardReason {
-    match flags {
-        _ if flags & FWD_FALLBACK != 0 => ForwardReason::AsFallback,
-        _ if flags & FWD_REFORWARDED != 0 => ForwardReason::Reforwarded,
+/// Why a peer forwarded a request in this mode.
+const fn forward_reason(mode: ForwardMode) -> ForwardReason {
+    match mode {
+        ForwardMode { is_fallback: true, .. } => ForwardReason::AsFallback,
+        ForwardMode { is_reforwarded: true, .. } => ForwardReason::Reforwarded,
         _ => ForwardReason::AsCoordinator,
     }
 }
@@ -84,14 +82,14 @@ impl Executor {
         &self,
         batch: &mut Batch,
         task: VnodeRequest<'_, '_>,
-        flags: u8,
+        mode: ForwardMode,
         reply_to: ReplyTo,
     ) -> Result<(), ReplyTo> {
         let mut queued = self.standby.queue.lock();
         if !self.is_queueing() {
             return Err(reply_to);
         }
-        self.push_queued(&mut queued, batch, task, flags, reply_to);
+        self.push_queued(&mut queued, batch, task, mode, reply_to);
         Ok(())
     }
 
@@ -100,7 +98,7 @@ impl Executor {
         queued: &mut VecDeque<QueuedRequest>,
         batch: &mut Batch,
         task: VnodeRequest<'_, '_>,
-        flags: u8,
+        mode: ForwardMode,
         reply_to: ReplyTo,
     ) {
         let VnodeRequest { request, vnode } = task;
@@ -112,7 +110,7 @@ impl Executor {
         }
         let deadline = self.deadline(batch.now, request.size());
         let request = OwnedRequest::of(request);
-        queued.push_back(QueuedRequest { request, vnode, flags, reply_to, deadline });
+        queued.push_back(QueuedRequest { request, vnode, mode, reply_to, deadline });
     }
 
     /// Ends a connection's blocking command that is queued here.
@@ -133,13 +131,13 @@ impl Executor {
         &self,
         batch: &mut Batch,
         task: VnodeRequest<'_, '_>,
-        flags: u8,
+        mode: ForwardMode,
         reply_to: ReplyTo,
     ) -> RequestOutcome {
         let mut queued = self.standby.queue.lock();
         self.standby.waiting_vnodes.lock().insert(task.vnode);
         self.standby.has_waiting_vnodes.store(true, Ordering::Release);
-        self.push_queued(&mut queued, batch, task, flags, reply_to);
+        self.push_queued(&mut queued, batch, task, mode, reply_to);
         RequestOutcome::Pending
     }
 
@@ -186,7 +184,7 @@ impl Executor {
                 Some(_) => admission.route_peer_request(
                     queued.vnode,
                     &request.traits(),
-                    forward_reason(queued.flags),
+                    forward_reason(queued.mode),
                 ),
                 None => admission.route_client_request(queued.vnode, &request.traits()),
             }
@@ -226,14 +224,14 @@ impl Executor {
         batch: &mut Batch,
         task: VnodeRequest<'_, '_>,
         to: MemberIndex,
-        flags: u8,
+        mode: ForwardMode,
         reply_to: ReplyTo,
     ) -> RequestOutcome {
-        match self.try_queue(batch, task, flags, reply_to) {
+        match self.try_queue(batch, task, mode, reply_to) {
             Ok(()) => RequestOutcome::Pending,
             Err(reply_to) => {
                 let vnode = Some(task.vnode);
-                self.forward(batch, task.request, vnode, to, flags, || reply_to)
+                self.forward(batch, task.request, vnode, to, mode, || reply_to)
             }
         }
     }
@@ -243,7 +241,7 @@ impl Executor {
         &self,
         batch: &mut Batch,
         task: VnodeRequest<'_, '_>,
-        flags: u8,
+        mode: ForwardMode,
         out: &mut Reply,
         reply_to: ReplyTo,
     ) -> RequestOutcome {
@@ -254,21 +252,21 @@ impl Executor {
             return RequestOutcome::Replied(FwdStatus::Unserved);
         }
         // The sender routed by the previous topology, so the request may need another hop.
-        let flags = if is_paused { flags & !FWD_REFORWARDED } else { flags };
-        if self.is_queueing() && !is_blocking && flags & FWD_FALLBACK == 0 {
-            return match self.try_queue(batch, task, flags, reply_to) {
+        let mode = ForwardMode { is_reforwarded: mode.is_reforwarded && !is_paused, ..mode };
+        if self.is_queueing() && !is_blocking && !mode.is_fallback {
+            return match self.try_queue(batch, task, mode, reply_to) {
                 Ok(()) => RequestOutcome::Pending,
-                Err(reply_to) => self.serve_peer(batch, task, flags, out, || reply_to),
+                Err(reply_to) => self.serve_peer(batch, task, mode, out, || reply_to),
             };
         }
-        self.serve_peer(batch, task, flags, out, || reply_to)
+        self.serve_peer(batch, task, mode, out, || reply_to)
     }
 
     fn serve_peer(
         &self,
         batch: &mut Batch,
         task: VnodeRequest<'_, '_>,
-        flags: u8,
+        mode: ForwardMode,
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
     ) -> RequestOutcome {
@@ -276,7 +274,7 @@ impl Executor {
         match self.cluster.admission_for(request).route_peer_request(
             vnode,
             &request.traits(),
-            forward_reason(flags),
+            forward_reason(mode),
         ) {
             RouteDecision::Local | RouteDecision::ReplicaRead => {
                 self.coordinate(batch, task, out, reply_to)
@@ -288,11 +286,11 @@ impl Executor {
                 RequestOutcome::Replied(FwdStatus::Unserved)
             }
             RouteDecision::Forward { to, .. } => {
-                let flags = flags & FWD_PART | FWD_REFORWARDED;
-                self.forward(batch, request, Some(vnode), to, flags, reply_to)
+                let mode = ForwardMode { is_reforwarded: true, is_fallback: false, ..mode };
+                self.forward(batch, request, Some(vnode), to, mode, reply_to)
             }
             RouteDecision::Rejected(AdmissionError::CoordinatorReconnecting) => {
-                self.queue_for_coordinator(batch, task, flags, reply_to())
+                self.queue_for_coordinator(batch, task, mode, reply_to())
             }
             RouteDecision::Rejected(error) => self.reject(out, error),
         }
@@ -375,7 +373,7 @@ impl Executor {
     }
 
     fn run_queued(&self, batch: &mut Batch, queued: QueuedRequest) {
-        let QueuedRequest { request, vnode, flags, reply_to, .. } = queued;
+        let QueuedRequest { request, vnode, mode, reply_to, .. } = queued;
         let mut reply = Reply::new(request.protocol);
         batch.origin = reply_to.peer();
         let caller = RequestOrigin::of(&reply_to);
@@ -388,20 +386,20 @@ impl Executor {
                 return match admission.route_peer_request(
                     vnode,
                     &request.traits(),
-                    forward_reason(flags),
+                    forward_reason(mode),
                 ) {
                     // It has waited long enough, so do not queue it again.
                     RouteDecision::Rejected(error) => self.reject(&mut reply, error),
-                    _ => self.serve_peer(batch, task, flags, &mut reply, take),
+                    _ => self.serve_peer(batch, task, mode, &mut reply, take),
                 };
             }
             match admission.route_client_request(vnode, &request.traits()) {
                 RouteDecision::Local => self.coordinate(batch, task, &mut reply, take),
                 RouteDecision::Forward { to, is_fallback: false } => {
-                    self.forward(batch, request, Some(vnode), to, flags, take)
+                    self.forward(batch, request, Some(vnode), to, mode, take)
                 }
                 RouteDecision::Rejected(error) => self.reject(&mut reply, error),
-                _ => self.execute_at(batch, task, flags, &mut reply, take),
+                _ => self.execute_at(batch, task, mode, &mut reply, take),
             }
         };
         let outcome = request

@@ -3,10 +3,11 @@
 pub(crate) mod admission;
 mod blocking;
 mod commit;
-pub(super) mod execute;
+mod execute;
 pub(crate) mod explain;
 pub(crate) mod fan_out;
 pub(crate) mod fast_path;
+pub(super) mod forward;
 mod handover_queue;
 mod inflight;
 mod invoke;

@@ -11,22 +11,20 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use smallvec::SmallVec;
-
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::command::spec::flags::Flag;
-use crate::command::table::lookup_spec;
 use crate::coordinator::quorum::QuorumOverride;
 use crate::node::common::batch::{Batch, ReplyTo};
 use crate::node::common::forwarded_request::{ForwardedRequest, ReadRetry};
 use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
 use crate::node::common::slab::SlabKey;
 use crate::node::common::{Request, RequestOutcome, VnodeRequest};
+use crate::peer::message::{ForwardMode, ForwardOptions};
 use crate::resp::reply::Reply;
-use crate::resp::scanner::{RequestLimits, RequestScanner};
-use crate::ring::database::Database;
+use crate::resp::scanner::RequestScanner;
 
 use crate::node::request::Executor;
+use crate::node::request::forward::{options_of, protocol_of, with_decoded};
 
 impl Executor {
     /// Saves what another node needs to rerun a forwarded read. The encoded request is in the
@@ -36,7 +34,7 @@ impl Executor {
         batch: &Batch,
         request: &Request<'_>,
         vnode: VnodeId,
-        flags: u8,
+        mode: ForwardMode,
     ) -> Option<ReadRetry> {
         let is_read = !request.writes() && !request.spec.flags.has(Flag::Blocking);
         if !is_read || request.quorum_override != QuorumOverride::default() {
@@ -45,9 +43,7 @@ impl Executor {
         Some(ReadRetry {
             vnode,
             quorum: self.cluster.quorum_for(request),
-            flags,
-            protocol: request.protocol,
-            touches: request.touches,
+            options: ForwardOptions { is_readonly: false, ..options_of(request, mode) },
             request: batch.records.bytes[..].into(),
             since: batch.monotonic,
             is_lost: false,
@@ -85,7 +81,7 @@ impl Executor {
                 match self.cluster.admission(retry.quorum).failover_reader(retry.vnode) {
                     Some(peer) if peer != self.cluster.routes.me() => {
                         let vnode = Some(retry.vnode);
-                        self.forward(batch, task.request, vnode, peer, retry.flags, take)
+                        self.forward(batch, task.request, vnode, peer, retry.options.mode, take)
                     }
                     _ => self.coordinate(batch, task, out, take),
                 }
@@ -137,7 +133,7 @@ impl Executor {
         for ForwardedRequest { reply_to, retry, .. } in lost {
             let retry = retry.expect("only retryable reads were selected");
             self.rerun_read(batch, reply_to, &retry, |batch, task, out, take| {
-                self.execute_at(batch, task, retry.flags, out, take)
+                self.execute_at(batch, task, retry.options.mode, out, take)
             });
         }
     }
@@ -154,28 +150,14 @@ impl Executor {
             &mut dyn FnMut() -> ReplyTo,
         ) -> RequestOutcome,
     ) {
-        let mut scanner = RequestScanner::new();
-        let scanned = scanner.scan(&retry.request, &RequestLimits::default());
-        assert!(matches!(scanned, Ok(Some(_))), "this node wrote the request");
-        let mut args: SmallVec<[&[u8]; 8]> = SmallVec::new();
-        scanner.arguments().fill(&retry.request, &mut args);
-        let spec = lookup_spec(&args).expect("a forwarded command has a spec");
-        let protocol = retry.protocol;
-        let request = Request {
-            spec,
-            args: &args,
-            database: Database::FIRST,
-            slot: None,
-            protocol,
-            quorum_override: QuorumOverride::default(),
-            readonly: false,
-            touches: retry.touches,
-        };
-        let mut out = Reply::new(protocol);
+        let mut out = Reply::new(protocol_of(retry.options));
         let mut reply_to = Some(reply_to);
         let mut take = || reply_to.take().expect("the reply target is taken once");
-        let task = VnodeRequest { request: &request, vnode: retry.vnode };
-        let outcome = run_task(batch, task, &mut out, &mut take);
+        let scanner = &mut RequestScanner::new();
+        let outcome =
+            with_decoded(scanner, &retry.request, retry.options, &mut out, |request, out| {
+                run_task(batch, VnodeRequest { request, vnode: retry.vnode }, out, &mut take)
+            });
         if let (RequestOutcome::Replied(status), Some(reply_to)) = (outcome, reply_to) {
             batch.complete(reply_to, status, ReplyBytes::from_slice(&out.bytes));
         }

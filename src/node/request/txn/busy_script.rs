@@ -13,19 +13,17 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::time::sleep;
 
-use crate::base::id::{MemberIndex, VnodeId};
+use crate::base::id::VnodeId;
+use crate::command::spec::ExecKind;
 use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::{AtomicCommand, FanOutCommand};
-use crate::command::spec::{ExecKind, Spec};
 use crate::command::txn::specs;
-use crate::coordinator::quorum::QuorumOverride;
 use crate::node::common::batch::{Batch, ReplyTo};
 use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
 use crate::node::common::script_cache::{PeerLookup, PeerReplies};
 use crate::node::common::{OwnedRequest, Request, RequestOutcome, reply_error};
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::{Protocol, Reply};
-use crate::ring::database::Database;
 
 use crate::node::request::Executor;
 
@@ -218,36 +216,6 @@ impl Executor {
         self.broadcast_request(batch, &specs::SCRIPTS, &args, |asked| {
             PeerLookup::collecting(collected.clone(), asked, replies.clone(), replies.reserve())
         })
-    }
-
-    /// Sends all linked peers a request that each answers locally.
-    pub(in crate::node::request) fn broadcast_request(
-        &self,
-        batch: &mut Batch,
-        spec: &'static Spec,
-        args: &[&[u8]],
-        collector: impl FnOnce(usize) -> PeerLookup,
-    ) -> bool {
-        let is_up = |peer: &MemberIndex| self.replication.outbox(*peer).is_some();
-        let peers: SmallVec<[MemberIndex; 8]> = self.cluster.peers().filter(is_up).collect();
-        if peers.is_empty() {
-            return false;
-        }
-        let collector = Arc::new(collector(peers.len()));
-        let request = Request {
-            spec,
-            args,
-            database: Database::FIRST,
-            slot: None,
-            protocol: Protocol::Resp2,
-            quorum_override: QuorumOverride::default(),
-            readonly: false,
-            touches: true,
-        };
-        for peer in peers {
-            self.forward(batch, &request, None, peer, 0, || ReplyTo::Lookup(collector.clone()));
-        }
-        true
     }
 
     /// Whether a request runs a script, or the code of a library.

@@ -32,8 +32,8 @@ use crate::command::spec::event::KeyMutation;
 use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::{AtomicCommand, SessionCommand};
 use crate::command::spec::{ExecKind, Spec};
-use crate::command::table::lookup_spec;
-use crate::command::txn::specs::{ONE, ONE_GROWS, internal_spec};
+use crate::command::table::{lookup_internal, lookup_spec};
+use crate::command::txn::specs::{ONE, ONE_GROWS};
 use crate::command::txn::{self, TxnStep};
 use crate::coordinator::quorum::Quorum;
 use crate::node::common::batch::{Batch, ReplyTo};
@@ -42,7 +42,7 @@ use crate::node::common::hit_stats::{CountingViews, HitStats};
 use crate::node::common::publish_batch::PendingMessage;
 use crate::node::common::scatter_gather::{MergeRule, ScatterGather};
 use crate::node::common::{ColdKeys, Request, RequestOutcome, VnodeRequest, keys_of, reply_error};
-use crate::peer::message::FwdStatus;
+use crate::peer::message::{ForwardMode, FwdStatus};
 use crate::resp::reply::Reply;
 use crate::ring::keyspace_ring::Ring;
 use crate::storage::store::no_touch::TouchGuard;
@@ -184,13 +184,13 @@ impl Executor {
             self.record_cross_slot(&vnodes);
             let key = keys_of(request).next().expect("a blocking command has keys");
             let task = VnodeRequest { request, vnode: self.cluster.vnode_of(key) };
-            return self.execute_at(batch, task, 0, out, reply_to);
+            return self.execute_at(batch, task, ForwardMode::WHOLE, out, reply_to);
         }
         self.with_single_command_txn(request, |request| match self.routing_vnode(request) {
             Ok(vnode) => {
                 let vnode = vnode.expect("it has keys");
                 let task = VnodeRequest { request, vnode };
-                self.execute_at(batch, task, 0, out, reply_to)
+                self.execute_at(batch, task, ForwardMode::WHOLE, out, reply_to)
             }
             Err(why) => reply_error(out, why),
         })
@@ -391,9 +391,7 @@ impl TxnExecutor<'_, '_> {
             match *step {
                 TxnStep::Replied(reply) => out.bytes.extend_from_slice(reply),
                 // The session has checked the arity, and may have appended arguments.
-                TxnStep::Command(args) => match internal_spec(args[0])
-                    .map_or_else(|| lookup_spec(args), Ok)
-                {
+                TxnStep::Command(args) => match lookup_internal(args) {
                     Ok(spec) => {
                         let begun = self.slowlog_threshold.map(|_| Instant::now());
                         match spec.run {
@@ -522,7 +520,8 @@ impl TxnExecutor<'_, '_> {
             ExecKind::Session(_)
             | ExecKind::Atomic(_)
             | ExecKind::FanOut(_)
-            | ExecKind::Admin(_) => {
+            | ExecKind::Admin(_)
+            | ExecKind::Peer(_) => {
                 out.error(format!("ERR {} cannot run here", spec.name));
             }
         }

@@ -1,0 +1,380 @@
+//! Both ends of a forwarded request.
+//!
+//! ```text
+//!  client ─► forward ── Fwd: options, RESP ──► on_forward ─► route, run
+//!         ◄─ in-flight table ◄── FwdReply ───────────────────────┘
+//! ```
+//!
+//! [`ForwardOptions`] has the wire format, and [`super::inflight`] handles replies and timeouts.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use smallvec::SmallVec;
+
+use crate::base::id::{MemberIndex, VnodeId};
+use crate::base::limits::FORWARD_SIZE_MAX;
+use crate::base::time::UnixMs;
+use crate::base::wire::{Cursor, WireWrite};
+use crate::command::spec::handler::{AdminCommand, PeerQuery};
+use crate::command::spec::{ExecKind, Spec};
+use crate::command::table::lookup_internal;
+use crate::coordinator::admission::AdmissionError;
+use crate::coordinator::quorum::QuorumOverride;
+use crate::node::common::batch::{Batch, ReplyTo};
+use crate::node::common::blocked_clients::{BlockedAt, session_of};
+use crate::node::common::forwarded_request::{ForwardedRequest, RemoteBlock};
+use crate::node::common::reply_queue::ReplyBytes;
+use crate::node::common::script_cache::PeerLookup;
+use crate::node::common::{DONE, Request, RequestOutcome, VnodeRequest, reply_error};
+use crate::node::pubsub::monitor::RequestOrigin;
+use crate::peer::message::{ForwardMode, ForwardOptions, FwdStatus, Message};
+use crate::resp::reply::{Protocol, Reply};
+use crate::resp::scanner::{RequestLimits, RequestScanner};
+use crate::ring::database::Database;
+
+use super::Executor;
+use super::blocking::FOREVER;
+
+/// The reply to a request that exceeds the frame size.
+const TOO_LONG_REPLY: &[u8] =
+    b"-ERR the request is too long to be passed on: send it to the key's coordinator (see KV.EXPLAIN)\r\n";
+
+/// The reply to a write on a node that is about to be removed. Cluster clients then reload the slot
+/// map.
+const LEAVING_REPLY: &[u8] = b"-CLUSTERDOWN this node leaves its cluster, nothing was done\r\n";
+
+/// Timeout for a forwarded request that may run for long, unless its node is lost earlier.
+const LONG_MS_MAX: u64 = 3_600_000;
+
+/// A request that a peer has forwarded to this node.
+pub(in crate::node) struct IncomingForward<'a> {
+    pub(in crate::node) peer: MemberIndex,
+    pub(in crate::node) id: u64,
+    pub(in crate::node) options: ForwardOptions,
+    /// The request in RESP.
+    pub(in crate::node) request: &'a [u8],
+}
+
+impl IncomingForward<'_> {
+    fn reply_to(&self) -> ReplyTo {
+        ReplyTo::Peer { peer: self.peer, id: self.id }
+    }
+}
+
+/// Runs this node's part of an administration command, which a higher layer implements.
+type AdminHandler<'h> = &'h dyn Fn(
+    &mut Batch,
+    &Request<'_>,
+    AdminCommand,
+    &[VnodeId],
+    &mut Reply,
+    ReplyTo,
+) -> RequestOutcome;
+
+/// Encodes a request as RESP.
+fn encode_request(args: &[&[u8]], out: &mut bytes::BytesMut) {
+    out.clear();
+    let mut request = Reply { bytes: std::mem::take(out), protocol: Protocol::Resp2 };
+    request.array(args.len());
+    args.iter().for_each(|arg| request.bulk(arg));
+    *out = request.bytes;
+}
+
+/// The first argument of an encoded request, which is usually its key, without a full parse.
+pub(in crate::node) fn peek_key(request: &[u8]) -> Option<&[u8]> {
+    // `*3\r\n$3\r\nSET\r\n$5\r\nmykey\r\n…`
+    let mut lines = request.split(|&byte| byte == b'\n').skip(3);
+    let length = std::str::from_utf8(lines.next()?.get(1..)?).ok()?.trim_end().parse().ok()?;
+    lines.next()?.get(..length)
+}
+
+/// The options that carry a request's settings to another node.
+pub(super) fn options_of(request: &Request<'_>, mode: ForwardMode) -> ForwardOptions {
+    ForwardOptions {
+        mode,
+        is_resp3: request.protocol == Protocol::Resp3,
+        is_readonly: request.readonly,
+        is_no_touch: !request.touches,
+        r: request.quorum_override.r,
+        w: request.quorum_override.w,
+    }
+}
+
+/// The inverse of [`options_of`].
+fn request_of<'a>(
+    spec: &'static Spec,
+    args: &'a [&'a [u8]],
+    options: ForwardOptions,
+) -> Request<'a> {
+    Request {
+        spec,
+        args,
+        database: Database::FIRST,
+        slot: None,
+        protocol: protocol_of(options),
+        quorum_override: QuorumOverride { r: options.r, w: options.w },
+        readonly: options.is_readonly,
+        touches: !options.is_no_touch,
+    }
+}
+
+/// The protocol of a forwarded request's reply.
+pub(super) fn protocol_of(options: ForwardOptions) -> Protocol {
+    if options.is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 }
+}
+
+/// Decodes a request and calls `run` with it, or writes an error reply.
+pub(super) fn with_decoded(
+    scanner: &mut RequestScanner,
+    encoded: &[u8],
+    options: ForwardOptions,
+    out: &mut Reply,
+    run: impl FnOnce(&Request<'_>, &mut Reply) -> RequestOutcome,
+) -> RequestOutcome {
+    // The sender validated the request, so a parse error means that the sender is faulty.
+    let Ok(Some(_)) = scanner.scan(encoded, &RequestLimits::default()) else {
+        *scanner = RequestScanner::new();
+        return reply_error(out, "ERR a peer forwarded a malformed request");
+    };
+    let mut args: SmallVec<[&[u8]; 8]> = SmallVec::new();
+    scanner.arguments().fill(encoded, &mut args);
+    // The arity is not checked: a part may have fewer arguments than the whole command.
+    match lookup_internal(&args) {
+        Ok(spec) => run(&request_of(spec, &args, options), out),
+        Err(error) => {
+            error.write(&args, out);
+            RequestOutcome::Replied(FwdStatus::NotRun)
+        }
+    }
+}
+
+impl Executor {
+    /// Forwards a request to its coordinator. Once sent it is never retried elsewhere, unless it is
+    /// a read of keys in `failover_vnode` that another replica may run.
+    pub(super) fn forward(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        failover_vnode: Option<VnodeId>,
+        peer: MemberIndex,
+        mode: ForwardMode,
+        reply_to: impl FnOnce() -> ReplyTo,
+    ) -> RequestOutcome {
+        let writes = request.writes();
+        let (reply_to, remote_block) = (reply_to(), RemoteBlock::of(request));
+        batch.is_deferred |= reply_to.is_whole_request() && self.pubsub.is_peer_active(peer);
+        if let Some(origin) = reply_to.peer().filter(|_| self.is_script(request)) {
+            self.pubsub.lose_script_reads(batch, origin);
+        }
+        encode_request(request.args, &mut batch.records.bytes);
+        if batch.records.bytes.len() > FORWARD_SIZE_MAX {
+            batch.complete(reply_to, FwdStatus::NotRun, ReplyBytes::from_slice(TOO_LONG_REPLY));
+            return RequestOutcome::Pending;
+        }
+        // A blocking command has no deadline: the coordinator is notified when it ends.
+        let size = batch.records.bytes.len();
+        let timeout_ms =
+            if remote_block.is_some() { 0 } else { self.part_timeout_ms(request, size) };
+        let deadline = match remote_block {
+            Some(_) => FOREVER,
+            None if self.may_be_silent(request) => UnixMs(batch.now.0 + LONG_MS_MAX),
+            None => UnixMs(batch.now.0 + u64::from(timeout_ms)),
+        };
+        let retry =
+            failover_vnode.and_then(|vnode| self.read_retry_state(batch, request, vnode, mode));
+        let can_hedge = retry.as_ref().is_some_and(|retry| retry.quorum.is_strict());
+        let id = {
+            let mut forwards = self.inflight.forwards.lock();
+            if writes && self.inflight.is_leaving.load(Ordering::Relaxed) {
+                drop(forwards);
+                self.metrics.clusterdown.bump();
+                batch.complete(reply_to, FwdStatus::NotRun, ReplyBytes::from_slice(LEAVING_REPLY));
+                return RequestOutcome::Pending;
+            }
+            let waiter = remote_block.is_some().then(|| session_of(&reply_to)).flatten();
+            let id = forwards.insert(ForwardedRequest {
+                reply_to,
+                peer,
+                writes,
+                deadline,
+                remote_block,
+                retry,
+            });
+            if let Some(ending) = waiter.and_then(|replies| replies.block_at(BlockedAt::Remote(id)))
+                && let Some(forward) = forwards.find(id)
+            {
+                // The coordinator is notified at the next tick, and repeatedly until it replies.
+                forward.end(ending, self.deadline(batch.now, 0));
+            }
+            id
+        };
+        if can_hedge {
+            batch.forwards.started.push(id);
+        }
+        let is_no_touch = !request.touches && self.pubsub.is_peer_active(peer);
+        let message = Message::Fwd {
+            id: id.number(),
+            options: ForwardOptions { is_no_touch, ..options_of(request, mode) },
+            deadline_ms: timeout_ms,
+            request: &batch.records.bytes,
+        };
+        batch.outgoing.to(peer).send(&message);
+        self.metrics.forwarded.bump();
+        RequestOutcome::Pending
+    }
+
+    /// Forwards the part of a fan-out request that covers `vnodes`. They follow as an extra
+    /// argument: a u16 each, then one byte for the database unless that is 0.
+    pub(in crate::node) fn forward_vnode_part(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        peer: MemberIndex,
+        vnodes: &[VnodeId],
+        reply_to: impl FnOnce() -> ReplyTo,
+    ) -> RequestOutcome {
+        let mut list = Vec::new();
+        vnodes.iter().for_each(|vnode| list.put_u16(vnode.0));
+        if request.database != Database::FIRST {
+            list.put_u8(request.database.0);
+        }
+        let mut args: SmallVec<[&[u8]; 8]> = SmallVec::from_slice(request.args);
+        args.push(&list);
+        let request = Request { args: &args, ..*request };
+        let mode = ForwardMode { is_fan_out: true, ..ForwardMode::WHOLE };
+        self.forward(batch, &request, None, peer, mode, reply_to)
+    }
+
+    /// Sends all linked peers a [`PeerQuery`]. Returns `false` if there are none.
+    pub(super) fn broadcast_request(
+        &self,
+        batch: &mut Batch,
+        spec: &'static Spec,
+        args: &[&[u8]],
+        collector: impl FnOnce(usize) -> PeerLookup,
+    ) -> bool {
+        let is_up = |peer: &MemberIndex| self.replication.outbox(*peer).is_some();
+        let peers: SmallVec<[MemberIndex; 8]> = self.cluster.peers().filter(is_up).collect();
+        if peers.is_empty() {
+            return false;
+        }
+        let collector = Arc::new(collector(peers.len()));
+        let request = request_of(spec, args, ForwardOptions::default());
+        for peer in peers {
+            self.forward(batch, &request, None, peer, ForwardMode::WHOLE, || {
+                ReplyTo::Lookup(collector.clone())
+            });
+        }
+        true
+    }
+
+    /// Runs a request that a peer has forwarded, and replies now or later. `scanner` and `reply`
+    /// are reusable buffers.
+    pub(in crate::node) fn on_forward(
+        &self,
+        batch: &mut Batch,
+        forward: &IncomingForward<'_>,
+        scanner: &mut RequestScanner,
+        reply: &mut Reply,
+        run_admin: AdminHandler<'_>,
+    ) {
+        let IncomingForward { peer, id, options, request } = *forward;
+        self.metrics.forwarded_here.bump();
+        reply.bytes.clear();
+        reply.protocol = protocol_of(options);
+        batch.events.forwarded = Some((peer, id));
+        let outcome = with_decoded(scanner, request, options, reply, |request, out| {
+            self.dispatch_forward(batch, forward, request, out, run_admin)
+        });
+        batch.events.forwarded = None;
+        if let RequestOutcome::Replied(status) = outcome {
+            batch.to(peer).send(&Message::FwdReply { id, status, reply: &reply.bytes });
+        }
+    }
+
+    fn dispatch_forward(
+        &self,
+        batch: &mut Batch,
+        forward: &IncomingForward<'_>,
+        request: &Request<'_>,
+        out: &mut Reply,
+        run_admin: AdminHandler<'_>,
+    ) -> RequestOutcome {
+        let mode = forward.options.mode;
+        let of_first_key =
+            || request.args.get(request.first_key()).map(|key| self.cluster.vnode_of(key));
+        let vnode = match request.spec.run {
+            ExecKind::Slot(_) => of_first_key(),
+            ExecKind::PerKey { .. } if mode.is_part => of_first_key(),
+            ExecKind::Atomic(_) => self.routing_vnode(request).ok().flatten(),
+            ExecKind::FanOut(_) | ExecKind::Admin(_) if mode.is_fan_out => {
+                return self.run_forwarded_vnode_part(batch, forward, request, out, run_admin);
+            }
+            ExecKind::Peer(PeerQuery::ScriptControl) => {
+                self.run_script_control_for_peer(request.args, out);
+                return DONE;
+            }
+            ExecKind::Peer(PeerQuery::ScriptText) => {
+                self.reply_with_script(request.args, out);
+                return DONE;
+            }
+            ExecKind::Peer(PeerQuery::Durability) => {
+                self.answer_durability_query(request.args, forward.reply_to());
+                return RequestOutcome::Pending;
+            }
+            _ => {
+                return reply_error(out, "ERR a peer forwarded a command that cannot be forwarded");
+            }
+        };
+        let Some(vnode) = vnode else {
+            return reply_error(out, AdmissionError::CoordinatorChanging.to_string());
+        };
+        let origin = RequestOrigin::Peer(forward.peer, forward.id);
+        self.run_timed(batch, Some(&origin), request, |batch| {
+            self.execute_for_peer(
+                batch,
+                VnodeRequest { request, vnode },
+                mode,
+                out,
+                forward.reply_to(),
+            )
+        })
+    }
+
+    /// The receiving end of [`Self::forward_vnode_part`].
+    fn run_forwarded_vnode_part(
+        &self,
+        batch: &mut Batch,
+        forward: &IncomingForward<'_>,
+        request: &Request<'_>,
+        out: &mut Reply,
+        run_admin: AdminHandler<'_>,
+    ) -> RequestOutcome {
+        let Some((list, args)) = request.args.split_last() else {
+            return reply_error(out, "ERR a peer forwarded no vnodes");
+        };
+        if !request.spec.accepts_arg_count(args.len()) {
+            return reply_error(out, "ERR a peer forwarded the wrong number of arguments");
+        }
+        let mut cursor = Cursor::new(list);
+        let vnodes: Vec<VnodeId> = std::iter::from_fn(|| cursor.u16().ok().map(VnodeId)).collect();
+        let database = cursor.u8().map_or(Database::FIRST, Database);
+        let request = Request { args, database, ..*request };
+        let (routes, me) = (&self.cluster.routes, self.cluster.routes.me());
+        let can_serve = routes.reachability(me).is_quorum_eligible()
+            && vnodes
+                .iter()
+                .all(|&vnode| vnode.0 < routes.vnodes() && routes.is_serving(vnode, me));
+        match request.spec.run {
+            // Giving up a member is meant for nodes that are not quorum-eligible.
+            ExecKind::Admin(what) if can_serve || what == AdminCommand::GiveUp => {
+                run_admin(batch, &request, what, &vnodes, out, forward.reply_to())
+            }
+            ExecKind::FanOut(what) if can_serve => {
+                self.run_vnode_part(batch, &request, what, &vnodes, out, || forward.reply_to())
+            }
+            _ => reply_error(out, "TRYAGAIN the vnodes' owner is changing, nothing was done"),
+        }
+    }
+}
