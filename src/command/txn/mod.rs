@@ -25,6 +25,7 @@ pub mod functions;
 pub mod scripts;
 pub mod specs;
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use smallvec::SmallVec;
@@ -33,6 +34,7 @@ use crate::base::hash::Digest;
 use crate::value::number::parse_strict_integer;
 
 use super::spec::Spec;
+use super::spec::flags::Flag;
 
 /// A decoded transaction request.
 #[derive(Debug)]
@@ -52,52 +54,68 @@ pub enum TxnStep<'a> {
     Replied(&'a [u8]),
 }
 
-/// Builds the arguments of a transaction request.
+/// The arguments of a transaction request.
+pub type TxnArgs<'a> = Vec<Cow<'a, [u8]>>;
+
+/// Encodes a transaction request.
 #[derive(Debug)]
-pub struct TxnBuilder {
+pub struct TxnBuilder<'a> {
+    keys: TxnArgs<'a>,
     /// The arguments after the keys.
-    rest: Vec<Vec<u8>>,
-    keys: Vec<Vec<u8>>,
+    rest: TxnArgs<'a>,
 }
 
-fn encode_number(number: usize) -> Vec<u8> {
-    number.to_string().into_bytes()
+fn encode_number(number: usize) -> Cow<'static, [u8]> {
+    number.to_string().into_bytes().into()
 }
 
-impl TxnBuilder {
+impl<'a> TxnBuilder<'a> {
     /// Starts a transaction that runs only if these keys, each given once, still have these
     /// digests.
-    pub fn new(watched: &[(Vec<u8>, Digest)]) -> TxnBuilder {
-        let digests = watched.iter().map(|(_, digest)| digest.0.to_le_bytes().to_vec());
+    pub fn new(watched: &'a [(Vec<u8>, Digest)]) -> TxnBuilder<'a> {
+        let digests = watched.iter().map(|(_, digest)| digest.0.to_le_bytes().to_vec().into());
         TxnBuilder {
+            keys: watched.iter().map(|(key, _)| key.into()).collect(),
             rest: std::iter::once(encode_number(watched.len())).chain(digests).collect(),
-            keys: watched.iter().map(|(key, _)| key.clone()).collect(),
         }
     }
 
+    /// Encodes one command as a transaction, without copying its arguments.
+    pub fn single(spec: &Spec, args: &[&'a [u8]]) -> (&'static Spec, TxnArgs<'a>) {
+        let txn_spec = if spec.flags.has(Flag::Denyoom) { &specs::ONE_GROWS } else { &specs::ONE };
+        let mut builder = TxnBuilder::new(&[]);
+        builder.push_command(spec, args.to_vec());
+        (txn_spec, builder.encode(txn_spec.name))
+    }
+
     /// Appends a command whose arity has been checked.
-    pub fn push_command(&mut self, spec: &Spec, args: Vec<Vec<u8>>) {
-        let borrowed: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-        for position in spec.key_positions(&borrowed).into_iter().flatten() {
-            self.keys.push(args[position].clone());
-        }
+    pub fn push_command<A>(&mut self, spec: &Spec, args: Vec<A>)
+    where
+        A: AsRef<[u8]> + Into<Cow<'a, [u8]>> + Clone,
+    {
+        let borrowed: SmallVec<[&[u8]; 8]> = args.iter().map(A::as_ref).collect();
+        let positions = spec.key_positions(&borrowed).into_iter().flatten();
+        self.keys.extend(positions.map(|position| args[position].clone().into()));
+        drop(borrowed);
         self.rest.push(encode_number(args.len()));
-        self.rest.extend(args);
+        self.rest.extend(args.into_iter().map(A::into));
     }
 
     /// Appends the reply of a command that has already run.
     pub fn push_reply(&mut self, reply: &[u8]) {
-        self.rest.extend([encode_number(0), reply.to_vec()]);
+        self.rest.extend([encode_number(0), reply.to_vec().into()]);
     }
 
-    /// Returns the request's arguments, starting with `name`.
-    pub fn finish(mut self, name: &str) -> Vec<Vec<u8>> {
+    /// Returns the request's arguments, starting with `name`, with each key listed once.
+    pub fn finish(mut self, name: &'a str) -> TxnArgs<'a> {
         let mut seen = BTreeSet::new();
         self.keys.retain(|key| seen.insert(key.clone()));
-        let mut args = vec![name.as_bytes().to_vec(), encode_number(self.keys.len())];
-        args.append(&mut self.keys);
-        args.append(&mut self.rest);
-        args
+        self.encode(name)
+    }
+
+    fn encode(self, name: &'a str) -> TxnArgs<'a> {
+        let head = [name.as_bytes().into(), encode_number(self.keys.len())];
+        head.into_iter().chain(self.keys).chain(self.rest).collect()
     }
 }
 
@@ -134,8 +152,8 @@ mod tests {
 
     #[test]
     fn txn_request_round_trips() {
-        let mut builder =
-            TxnBuilder::new(&[(b"w".to_vec(), Digest(7)), (b"a".to_vec(), Digest(8))]);
+        let watched = [(b"w".to_vec(), Digest(7)), (b"a".to_vec(), Digest(8))];
+        let mut builder = TxnBuilder::new(&watched);
         for line in ["set a 1", "mget b a c"] {
             let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
             let spec = resolve(&args).unwrap();
@@ -143,7 +161,7 @@ mod tests {
         }
         builder.push_reply(b"+PONG\r\n");
         let args = builder.finish("kv.exec");
-        let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
+        let args: Vec<&[u8]> = args.iter().map(AsRef::as_ref).collect();
         let positions: Vec<usize> = specs::EXEC.key_positions(&args).unwrap().into_iter().collect();
         let keys: Vec<&[u8]> = positions.into_iter().map(|position| args[position]).collect();
         assert_eq!(keys, [&b"w"[..], b"a", b"b", b"c"]);
@@ -153,5 +171,18 @@ mod tests {
         assert_eq!(txn.steps[0], TxnStep::Command(&set));
         assert_eq!(txn.steps[2], TxnStep::Replied(b"+PONG\r\n"));
         assert!(TxnRequest::decode(&args[..args.len() - 1]).is_none());
+    }
+
+    #[test]
+    fn single_command_matches_golden_arguments() {
+        for (line, encoded) in [
+            ("del a b a", "kv.one 3 a b a 0 4 del a b a"),
+            ("mset a 1 b 2", "kv.one_grows 2 a b 0 5 mset a 1 b 2"),
+        ] {
+            let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+            let (spec, args) = TxnBuilder::single(resolve(&args).unwrap(), &args);
+            assert_eq!(args.join(&b' '), encoded.as_bytes());
+            assert_eq!(args[0], spec.name.as_bytes());
+        }
     }
 }

@@ -33,8 +33,7 @@ use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::{AtomicCommand, SessionCommand};
 use crate::command::spec::{ExecKind, Spec};
 use crate::command::table::{lookup_internal, lookup_spec};
-use crate::command::txn::specs::{ONE, ONE_GROWS};
-use crate::command::txn::{self, TxnStep};
+use crate::command::txn::{self, TxnBuilder, TxnStep};
 use crate::coordinator::quorum::Quorum;
 use crate::node::common::batch::{Batch, ReplyTo};
 use crate::node::common::command_trace::SlowCommand;
@@ -186,7 +185,7 @@ impl Executor {
             let task = VnodeRequest { request, vnode: self.cluster.vnode_of(key) };
             return self.execute_at(batch, task, ForwardMode::WHOLE, out, reply_to);
         }
-        self.with_single_command_txn(request, |request| match self.routing_vnode(request) {
+        with_single_command_txn(request, |request| match self.routing_vnode(request) {
             Ok(vnode) => {
                 let vnode = vnode.expect("it has keys");
                 let task = VnodeRequest { request, vnode };
@@ -204,7 +203,7 @@ impl Executor {
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
     ) -> RequestOutcome {
-        self.with_single_command_txn(task.request, |request| match self.routing_vnode(request) {
+        with_single_command_txn(task.request, |request| match self.routing_vnode(request) {
             Ok(_) => self.coordinate_now(batch, VnodeRequest { request, ..task }, out, reply_to),
             Err(why) => reply_error(out, why),
         })
@@ -215,24 +214,6 @@ impl Executor {
         let mut vnodes = keys_of(request).map(|key| self.cluster.vnode_of(key));
         let first = vnodes.next();
         vnodes.any(|vnode| Some(vnode) != first)
-    }
-
-    /// Calls `act` with the request wrapped in a one-command transaction.
-    pub(super) fn with_single_command_txn<T>(
-        &self,
-        request: &Request<'_>,
-        act: impl FnOnce(&Request<'_>) -> T,
-    ) -> T {
-        let grows = request.spec.flags.has(Flag::Denyoom);
-        let spec = if grows { &ONE_GROWS } else { &ONE };
-        let keys: Vec<&[u8]> = keys_of(request).collect();
-        let (count, length) = (keys.len().to_string(), request.args.len().to_string());
-        let mut args: Vec<&[u8]> = Vec::new();
-        args.extend([spec.name.as_bytes(), count.as_bytes()]);
-        args.extend(keys);
-        args.extend([&b"0"[..], length.as_bytes()]);
-        args.extend_from_slice(request.args);
-        act(&Request { spec, args: &args, slot: None, ..*request })
     }
 
     /// Waits until no other transaction that may touch any key is running.
@@ -330,6 +311,13 @@ impl Executor {
         self.signal_changed_keys(batch, changed.iter().map(Vec::as_slice));
         vnodes.iter().for_each(|&vnode| self.engine.require_commit(batch, vnode));
     }
+}
+
+/// Calls `act` with the request wrapped in a one-command transaction.
+fn with_single_command_txn<T>(request: &Request<'_>, act: impl FnOnce(&Request<'_>) -> T) -> T {
+    let (spec, args) = TxnBuilder::single(request.spec, request.args);
+    let args: Vec<&[u8]> = args.iter().map(AsRef::as_ref).collect();
+    act(&Request { spec, args: &args, slot: None, ..*request })
 }
 
 /// Whether a request is a transaction of one MSET, DEL or UNLINK. Those rarely need the old values,
