@@ -745,15 +745,15 @@ pub(crate) mod tests {
             let OwnedTestMessage { id, wide, .. } = *self;
             let (vnode, bytes, [a, b, c]) = (VnodeId(self.vnode), &self.bytes[..], self.small);
             match self.which {
-                1 => Message::Rep { vnode, record: bytes },
-                2 => Message::RepAck { upto: id },
-                3 => Message::Fwd {
+                kind::REP => Message::Rep { vnode, record: bytes },
+                kind::REP_ACK => Message::RepAck { upto: id },
+                kind::FWD => Message::Fwd {
                     id,
                     options: ForwardOptions::decode([a, b, c]),
                     deadline_ms: wide as u32,
                     request: bytes,
                 },
-                4 => {
+                kind::FWD_REPLY => {
                     let mut statuses = [FwdStatus::Ok; 4];
                     statuses[1..].copy_from_slice(&[
                         FwdStatus::NotRun,
@@ -762,8 +762,10 @@ pub(crate) mod tests {
                     ]);
                     Message::FwdReply { id, status: statuses[a as usize % 4], reply: bytes }
                 }
-                5 => Message::Check { id, vnode, flags: a, digest: Digest(wide), key: bytes },
-                6 => {
+                kind::CHECK => {
+                    Message::Check { id, vnode, flags: a, digest: Digest(wide), key: bytes }
+                }
+                kind::CHECK_REPLY => {
                     let verdicts = [
                         CheckResponse::Same,
                         CheckResponse::Differs(bytes),
@@ -772,36 +774,51 @@ pub(crate) mod tests {
                     ];
                     Message::CheckReply { id, verdict: verdicts[a as usize % 4] }
                 }
-                7 => Message::Put { id, vnode, record: bytes },
-                8 => Message::PutAck { id, ok: a & 1 == 1 },
-                9 => Message::Tree { vnode, kind: a, body: bytes },
-                10 => Message::Ping { sent_at_us: id },
-                11 => Message::Pong { sent_at_us: id },
-                12 => Message::Gossip { body: bytes },
-                13 => Message::Goodbye,
-                14 => Message::Resume { after: id, gap: a & 1 == 1 },
-                15 => Message::CaughtUp { upto: id },
-                16 => Message::GapRepaired { after: id },
-                17 => Message::FwdCancel { id, reason: a },
-                18 => Message::RepAckExcept { upto: id, pending: bytes },
-                19 => Message::RepDeferred { vnode, size: wide as u32 },
-                20 => Message::RepPart { bytes },
-                21 => Message::Topology { body: bytes },
-                25 => Message::Meta { body: bytes },
-                22 => Message::Subscriptions { upto: id, body: bytes },
-                23 => Message::SubscriptionsAck { upto: id },
-                24 => {
+                kind::PUT => Message::Put { id, vnode, record: bytes },
+                kind::PUT_ACK => Message::PutAck { id, ok: a & 1 == 1 },
+                kind::TREE => Message::Tree { vnode, kind: a, body: bytes },
+                kind::PING => Message::Ping { sent_at_us: id },
+                kind::PONG => Message::Pong { sent_at_us: id },
+                kind::GOSSIP => Message::Gossip { body: bytes },
+                kind::GOODBYE => Message::Goodbye,
+                kind::RESUME => Message::Resume { after: id, gap: a & 1 == 1 },
+                kind::CAUGHT_UP => Message::CaughtUp { upto: id },
+                kind::GAP_REPAIRED => Message::GapRepaired { after: id },
+                kind::FWD_CANCEL => Message::FwdCancel { id, reason: a },
+                kind::REP_ACK_EXCEPT => Message::RepAckExcept { upto: id, pending: bytes },
+                kind::REP_DEFERRED => Message::RepDeferred { vnode, size: wide as u32 },
+                kind::REP_PART => Message::RepPart { bytes },
+                kind::TOPOLOGY => Message::Topology { body: bytes },
+                kind::META => Message::Meta { body: bytes },
+                kind::SUBSCRIPTIONS => Message::Subscriptions { upto: id, body: bytes },
+                kind::SUBSCRIPTIONS_ACK => Message::SubscriptionsAck { upto: id },
+                kind::PUBLISH => {
                     let (channel, text) = bytes.split_at(bytes.len() / 2);
                     Message::Publish { kind: a, channel, text }
                 }
-                _ => Message::Status { body: bytes },
+                kind::STATUS => Message::Status { body: bytes },
+                kind::PUT_WITH_WATERMARK => Message::PutWithWatermark {
+                    id,
+                    vnode,
+                    gc_watermark: Hlc(wide as u64),
+                    record: bytes,
+                },
+                kind::GC_WATERMARKS => Message::GcWatermarks { body: bytes },
+                other => panic!("no sample for message kind {other}"),
             }
         }
     }
 
+    /// Every kind that the decoder knows, so that a new kind fails the tests until it has a sample.
+    fn known_kinds() -> Vec<u8> {
+        let unknown = Err(WireError::Malformed("kind of message"));
+        (0..=u8::MAX).filter(|&kind| Message::decode(&[kind]) != unknown).collect()
+    }
+
     pub(crate) fn any_message() -> impl Strategy<Value = OwnedTestMessage> {
         let bytes = proptest::collection::vec(any::<u8>(), 0..64);
-        (1u8..=25, any::<u64>(), any::<u16>(), any::<[u8; 3]>(), any::<u128>(), bytes).prop_map(
+        let kinds = proptest::sample::select(known_kinds());
+        (kinds, any::<u64>(), any::<u16>(), any::<[u8; 3]>(), any::<u128>(), bytes).prop_map(
             |(which, id, vnode, small, wide, bytes)| OwnedTestMessage {
                 which,
                 id,
@@ -835,6 +852,24 @@ pub(crate) mod tests {
         #[test]
         fn garbage_does_not_panic(frame: Vec<u8>) {
             let _ = Message::decode(&frame);
+        }
+    }
+
+    #[test]
+    fn every_kind_has_a_sample_that_round_trips() {
+        for which in known_kinds() {
+            let sample = OwnedTestMessage {
+                which,
+                id: 1,
+                vnode: 2,
+                small: [3; 3],
+                wide: 4,
+                bytes: vec![5; 2],
+            };
+            let mut out = BytesMut::new();
+            sample.message().encode(&mut out);
+            assert_eq!(out[SIZE_PREFIX], which);
+            assert_eq!(Message::decode(&out[SIZE_PREFIX..]), Ok(sample.message()));
         }
     }
 
