@@ -37,9 +37,9 @@ use crate::peer::message::{FwdStatus, Message};
 use crate::resp::reply::{Protocol, Reply};
 use crate::value::view::KeyReader;
 
-use super::Executor;
 use super::invoke::run_keyless;
 use super::slowlog::with_caller;
+use super::{Executor, run_detached};
 
 /// How long a stopping node waits for peers to confirm that their blocked requests were released.
 const RELEASE_WAIT: Duration = Duration::from_millis(500);
@@ -386,13 +386,9 @@ impl Executor {
     }
 
     fn execute_again(&self, batch: &mut Batch, request: &OwnedRequest, reply_to: ReplyTo) {
-        let mut reply_to = Some(reply_to);
-        let mut out = Reply::new(request.protocol);
-        let take = || reply_to.take().expect("the reply target is taken once");
-        let outcome = request.with(|request| self.execute(batch, request, &mut out, take));
-        if let (RequestOutcome::Replied(status), Some(reply_to)) = (outcome, reply_to) {
-            batch.complete(reply_to, status, ReplyBytes::from_slice(&out.bytes));
-        }
+        run_detached(batch, request.protocol, reply_to, |batch, out, take| {
+            request.with(|request| self.execute(batch, request, out, take))
+        });
     }
 
     /// At shutdown, returns the requests of other nodes' clients for rerouting. Waits briefly for

@@ -28,14 +28,14 @@ use crate::node::cluster::handover::StatusMessage;
 use crate::node::common::batch::{Batch, ReplyTo};
 use crate::node::common::blocked_clients::{BlockedAt, session_of};
 use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
-use crate::node::common::{OwnedRequest, Request, RequestOutcome, VnodeRequest};
+use crate::node::common::{OwnedRequest, RequestOutcome, VnodeRequest};
 use crate::node::pubsub::monitor::RequestOrigin;
 use crate::peer::message::{ForwardMode, FwdStatus};
 use crate::resp::reply::Reply;
 
-use super::Executor;
 use super::blocking::reply_unblocked;
 use super::slowlog::with_caller;
+use super::{Executor, run_detached};
 
 /// Interval between checks whether earlier work has finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -176,21 +176,17 @@ impl Executor {
         self.spawn_commit(batch);
     }
 
-    /// Whether a queued request is still waiting for an unreachable coordinator.
-    fn is_still_waiting(&self, queued: &QueuedRequest) -> bool {
-        let decide = |request: &Request<'_>| {
-            let admission = self.cluster.admission_for(request);
+    /// Where a queued request would go now.
+    fn route_queued(&self, queued: &QueuedRequest) -> RouteDecision {
+        queued.request.with(|request| {
+            let (admission, traits) = (self.cluster.admission_for(request), request.traits());
             match queued.reply_to.peer() {
-                Some(_) => admission.route_peer_request(
-                    queued.vnode,
-                    &request.traits(),
-                    forward_reason(queued.mode),
-                ),
-                None => admission.route_client_request(queued.vnode, &request.traits()),
+                Some(_) => {
+                    admission.route_peer_request(queued.vnode, &traits, forward_reason(queued.mode))
+                }
+                None => admission.route_client_request(queued.vnode, &traits),
             }
-        };
-        queued.request.with(|request| decide(request))
-            == RouteDecision::Rejected(AdmissionError::CoordinatorReconnecting)
+        })
     }
 
     /// Runs the requests whose coordinator is known again, then those that arrive meanwhile.
@@ -201,7 +197,9 @@ impl Executor {
                 let mut queued = self.standby.queue.lock();
                 let all = mem::take(&mut *queued).into_iter();
                 let keeps = |queued: &QueuedRequest| {
-                    queued.deadline > batch.now && self.is_still_waiting(queued)
+                    queued.deadline > batch.now
+                        && self.route_queued(queued)
+                            == RouteDecision::Rejected(AdmissionError::CoordinatorReconnecting)
                 };
                 let (still, ready) = all.partition(keeps);
                 *queued = still;
@@ -373,41 +371,26 @@ impl Executor {
     }
 
     fn run_queued(&self, batch: &mut Batch, queued: QueuedRequest) {
-        let QueuedRequest { request, vnode, mode, reply_to, .. } = queued;
-        let mut reply = Reply::new(request.protocol);
-        batch.origin = reply_to.peer();
-        let caller = RequestOrigin::of(&reply_to);
-        let mut reply_to = Some(reply_to);
-        let take = || reply_to.take().expect("the reply target is taken once");
-        let run_now = |batch: &mut Batch, request: &Request<'_>| {
-            let admission = self.cluster.admission_for(request);
-            let task = VnodeRequest { request, vnode };
-            if batch.origin.is_some() {
-                return match admission.route_peer_request(
-                    vnode,
-                    &request.traits(),
-                    forward_reason(mode),
-                ) {
+        let (caller, vnode, mode) =
+            (RequestOrigin::of(&queued.reply_to), queued.vnode, queued.mode);
+        let decision = self.route_queued(&queued);
+        batch.origin = queued.reply_to.peer();
+        run_detached(batch, queued.request.protocol, queued.reply_to, |batch, out, take| {
+            queued.request.with(|request| {
+                let task = VnodeRequest { request, vnode };
+                with_caller(batch, caller.as_ref(), |batch| match decision {
                     // It has waited long enough, so do not queue it again.
-                    RouteDecision::Rejected(error) => self.reject(&mut reply, error),
-                    _ => self.serve_peer(batch, task, mode, &mut reply, take),
-                };
-            }
-            match admission.route_client_request(vnode, &request.traits()) {
-                RouteDecision::Local => self.coordinate(batch, task, &mut reply, take),
-                RouteDecision::Forward { to, is_fallback: false } => {
-                    self.forward(batch, request, Some(vnode), to, mode, take)
-                }
-                RouteDecision::Rejected(error) => self.reject(&mut reply, error),
-                _ => self.execute_at(batch, task, mode, &mut reply, take),
-            }
-        };
-        let outcome = request
-            .with(|request| with_caller(batch, caller.as_ref(), |batch| run_now(batch, request)));
+                    RouteDecision::Rejected(error) => self.reject(out, error),
+                    _ if batch.origin.is_some() => self.serve_peer(batch, task, mode, out, take),
+                    RouteDecision::Local => self.coordinate(batch, task, out, take),
+                    RouteDecision::Forward { to, is_fallback: false } => {
+                        self.forward(batch, request, Some(vnode), to, mode, take)
+                    }
+                    _ => self.execute_at(batch, task, mode, out, take),
+                })
+            })
+        });
         batch.origin = None;
-        if let (RequestOutcome::Replied(status), Some(reply_to)) = (outcome, reply_to) {
-            batch.complete(reply_to, status, ReplyBytes::from_slice(&reply.bytes));
-        }
     }
 
     /// Waits until the writes of all batches started so far are in the replication streams.

@@ -35,17 +35,18 @@ use crate::base::time::UnixMs;
 use crate::command::spec::ExecKind;
 use crate::command::spec::handler::AdminCommand;
 use crate::metrics::counters::Metrics;
+use crate::resp::reply::{Protocol, Reply};
 use crate::ring::slot::slot_of;
 
 use super::cluster::Cluster;
-use super::common::Request;
-use super::common::batch::Batch;
+use super::common::batch::{Batch, ReplyTo};
 use super::common::blocked_clients::BlockedClients;
 use super::common::expired_events::ExpiredEvents;
 use super::common::function_cache::FunctionCache;
 use super::common::grace_period::GracePeriods;
-use super::common::reply_queue::ReplyQueue;
+use super::common::reply_queue::{ReplyBytes, ReplyQueue};
 use super::common::script_cache::ScriptCache;
+use super::common::{Request, RequestOutcome};
 use super::engine::Engine;
 use super::pubsub::PubSub;
 use super::replication::Replication;
@@ -214,5 +215,22 @@ impl Executor {
             }
             _ => self.timeout_ms(size),
         }
+    }
+}
+
+/// Runs a request that was put aside with its `reply_to`, and delivers the reply unless `run` takes
+/// `reply_to` to reply later.
+fn run_detached(
+    batch: &mut Batch,
+    protocol: Protocol,
+    reply_to: ReplyTo,
+    run: impl FnOnce(&mut Batch, &mut Reply, &mut dyn FnMut() -> ReplyTo) -> RequestOutcome,
+) {
+    let (mut out, mut reply_to) = (Reply::new(protocol), Some(reply_to));
+    let mut take = || reply_to.take().expect("the reply target is taken once");
+    if let (RequestOutcome::Replied(status), Some(reply_to)) =
+        (run(batch, &mut out, &mut take), reply_to)
+    {
+        batch.complete(reply_to, status, ReplyBytes::from_slice(&out.bytes));
     }
 }

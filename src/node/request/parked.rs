@@ -28,17 +28,15 @@ use smallvec::SmallVec;
 use crate::base::id::VnodeId;
 use crate::command::spec::{ExecKind, Spec};
 use crate::node::common::batch::{Batch, ReplyTo};
-use crate::node::common::reply_queue::ReplyBytes;
 use crate::node::common::{
     ColdKeys, OwnedRequest, Request, RequestOutcome, VnodeRequest, keys_of, reply_error,
 };
 use crate::node::pubsub::monitor::RequestOrigin;
 use crate::node::replication::backpressure::CapacityWait;
-use crate::peer::message::FwdStatus;
 use crate::resp::reply::Reply;
 
-use super::Executor;
 use super::txn::busy_script::BusyStatus;
+use super::{Executor, run_detached};
 
 /// A parked request.
 #[derive(Debug)]
@@ -287,49 +285,32 @@ impl Executor {
     }
 
     fn run_parked(&self, batch: &mut Batch, parked: &ParkedRequest) {
-        let vnode = parked.vnode;
-        let mut reply = Reply::new(parked.request.protocol);
-        let mut reply_to = parked.reply_to.lock().take();
-        if let Some(busy) = *parked.busy_error.lock() {
-            reply.error(busy);
-            return self.complete_parked(batch, reply_to, FwdStatus::NotRun, &reply);
-        }
-        loop {
-            let cold = std::mem::take(&mut *parked.cold_keys.lock());
-            if let Err(why) = self.engine.load_blocking(batch, &cold) {
-                reply.error(format!("ERR the value is on disk and cannot be read: {why}"));
-                break;
+        let Some(reply_to) = parked.reply_to.lock().take() else { return };
+        let origin = RequestOrigin::of(&reply_to);
+        run_detached(batch, parked.request.protocol, reply_to, |batch, out, take| {
+            if let Some(busy) = *parked.busy_error.lock() {
+                return reply_error(out, busy);
             }
-            let origin = reply_to.as_ref().and_then(RequestOrigin::of);
-            let ran = parked.request.with(|request| {
-                let take = || reply_to.take().expect("the reply target is taken once");
-                let task = VnodeRequest { request, vnode };
-                self.run_timed(batch, origin.as_ref(), request, |batch| {
-                    self.run_resumed(batch, task, &mut reply, take)
-                })
-            });
-            match ran {
-                Ok(RequestOutcome::Pending) => return,
-                Ok(RequestOutcome::Replied(status)) => {
-                    return self.complete_parked(batch, reply_to, status, &reply);
+            let mut cold = std::mem::take(&mut *parked.cold_keys.lock());
+            loop {
+                if let Err(why) = self.engine.load_blocking(batch, &cold) {
+                    return reply_error(
+                        out,
+                        format!("ERR the value is on disk and cannot be read: {why}"),
+                    );
                 }
-                // The value was spilled again, or the command needs more keys than it first
-                // touched.
-                Err(cold) => *parked.cold_keys.lock() = cold,
+                let ran = parked.request.with(|request| {
+                    let task = VnodeRequest { request, vnode: parked.vnode };
+                    self.run_timed(batch, origin.as_ref(), request, |batch| {
+                        self.run_resumed(batch, task, out, &mut *take)
+                    })
+                });
+                match ran {
+                    Ok(outcome) => return outcome,
+                    // The value was spilled again, or the command needs further keys.
+                    Err(more) => cold = more,
+                }
             }
-        }
-        self.complete_parked(batch, reply_to, FwdStatus::NotRun, &reply);
-    }
-
-    fn complete_parked(
-        &self,
-        batch: &mut Batch,
-        reply_to: Option<ReplyTo>,
-        status: FwdStatus,
-        reply: &Reply,
-    ) {
-        if let Some(reply_to) = reply_to {
-            batch.complete(reply_to, status, ReplyBytes::from_slice(&reply.bytes));
-        }
+        });
     }
 }

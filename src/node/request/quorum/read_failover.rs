@@ -16,15 +16,15 @@ use crate::command::spec::flags::Flag;
 use crate::coordinator::quorum::QuorumOverride;
 use crate::node::common::batch::{Batch, ReplyTo};
 use crate::node::common::forwarded_request::{ForwardedRequest, ReadRetry};
-use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
+use crate::node::common::reply_queue::ReplyQueue;
 use crate::node::common::slab::SlabKey;
 use crate::node::common::{Request, RequestOutcome, VnodeRequest};
 use crate::peer::message::{ForwardMode, ForwardOptions};
 use crate::resp::reply::Reply;
 use crate::resp::scanner::RequestScanner;
 
-use crate::node::request::Executor;
 use crate::node::request::forward::{options_of, protocol_of, with_decoded};
+use crate::node::request::{Executor, run_detached};
 
 impl Executor {
     /// Saves what another node needs to rerun a forwarded read. The encoded request is in the
@@ -77,7 +77,7 @@ impl Executor {
         for ForwardedRequest { reply_to, retry, .. } in stuck {
             let retry = retry.expect("only retryable reads were selected");
             self.metrics.quorum_slow.bump();
-            self.rerun_read(batch, reply_to, &retry, |batch, task, out, take| {
+            rerun_read(batch, reply_to, &retry, |batch, task, out, take| {
                 match self.cluster.admission(retry.quorum).failover_reader(retry.vnode) {
                     Some(peer) if peer != self.cluster.routes.me() => {
                         let vnode = Some(retry.vnode);
@@ -132,36 +132,31 @@ impl Executor {
         lost.sort_by_key(reply_position);
         for ForwardedRequest { reply_to, retry, .. } in lost {
             let retry = retry.expect("only retryable reads were selected");
-            self.rerun_read(batch, reply_to, &retry, |batch, task, out, take| {
+            rerun_read(batch, reply_to, &retry, |batch, task, out, take| {
                 self.execute_at(batch, task, retry.options.mode, out, take)
             });
         }
     }
+}
 
-    fn rerun_read(
-        &self,
-        batch: &mut Batch,
-        reply_to: ReplyTo,
-        retry: &ReadRetry,
-        run_task: impl FnOnce(
-            &mut Batch,
-            VnodeRequest<'_, '_>,
-            &mut Reply,
-            &mut dyn FnMut() -> ReplyTo,
-        ) -> RequestOutcome,
-    ) {
-        let mut out = Reply::new(protocol_of(retry.options));
-        let mut reply_to = Some(reply_to);
-        let mut take = || reply_to.take().expect("the reply target is taken once");
+/// Decodes a forwarded read, and has `run_task` run it or forward it again.
+fn rerun_read(
+    batch: &mut Batch,
+    reply_to: ReplyTo,
+    retry: &ReadRetry,
+    run_task: impl FnOnce(
+        &mut Batch,
+        VnodeRequest<'_, '_>,
+        &mut Reply,
+        &mut dyn FnMut() -> ReplyTo,
+    ) -> RequestOutcome,
+) {
+    run_detached(batch, protocol_of(retry.options), reply_to, |batch, out, take| {
         let scanner = &mut RequestScanner::new();
-        let outcome =
-            with_decoded(scanner, &retry.request, retry.options, &mut out, |request, out| {
-                run_task(batch, VnodeRequest { request, vnode: retry.vnode }, out, &mut take)
-            });
-        if let (RequestOutcome::Replied(status), Some(reply_to)) = (outcome, reply_to) {
-            batch.complete(reply_to, status, ReplyBytes::from_slice(&out.bytes));
-        }
-    }
+        with_decoded(scanner, &retry.request, retry.options, out, |request, out| {
+            run_task(batch, VnodeRequest { request, vnode: retry.vnode }, out, take)
+        })
+    });
 }
 
 /// Sort key: the order in which the client sent the requests.

@@ -19,23 +19,15 @@ use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::{AtomicCommand, FanOutCommand};
 use crate::command::txn::specs;
 use crate::node::common::batch::{Batch, ReplyTo};
-use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
+use crate::node::common::reply_queue::ReplyQueue;
 use crate::node::common::script_cache::{PeerLookup, PeerReplies};
 use crate::node::common::{OwnedRequest, Request, RequestOutcome, reply_error};
-use crate::peer::message::FwdStatus;
-use crate::resp::reply::{Protocol, Reply};
+use crate::resp::reply::Reply;
 
-use crate::node::request::Executor;
+use crate::node::request::{Executor, run_detached};
 
 /// Interval between checks whether a script has released the requested vnodes.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// Encodes an error reply.
-pub(in crate::node::request) fn error_reply(text: &str) -> ReplyBytes {
-    let mut reply = Reply::new(Protocol::Resp2);
-    reply.error(text);
-    ReplyBytes::from_slice(&reply.bytes)
-}
 
 /// The error when no script is running for long.
 pub const NOT_BUSY_ERROR: &str = "NOTBUSY No scripts in execution right now.";
@@ -275,10 +267,11 @@ impl Executor {
             let busy = node.wait_for_busy_scripts(blocker, reply_to.peer().is_some()).await;
             let mut batch = node.batch();
             node.begin(&mut batch);
-            match busy {
-                Some(busy) => batch.complete(reply_to, FwdStatus::NotRun, error_reply(busy)),
-                None => node.run_deferred_fan_out(&mut batch, &owned, kind, &vnodes, reply_to),
-            }
+            run_detached(&mut batch, owned.protocol, reply_to, |batch, out, take| match busy {
+                Some(busy) => reply_error(out, busy),
+                None => owned
+                    .with(|request| node.run_vnode_part(batch, request, kind, &vnodes, out, take)),
+            });
             // On failure, the requester is answered at its deadline.
             let _ = node.commit_batch(&mut batch).await;
         });
@@ -301,23 +294,5 @@ impl Executor {
             sleep(POLL_INTERVAL).await;
         }
         None
-    }
-
-    fn run_deferred_fan_out(
-        &self,
-        batch: &mut Batch,
-        owned: &OwnedRequest,
-        kind: FanOutCommand,
-        vnodes: &[VnodeId],
-        reply_to: ReplyTo,
-    ) {
-        let (mut out, mut reply_to) = (Reply::new(owned.protocol), Some(reply_to));
-        let outcome = owned.with(|request| {
-            let take = || reply_to.take().expect("the reply target is taken once");
-            self.run_vnode_part(batch, request, kind, vnodes, &mut out, take)
-        });
-        if let (RequestOutcome::Replied(status), Some(reply_to)) = (outcome, reply_to) {
-            batch.complete(reply_to, status, ReplyBytes::from_slice(&out.bytes));
-        }
     }
 }
