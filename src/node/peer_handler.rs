@@ -190,7 +190,7 @@ impl PeerHandler for NodePeerHandler {
         node.check_fenced();
         let mut batch = node.executor.batch();
         node.executor.begin(&mut batch);
-        node.executor.drop_blocked_of_peer(index);
+        node.executor.blocked.drop_blocked_of_peer(index);
         node.executor.on_stream_lost(&mut batch, index);
         node.executor.on_operations_link_lost(&mut batch, index);
         node.executor.on_stepped_back(&mut batch, index);
@@ -434,10 +434,10 @@ impl Node {
             }
             Message::FwdReply { id, status, reply } => {
                 self.cluster.routes.set_slow(peer, false);
-                self.executor.on_forward_reply(batch, id, status, reply);
+                self.executor.inflight.on_forward_reply(batch, id, status, reply);
             }
             Message::FwdCancel { id, reason } => {
-                self.executor.on_forward_end(batch, peer, id, reason)
+                self.executor.blocked.on_forward_end(batch, peer, id, reason)
             }
             Message::Check { id, vnode, flags, digest, key } => {
                 self.answer_check(batch, peer, id, vnode, flags, digest, key);
@@ -499,7 +499,7 @@ impl Node {
             Message::Topology { body } => self.on_topology_message(peer, body),
             Message::Meta { body } => self.on_meta_message(peer, body),
             Message::Publish { kind, channel, text } => {
-                let by = self.executor.client_of_forward(batch, text);
+                let by = self.executor.inflight.client_of_forward(batch, text);
                 self.pubsub.on_peer_publish(batch, (kind, channel, text), by.as_ref());
             }
             // Handled inside the link layer.

@@ -14,7 +14,7 @@ use crate::coordinator::blocked_queue::{
 use crate::peer::message::FwdStatus;
 
 use super::OwnedRequest;
-use super::batch::ReplyTo;
+use super::batch::{Batch, ReplyTo};
 use super::reply_queue::{ReplyBytes, ReplyQueue};
 use super::slab::SlabKey;
 
@@ -67,11 +67,6 @@ impl BlockedClients {
         self.count.load(Ordering::Relaxed) > 0
     }
 
-    /// Signals a change of `key`. Returns whether a request is blocked on it.
-    pub(in crate::node) fn signal_key(&self, key: &[u8]) -> bool {
-        self.table.lock().waits.on_key_changed(key)
-    }
-
     pub(in crate::node) fn any_at(&self, keys: &[&[u8]]) -> bool {
         self.any() && {
             let table = self.table.lock();
@@ -114,11 +109,7 @@ impl BlockedClients {
     }
 
     /// Updates the index and count after a request was removed.
-    pub(in crate::node) fn on_removed(
-        &self,
-        table: &mut BlockedTable,
-        left: &RemovedWaiter<BlockedClient>,
-    ) {
+    fn on_removed(&self, table: &mut BlockedTable, left: &RemovedWaiter<BlockedClient>) {
         if let ReplyTo::Peer { peer, id } = left.payload.reply_to
             && table.forwarded.get(&(peer, id)) == Some(&left.id)
         {
@@ -182,6 +173,70 @@ impl BlockedClients {
         let mut table = self.table.lock();
         let left = table.waits.unblock(id, ending)?;
         Some(self.end_with(&mut table, left, ending))
+    }
+
+    /// Removes from the queues a served request that only awaits acknowledgements, so that the next
+    /// one can run. Returns whether the batch's last write was such a request.
+    pub(in crate::node) fn release_served(&self, batch: &mut Batch) -> bool {
+        let Some(written) = batch.pending_writes.last_mut() else { return false };
+        let ReplyTo::Blocked { id, .. } = written.reply_to else { return false };
+        let mut table = self.table.lock();
+        let Some(left) = table.waits.remove(id) else { return false };
+        self.on_removed(&mut table, &left);
+        if let Some(replies) = session_of(&left.payload.reply_to) {
+            replies.clear_blocked();
+        }
+        written.reply_to = left.payload.reply_to;
+        batch.ready_keys.extend(left.keys);
+        true
+    }
+
+    /// Marks changed keys as ready for the clients blocked on them.
+    pub(in crate::node) fn signal_changed_keys<'k>(
+        &self,
+        batch: &mut Batch,
+        keys: impl IntoIterator<Item = &'k [u8]>,
+    ) {
+        for key in keys {
+            if self.table.lock().waits.on_key_changed(key) {
+                batch.ready_keys.push_back(key.to_vec());
+            }
+        }
+    }
+
+    /// Handles a peer's request to end a blocking command that it forwarded.
+    pub(in crate::node) fn on_forward_end(
+        &self,
+        batch: &mut Batch,
+        peer: MemberIndex,
+        id: u64,
+        ending: u8,
+    ) {
+        let wait = {
+            let mut table = self.table.lock();
+            table.released.remove(&(peer, id));
+            table.forwarded.get(&(peer, id)).copied()
+        };
+        // If it was served meanwhile, the reply is in transit; if it has not arrived yet, this
+        // message is repeated.
+        if let (Some(wait), Some(ending)) = (wait, UnblockReason::from_code(ending))
+            && let Some((reply_to, reply)) = self.end(wait, ending)
+        {
+            batch.complete(reply_to, FwdStatus::Ok, reply);
+        }
+    }
+
+    /// Drops the requests blocked here for clients of `peer`, whose link has closed.
+    pub(in crate::node) fn drop_blocked_of_peer(&self, peer: MemberIndex) {
+        let from_peer = |blocked: &BlockedClient| match blocked.reply_to {
+            ReplyTo::Peer { peer: origin, .. } => origin == peer,
+            _ => false,
+        };
+        let lost = self.table.lock().waits.ids_where(from_peer);
+        for id in lost {
+            // A request that is running is either served or removed when it finds nothing.
+            self.end(id, UnblockReason::Disconnected);
+        }
     }
 
     /// Removes the blocked requests that are not running and match `predicate`.

@@ -101,7 +101,7 @@ impl Executor {
             && !routes.is_moving()
             && !request.spec.flags.has(Flag::Blocking)
             && !self.must_queue(request)
-            && !self.has_queued_requests(vnode)
+            && !self.handover.has_queued_requests(vnode)
             && !self.replication.must_throttle_write(request, vnode);
         let plan = runs_now.then(|| self.admit(request, vnode, now).ok())??;
         let is_direct = plan.fallbacks.is_empty() && !plan.needs_quorum_round(request.writes());
@@ -151,7 +151,7 @@ impl Executor {
         (permit.allows_writes || !request.writes())
             && (permit.allows_growth || !request.spec.flags.has(Flag::Denyoom))
             && self.parked.is_idle()
-            && !self.has_queued_requests(vnode)
+            && !self.handover.has_queued_requests(vnode)
             && !self.cluster.unsettled.contains(vnode)
             && self.cluster.quorum_for(request) == permit.quorum
     }

@@ -28,7 +28,7 @@ use crate::base::time::UnixMs;
 use crate::command::args::blocking::{awaited_keys, awaited_kind, is_null_reply};
 use crate::coordinator::blocked_queue::UnblockReason;
 use crate::node::common::batch::{Batch, ReplyTo};
-use crate::node::common::blocked_clients::{BlockedAt, BlockedClient, session_of};
+use crate::node::common::blocked_clients::{BlockedAt, BlockedClient};
 use crate::node::common::forwarded_request::{ForwardedRequest, RemoteBlock, RerouteTime};
 use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
 use crate::node::common::slab::SlabKey;
@@ -37,6 +37,7 @@ use crate::peer::message::{FwdStatus, Message};
 use crate::resp::reply::{Protocol, Reply};
 use crate::value::view::KeyReader;
 
+use super::inflight::Inflight;
 use super::invoke::run_keyless;
 use super::slowlog::with_caller;
 use super::{Executor, run_detached};
@@ -77,7 +78,7 @@ impl Executor {
             let runs = || ReplyTo::Blocked { blocked: self.blocked.clone(), id: enter(true).0 };
             match self.coordinate_now(batch, task, out, runs) {
                 RequestOutcome::Pending => {
-                    self.release_served(batch);
+                    self.blocked.release_served(batch);
                     return RequestOutcome::Pending;
                 }
                 RequestOutcome::Replied(FwdStatus::Ok) if is_null_reply(&out.bytes[mark..]) => {}
@@ -113,35 +114,6 @@ impl Executor {
         keys.iter().find_map(|key| kind_of(key)).is_some_and(|kind| kind != wanted)
     }
 
-    /// Removes from the queues a served request that only awaits acknowledgements, so that the next
-    /// one can run. Returns whether the batch's last write was such a request.
-    fn release_served(&self, batch: &mut Batch) -> bool {
-        let Some(written) = batch.pending_writes.last_mut() else { return false };
-        let ReplyTo::Blocked { id, .. } = written.reply_to else { return false };
-        let mut table = self.blocked.table.lock();
-        let Some(left) = table.waits.remove(id) else { return false };
-        self.blocked.on_removed(&mut table, &left);
-        if let Some(replies) = session_of(&left.payload.reply_to) {
-            replies.clear_blocked();
-        }
-        written.reply_to = left.payload.reply_to;
-        batch.ready_keys.extend(left.keys);
-        true
-    }
-
-    /// Marks changed keys as ready for the clients blocked on them.
-    pub(super) fn signal_changed_keys<'k>(
-        &self,
-        batch: &mut Batch,
-        keys: impl IntoIterator<Item = &'k [u8]>,
-    ) {
-        for key in keys {
-            if self.blocked.signal_key(key) {
-                batch.ready_keys.push_back(key.to_vec());
-            }
-        }
-    }
-
     /// Serves the clients blocked on changed keys. Runs after every command, so that its client's
     /// next command sees their effects.
     pub(in crate::node) fn serve_blocked_clients(&self, batch: &mut Batch) {
@@ -175,7 +147,7 @@ impl Executor {
                 self.coordinate_now(batch, VnodeRequest { request, vnode }, &mut out, reply_to)
             });
             match outcome {
-                RequestOutcome::Pending if self.release_served(batch) => {}
+                RequestOutcome::Pending if self.blocked.release_served(batch) => {}
                 RequestOutcome::Pending => return,
                 RequestOutcome::Replied(status) => {
                     let reply = ReplyBytes::from_slice(&out.bytes);
@@ -207,116 +179,20 @@ impl Executor {
                     batch.complete(reply_to, FwdStatus::Ok, reply);
                 }
             }
-            BlockedAt::Remote(key) => self.unblock_remote(&mut batch, key, ending),
-            BlockedAt::Queued => self.unblock_queued(&mut batch, replies, ending),
+            BlockedAt::Remote(key) => {
+                let deadline = self.deadline(batch.now, 0);
+                self.inflight.unblock_remote(&mut batch, key, ending, deadline)
+            }
+            BlockedAt::Queued => self.handover.unblock_queued(&mut batch, replies, ending),
         }
         self.flush(&mut batch);
         true
     }
 
-    fn unblock_remote(&self, batch: &mut Batch, key: SlabKey, ending: UnblockReason) {
-        let deadline = self.deadline(batch.now, 0);
-        let mut forwards = self.inflight.forwards.lock();
-        let Some(forward) = forwards.find(key) else { return };
-        let peer = forward.peer;
-        let Some(remote) = &forward.remote_block else { return };
-        if remote.is_at_peer() {
-            forward.end(ending, deadline);
-            drop(forwards);
-            let message = Message::FwdCancel { id: key.number(), reason: ending.code() };
-            batch.to(peer).send(&message);
-        } else if let Some(forward) = forwards.remove(key) {
-            drop(forwards);
-            reply_unblocked_remote(
-                batch,
-                forward.reply_to,
-                forward.remote_block.as_deref(),
-                ending,
-            );
-        }
-    }
-
-    /// Handles a coordinator's reply that it has not served a forwarded request and will not.
-    pub(super) fn on_forward_unserved(&self, batch: &mut Batch, key: SlabKey) {
-        let mut forwards = self.inflight.forwards.lock();
-        let Some(forward) = forwards.find(key) else { return };
-        let known =
-            Message::FwdCancel { id: key.number(), reason: UnblockReason::Disconnected.code() };
-        batch.to(forward.peer).send(&known);
-        let Some(remote) = &mut forward.remote_block else { return };
-        match remote.ending {
-            None => {
-                remote.unserved = Some(RerouteTime::Soon);
-                forward.deadline = FOREVER;
-            }
-            Some(ending) => {
-                if let Some(forward) = forwards.remove(key) {
-                    drop(forwards);
-                    reply_unblocked_remote(
-                        batch,
-                        forward.reply_to,
-                        forward.remote_block.as_deref(),
-                        ending,
-                    );
-                }
-            }
-        }
-    }
-
-    /// Requeues the requests that were blocked on a lost `peer` for the next coordinator, as a
-    /// client would retry after a broken connection.
-    pub(super) fn requeue_remote_blocks(&self, peer: MemberIndex) {
-        let mut forwards = self.inflight.forwards.lock();
-        let waits = |forward: &ForwardedRequest| {
-            let remote = forward.remote_block.as_ref();
-            forward.is_at(peer) && remote.is_some_and(|remote| remote.ending.is_none())
-        };
-        for key in forwards.keys_where(waits) {
-            if let Some(forward) = forwards.find(key)
-                && let Some(remote) = &mut forward.remote_block
-            {
-                remote.unserved = Some(RerouteTime::Soon);
-                forward.deadline = FOREVER;
-            }
-        }
-    }
-
-    /// Handles a peer's request to end a blocking command that it forwarded.
-    pub(in crate::node) fn on_forward_end(
-        &self,
-        batch: &mut Batch,
-        peer: MemberIndex,
-        id: u64,
-        ending: u8,
-    ) {
-        let wait = {
-            let mut table = self.blocked.table.lock();
-            table.released.remove(&(peer, id));
-            table.forwarded.get(&(peer, id)).copied()
-        };
-        // If it was served meanwhile, the reply is in transit; if it has not arrived yet, this
-        // message is repeated.
-        if let (Some(wait), Some(ending)) = (wait, UnblockReason::from_code(ending))
-            && let Some((reply_to, reply)) = self.blocked.end(wait, ending)
-        {
-            batch.complete(reply_to, FwdStatus::Ok, reply);
-        }
-    }
-
-    /// Drops the requests blocked here for clients of `peer`, whose link has closed.
-    pub(in crate::node) fn drop_blocked_of_peer(&self, peer: MemberIndex) {
-        let from_peer = |blocked: &BlockedClient| matches!(blocked.reply_to, ReplyTo::Peer { peer: p, .. } if p == peer);
-        let lost = self.blocked.table.lock().waits.ids_where(from_peer);
-        for id in lost {
-            // A request that is running is either served or removed when it finds nothing.
-            self.blocked.end(id, UnblockReason::Disconnected);
-        }
-    }
-
     /// Periodic work: resends endings that peers may have missed, reroutes requests blocked on the
     /// wrong node, and retries reads whose coordinator is lost.
     pub(in crate::node) fn poll_blocked(&self, batch: &mut Batch) {
-        self.resend_endings(batch);
+        self.inflight.resend_endings(batch);
         self.retry_unserved(batch);
         self.retry_lost_reads(batch);
         if self.blocked.any() {
@@ -324,42 +200,9 @@ impl Executor {
         }
     }
 
-    /// An ending that overtook its request had no effect, so it is repeated until there is a reply.
-    fn resend_endings(&self, batch: &mut Batch) {
-        let mut forwards = self.inflight.forwards.lock();
-        let ended = forwards.keys_where(|forward| {
-            let ended = |remote: &RemoteBlock| remote.ending.is_some() && remote.is_at_peer();
-            forward.remote_block.as_deref().is_some_and(ended)
-        });
-        for key in ended {
-            let Some(forward) = forwards.find(key) else { continue };
-            let ending = forward.remote_block.as_ref().and_then(|remote| remote.ending);
-            let Some(ending) = ending else { continue };
-            let message = Message::FwdCancel { id: key.number(), reason: ending.code() };
-            batch.to(forward.peer).send(&message);
-        }
-    }
-
     /// Routes again the requests that another node has not served.
     fn retry_unserved(&self, batch: &mut Batch) {
-        let due: Vec<_> = {
-            let mut forwards = self.inflight.forwards.lock();
-            let unserved = |forward: &ForwardedRequest| {
-                forward.remote_block.as_ref().is_some_and(|remote| !remote.is_at_peer())
-            };
-            let mut due = Vec::new();
-            for key in forwards.keys_where(unserved) {
-                let Some(remote) = forwards.find(key).and_then(|f| f.remote_block.as_mut()) else {
-                    continue;
-                };
-                match remote.unserved {
-                    Some(RerouteTime::Soon) => remote.unserved = Some(RerouteTime::Now),
-                    _ => due.extend(forwards.remove(key)),
-                }
-            }
-            due
-        };
-        for forward in due {
+        for forward in self.inflight.take_unserved() {
             if let Some(remote) = forward.remote_block {
                 self.execute_again(batch, &remote.request, forward.reply_to);
             }
@@ -408,6 +251,116 @@ impl Executor {
         while !self.blocked.table.lock().released.is_empty() && Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
+    }
+}
+
+/// Blocking requests that this node has forwarded.
+impl Inflight {
+    fn unblock_remote(
+        &self,
+        batch: &mut Batch,
+        key: SlabKey,
+        ending: UnblockReason,
+        deadline: UnixMs,
+    ) {
+        let mut forwards = self.forwards.lock();
+        let Some(forward) = forwards.find(key) else { return };
+        let peer = forward.peer;
+        let Some(remote) = &forward.remote_block else { return };
+        if remote.is_at_peer() {
+            forward.end(ending, deadline);
+            drop(forwards);
+            let message = Message::FwdCancel { id: key.number(), reason: ending.code() };
+            batch.to(peer).send(&message);
+        } else if let Some(forward) = forwards.remove(key) {
+            drop(forwards);
+            reply_unblocked_remote(
+                batch,
+                forward.reply_to,
+                forward.remote_block.as_deref(),
+                ending,
+            );
+        }
+    }
+
+    /// Handles a coordinator's reply that it has not served a forwarded request and will not.
+    pub(super) fn on_forward_unserved(&self, batch: &mut Batch, key: SlabKey) {
+        let mut forwards = self.forwards.lock();
+        let Some(forward) = forwards.find(key) else { return };
+        let known =
+            Message::FwdCancel { id: key.number(), reason: UnblockReason::Disconnected.code() };
+        batch.to(forward.peer).send(&known);
+        let Some(remote) = &mut forward.remote_block else { return };
+        match remote.ending {
+            None => {
+                remote.unserved = Some(RerouteTime::Soon);
+                forward.deadline = FOREVER;
+            }
+            Some(ending) => {
+                if let Some(forward) = forwards.remove(key) {
+                    drop(forwards);
+                    reply_unblocked_remote(
+                        batch,
+                        forward.reply_to,
+                        forward.remote_block.as_deref(),
+                        ending,
+                    );
+                }
+            }
+        }
+    }
+
+    /// Requeues the requests that were blocked on a lost `peer` for the next coordinator, as a
+    /// client would retry after a broken connection.
+    pub(super) fn requeue_remote_blocks(&self, peer: MemberIndex) {
+        let mut forwards = self.forwards.lock();
+        let waits = |forward: &ForwardedRequest| {
+            let remote = forward.remote_block.as_ref();
+            forward.is_at(peer) && remote.is_some_and(|remote| remote.ending.is_none())
+        };
+        for key in forwards.keys_where(waits) {
+            if let Some(forward) = forwards.find(key)
+                && let Some(remote) = &mut forward.remote_block
+            {
+                remote.unserved = Some(RerouteTime::Soon);
+                forward.deadline = FOREVER;
+            }
+        }
+    }
+
+    /// An ending that overtook its request had no effect, so it is repeated until there is a reply.
+    fn resend_endings(&self, batch: &mut Batch) {
+        let mut forwards = self.forwards.lock();
+        let ended = forwards.keys_where(|forward| {
+            let ended = |remote: &RemoteBlock| remote.ending.is_some() && remote.is_at_peer();
+            forward.remote_block.as_deref().is_some_and(ended)
+        });
+        for key in ended {
+            let Some(forward) = forwards.find(key) else { continue };
+            let ending = forward.remote_block.as_ref().and_then(|remote| remote.ending);
+            let Some(ending) = ending else { continue };
+            let message = Message::FwdCancel { id: key.number(), reason: ending.code() };
+            batch.to(forward.peer).send(&message);
+        }
+    }
+
+    /// Removes the unserved requests that are due for rerouting.
+    fn take_unserved(&self) -> Vec<ForwardedRequest> {
+        let mut forwards = self.forwards.lock();
+        let unserved = |forward: &ForwardedRequest| {
+            forward.remote_block.as_ref().is_some_and(|remote| !remote.is_at_peer())
+        };
+        let mut due = Vec::new();
+        for key in forwards.keys_where(unserved) {
+            let Some(remote) = forwards.find(key).and_then(|f| f.remote_block.as_mut()) else {
+                continue;
+            };
+            match remote.unserved {
+                Some(RerouteTime::Soon) => remote.unserved = Some(RerouteTime::Now),
+                _ => due.extend(forwards.remove(key)),
+            }
+        }
+        due
     }
 }
 

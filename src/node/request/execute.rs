@@ -114,7 +114,7 @@ impl Executor {
                     || matches!(
                         decision,
                         RouteDecision::Local | RouteDecision::Forward { is_fallback: false, .. }
-                    ) && self.has_queued_requests(vnode) =>
+                    ) && self.handover.has_queued_requests(vnode) =>
             {
                 self.queue_for_coordinator(batch, task, mode, reply_to())
             }
@@ -297,7 +297,7 @@ impl Executor {
         if !cold.is_empty() {
             return Err(cold);
         }
-        self.signal_changed_keys(batch, changed.iter().map(Vec::as_slice));
+        self.blocked.signal_changed_keys(batch, changed.iter().map(Vec::as_slice));
         self.engine.require_commit(batch, vnode);
         Ok(())
     }

@@ -56,7 +56,7 @@ struct QueuedRequest {
 
 /// The requests that wait for a coordinator handover.
 #[derive(Debug, Default)]
-pub(super) struct HandoverQueue {
+pub(in crate::node) struct HandoverQueue {
     /// In arrival order.
     queue: Mutex<VecDeque<QueuedRequest>>,
     /// The vnodes with requests that wait for an unreachable coordinator. Locked after `queue`.
@@ -76,6 +76,38 @@ const fn forward_reason(mode: ForwardMode) -> ForwardReason {
     }
 }
 
+impl HandoverQueue {
+    /// Ends a connection's blocking command that is queued here.
+    pub(super) fn unblock_queued(&self, batch: &mut Batch, of: &ReplyQueue, ending: UnblockReason) {
+        let mut queued = self.queue.lock();
+        let is_it = |queued: &QueuedRequest| {
+            queued.request.spec.flags.has(Flag::Blocking)
+                && session_of(&queued.reply_to).is_some_and(|replies| ptr::eq(&*replies, of))
+        };
+        // If it is in transit, it sees the ending at its next stop.
+        if let Some(queued) = queued.iter().position(is_it).and_then(|index| queued.remove(index)) {
+            reply_unblocked(batch, queued.reply_to, queued.request.protocol, ending);
+        }
+    }
+
+    /// Whether earlier requests for `vnode` are queued, which later ones must not overtake.
+    pub(super) fn has_queued_requests(&self, vnode: VnodeId) -> bool {
+        self.is_paused()
+            || self.has_waiting_vnodes.load(Ordering::Relaxed)
+                && self.waiting_vnodes.lock().contains(&vnode)
+    }
+
+    #[inline]
+    fn is_paused(&self) -> bool {
+        self.is_paused.load(Ordering::Acquire)
+    }
+
+    /// Queues requests until [`Executor::resume`].
+    pub(in crate::node) fn pause(&self) {
+        self.is_paused.store(true, Ordering::Release);
+    }
+}
+
 impl Executor {
     /// Queues a request during a standby, shutdown or pause; otherwise hands `reply_to` back.
     pub(in crate::node) fn try_queue(
@@ -85,7 +117,7 @@ impl Executor {
         mode: ForwardMode,
         reply_to: ReplyTo,
     ) -> Result<(), ReplyTo> {
-        let mut queued = self.standby.queue.lock();
+        let mut queued = self.handover.queue.lock();
         if !self.is_queueing() {
             return Err(reply_to);
         }
@@ -113,19 +145,6 @@ impl Executor {
         queued.push_back(QueuedRequest { request, vnode, mode, reply_to, deadline });
     }
 
-    /// Ends a connection's blocking command that is queued here.
-    pub(super) fn unblock_queued(&self, batch: &mut Batch, of: &ReplyQueue, ending: UnblockReason) {
-        let mut queued = self.standby.queue.lock();
-        let is_it = |queued: &QueuedRequest| {
-            queued.request.spec.flags.has(Flag::Blocking)
-                && session_of(&queued.reply_to).is_some_and(|replies| ptr::eq(&*replies, of))
-        };
-        // If it is in transit, it sees the ending at its next stop.
-        if let Some(queued) = queued.iter().position(is_it).and_then(|index| queued.remove(index)) {
-            reply_unblocked(batch, queued.reply_to, queued.request.protocol, ending);
-        }
-    }
-
     /// Queues a request until its coordinator is reachable or has been replaced.
     pub(super) fn queue_for_coordinator(
         &self,
@@ -134,40 +153,22 @@ impl Executor {
         mode: ForwardMode,
         reply_to: ReplyTo,
     ) -> RequestOutcome {
-        let mut queued = self.standby.queue.lock();
-        self.standby.waiting_vnodes.lock().insert(task.vnode);
-        self.standby.has_waiting_vnodes.store(true, Ordering::Release);
+        let mut queued = self.handover.queue.lock();
+        self.handover.waiting_vnodes.lock().insert(task.vnode);
+        self.handover.has_waiting_vnodes.store(true, Ordering::Release);
         self.push_queued(&mut queued, batch, task, mode, reply_to);
         RequestOutcome::Pending
     }
 
-    /// Whether earlier requests for `vnode` are queued, which later ones must not overtake.
-    pub(super) fn has_queued_requests(&self, vnode: VnodeId) -> bool {
-        let standby = &self.standby;
-        self.is_paused()
-            || standby.has_waiting_vnodes.load(Ordering::Relaxed)
-                && standby.waiting_vnodes.lock().contains(&vnode)
-    }
-
-    #[inline]
-    fn is_paused(&self) -> bool {
-        self.standby.is_paused.load(Ordering::Acquire)
-    }
-
-    /// Queues requests until [`Executor::resume`].
-    pub(in crate::node) fn pause(&self) {
-        self.standby.is_paused.store(true, Ordering::Release);
-    }
-
     /// Runs the requests that were queued during the pause, in order, and ends it.
     pub(in crate::node) fn resume(self: &Arc<Self>) {
-        if !self.is_paused() {
+        if !self.handover.is_paused() {
             return;
         }
-        let end_pause = || self.standby.is_paused.store(false, Ordering::Release);
+        let end_pause = || self.handover.is_paused.store(false, Ordering::Release);
         if self.cluster.is_on_standby() || self.cluster.is_leaving() {
             // The handover that is in progress runs them when it ends.
-            let _held = self.standby.queue.lock();
+            let _held = self.handover.queue.lock();
             return end_pause();
         }
         let mut batch = self.batch();
@@ -194,7 +195,7 @@ impl Executor {
     fn run_unblocked_queue(&self, batch: &mut Batch, drained: impl FnOnce()) {
         loop {
             let ready: VecDeque<QueuedRequest> = {
-                let mut queued = self.standby.queue.lock();
+                let mut queued = self.handover.queue.lock();
                 let all = mem::take(&mut *queued).into_iter();
                 let keeps = |queued: &QueuedRequest| {
                     queued.deadline > batch.now
@@ -206,8 +207,8 @@ impl Executor {
                 if ready.is_empty() {
                     let awaited: HashSet<VnodeId> =
                         queued.iter().map(|queued| queued.vnode).collect();
-                    self.standby.has_waiting_vnodes.store(!awaited.is_empty(), Ordering::Release);
-                    *self.standby.waiting_vnodes.lock() = awaited;
+                    self.handover.has_waiting_vnodes.store(!awaited.is_empty(), Ordering::Release);
+                    *self.handover.waiting_vnodes.lock() = awaited;
                     return drained();
                 }
                 ready
@@ -244,7 +245,7 @@ impl Executor {
         reply_to: ReplyTo,
     ) -> RequestOutcome {
         let is_blocking = task.request.spec.flags.has(Flag::Blocking);
-        let is_paused = self.is_paused();
+        let is_paused = self.handover.is_paused();
         if is_paused && is_blocking {
             // The sender routes it again.
             return RequestOutcome::Replied(FwdStatus::Unserved);
@@ -295,7 +296,7 @@ impl Executor {
     }
 
     fn is_queueing(&self) -> bool {
-        self.cluster.is_on_standby() || self.cluster.is_leaving() || self.is_paused()
+        self.cluster.is_on_standby() || self.cluster.is_leaving() || self.handover.is_paused()
     }
 
     /// Checks whether this node is still waiting for a peer, and runs or times out the queued
@@ -315,7 +316,7 @@ impl Executor {
             return self.run_unblocked_queue(batch, || ());
         }
         let late: VecDeque<QueuedRequest> = {
-            let mut queued = self.standby.queue.lock();
+            let mut queued = self.handover.queue.lock();
             let all = mem::take(&mut *queued).into_iter();
             let (late, still) = all.partition(|queued| queued.deadline <= batch.now);
             *queued = still;
@@ -360,7 +361,7 @@ impl Executor {
     fn drain_queue(&self, batch: &mut Batch, end: impl FnOnce(&Cluster)) {
         loop {
             let queued = {
-                let mut queued = self.standby.queue.lock();
+                let mut queued = self.handover.queue.lock();
                 if queued.is_empty() {
                     return end(&self.cluster);
                 }
@@ -453,7 +454,7 @@ impl Executor {
         let deadline = quiet_since + Duration::from_millis(self.request_timeout_ms.into());
         while quiet_since.elapsed() < QUIET_PERIOD && Instant::now() < deadline {
             tokio::time::sleep(POLL_INTERVAL).await;
-            if self.has_pending_replies() {
+            if self.inflight.has_pending_replies() {
                 quiet_since = Instant::now();
             }
         }

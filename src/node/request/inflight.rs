@@ -10,7 +10,8 @@ use smallvec::SmallVec;
 
 use crate::base::id::MemberIndex;
 use crate::base::time::UnixMs;
-use crate::coordinator::tally::TallyOutcome;
+use crate::coordinator::tally::{AckTally, TallyOutcome};
+use crate::metrics::counters::Metrics;
 use crate::node::common::batch::{AckWaiter, Batch, PendingWrite, ReplyTo};
 use crate::node::common::blocked_clients::session_of;
 use crate::node::common::forwarded_request::ForwardedRequest;
@@ -26,12 +27,13 @@ use super::Executor;
 const QUEUE_MS_MAX: u64 = 60_000;
 
 /// The tables of pending writes and forwarded requests.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(in crate::node) struct Inflight {
     pub(in crate::node) pending_writes: Mutex<Slab<PendingWrite>>,
     pub(in crate::node) forwards: Mutex<Slab<ForwardedRequest>>,
     /// Whether forwarding of writes has stopped. Accessed under the lock of `forwards`.
     pub(super) is_leaving: AtomicBool,
+    metrics: Arc<Metrics>,
 }
 
 type CompletedWrites = SmallVec<[(PendingWrite, TallyOutcome); 32]>;
@@ -52,6 +54,141 @@ pub(super) fn uncertain_reply() -> ReplyBytes {
 /// The reply when what a request wrote or read is not in the WAL.
 fn not_logged_reply() -> ReplyBytes {
     error_reply("UNCERTAIN this node's log could not be written, it may have been done")
+}
+
+impl Inflight {
+    pub(super) fn new(metrics: &Arc<Metrics>) -> Inflight {
+        Inflight {
+            pending_writes: Mutex::default(),
+            forwards: Mutex::default(),
+            is_leaving: AtomicBool::new(false),
+            metrics: metrics.clone(),
+        }
+    }
+
+    /// Removes and returns the forwarded requests that match `which`.
+    pub(super) fn take_forwards(
+        &self,
+        which: impl FnMut(&ForwardedRequest) -> bool,
+    ) -> Vec<ForwardedRequest> {
+        let mut forwards = self.forwards.lock();
+        let keys = forwards.keys_where(which);
+        keys.into_iter().filter_map(|key| forwards.remove(key)).collect()
+    }
+
+    /// Whether a local write is waiting for acknowledgements, or a peer for a request that this
+    /// node forwarded on.
+    pub(super) fn has_pending_replies(&self) -> bool {
+        let is_passed_on = |forward: &ForwardedRequest| forward.reply_to.peer().is_some();
+        !self.pending_writes.lock().is_empty()
+            || !self.forwards.lock().keys_where(is_passed_on).is_empty()
+    }
+
+    /// Forwarded writes become uncertain; reads are retried by the next tick at the latest.
+    fn on_forwards_lost(&self, batch: &mut Batch, peer: MemberIndex) {
+        self.mark_reads_lost(peer);
+        self.requeue_remote_blocks(peer);
+        self.fail_forwards(batch, |_, forward| forward.is_at(peer) && !forward.is_lost());
+    }
+
+    fn complete_writes(&self, batch: &mut Batch, completed: CompletedWrites) {
+        for (write, verdict) in completed {
+            match verdict {
+                TallyOutcome::Reached => batch.complete(write.reply_to, FwdStatus::Ok, write.reply),
+                _ => {
+                    let writes = if let ReplyTo::WriteGroup { count, .. } = write.reply_to {
+                        count
+                    } else {
+                        1
+                    };
+                    self.metrics.uncertain.add(writes.into());
+                    batch.complete(write.reply_to, FwdStatus::Uncertain, uncertain_reply());
+                }
+            }
+        }
+    }
+
+    /// Fails the selected forwarded requests, which will get no reply.
+    fn fail_forwards(&self, batch: &mut Batch, which: impl Fn(UnixMs, &ForwardedRequest) -> bool) {
+        let now = batch.now;
+        for forward in self.take_forwards(|forward| which(now, forward)) {
+            if forward.writes {
+                self.metrics.uncertain.bump();
+                batch.complete(
+                    forward.reply_to,
+                    FwdStatus::Uncertain,
+                    ReplyBytes::from_slice(COORDINATOR_LOST_REPLY),
+                );
+            } else {
+                self.metrics.tryagain.bump();
+                let text = "TRYAGAIN the coordinator did not answer, nothing was done";
+                batch.complete(forward.reply_to, FwdStatus::NotRun, error_reply(text));
+            }
+        }
+    }
+
+    /// Handles the reply to a forwarded request.
+    pub(in crate::node) fn on_forward_reply(
+        &self,
+        batch: &mut Batch,
+        id: u64,
+        status: FwdStatus,
+        reply: &[u8],
+    ) {
+        if status == FwdStatus::Unserved {
+            return self.on_forward_unserved(batch, SlabKey::of(id));
+        }
+        let forward = self.forwards.lock().remove(SlabKey::of(id));
+        if let Some(forward) = forward {
+            if let Some(retry) = &forward.retry {
+                batch.forwards.latencies_ms.push(batch.monotonic.since(retry.since));
+            }
+            if batch.events.is_tracked {
+                batch
+                    .events
+                    .answered
+                    .extend(session_of(&forward.reply_to).map(|client| (id, client)));
+            }
+            batch.complete(forward.reply_to, status, ReplyBytes::from_slice(reply));
+        }
+    }
+
+    /// The local client whose forwarded request has the id encoded in `number`, if any.
+    pub(in crate::node) fn client_of_forward(
+        &self,
+        batch: &Batch,
+        number: &[u8],
+    ) -> Option<Arc<ReplyQueue>> {
+        let id = u64::from_le_bytes(number.try_into().ok()?);
+        let answered = batch.events.answered.iter().find(|(other, _)| *other == id);
+        answered.map(|(_, client)| client.clone()).or_else(|| {
+            let mut forwards = self.forwards.lock();
+            forwards.find(SlabKey::of(id)).and_then(|forward| session_of(&forward.reply_to))
+        })
+    }
+
+    /// Applies `event` to the tally of each write, for the replica with that index, and answers the
+    /// writes that this decides.
+    fn update_tallies(
+        &self,
+        batch: &mut Batch,
+        targets: &[(AckTarget, u8)],
+        event: impl Fn(&mut AckTally, usize) -> TallyOutcome,
+    ) {
+        let mut completed = CompletedWrites::new();
+        let mut pending = self.pending_writes.lock();
+        for &(target, replica_index) in targets {
+            // A completed write is no longer in the table.
+            let AckTarget::Write(key) = target else { continue };
+            let Some(write) = pending.find(key) else { continue };
+            let outcome = event(&mut write.tally, usize::from(replica_index));
+            if matches!(outcome, TallyOutcome::Reached | TallyOutcome::Failed) {
+                completed.extend(pending.remove(key).map(|write| (write, outcome)));
+            }
+        }
+        drop(pending);
+        self.complete_writes(batch, completed);
+    }
 }
 
 impl Executor {
@@ -117,7 +254,7 @@ impl Executor {
                 .map(|wait| (resolve(wait.waiter), wait.replica_index))
                 .collect();
             self.on_acks_lost(batch, peer, &lost);
-            self.on_forwards_lost(batch, peer);
+            self.inflight.on_forwards_lost(batch, peer);
         }
         outgoing.frames.clear();
         outgoing.reps = 0;
@@ -126,14 +263,6 @@ impl Executor {
         // Overwrites any replies that the failure added for this peer, since they cannot reach it.
         *batch.to(peer) = outgoing;
         sent
-    }
-
-    /// Whether a local write is waiting for acknowledgements, or a peer for a request that this
-    /// node forwarded on.
-    pub(super) fn has_pending_replies(&self) -> bool {
-        let is_passed_on = |forward: &ForwardedRequest| forward.reply_to.peer().is_some();
-        !self.inflight.pending_writes.lock().is_empty()
-            || !self.inflight.forwards.lock().keys_where(is_passed_on).is_empty()
     }
 
     /// Stops or resumes the forwarding of writes. Returns whether it is stopped and all forwarded
@@ -159,18 +288,7 @@ impl Executor {
         if !outcomes.lost.is_empty() {
             self.on_acks_lost(batch, peer, &outcomes.lost);
         }
-        let mut completed = CompletedWrites::new();
-        {
-            let mut pending = self.inflight.pending_writes.lock();
-            for &(target, replica_index) in &outcomes.acknowledged {
-                if let AckTarget::Write(key) = target {
-                    let verdict =
-                        |write: &mut PendingWrite| write.tally.ack(usize::from(replica_index));
-                    update_tally(&mut pending, key, verdict, &mut completed);
-                }
-            }
-        }
-        self.complete_writes(batch, completed);
+        self.inflight.update_tallies(batch, &outcomes.acknowledged, AckTally::ack);
         for (target, _) in outcomes.acknowledged {
             if let AckTarget::Quorum(key) = target {
                 self.on_quorum_ack(batch, key, peer);
@@ -183,116 +301,17 @@ impl Executor {
     pub(in crate::node) fn on_stream_lost(&self, batch: &mut Batch, peer: MemberIndex) {
         let lost = self.replication.take_waiters(peer);
         self.on_acks_lost(batch, peer, &lost);
-        self.on_forwards_lost(batch, peer);
+        self.inflight.on_forwards_lost(batch, peer);
         self.retry_lost_reads(batch);
     }
 
-    /// Forwarded writes become uncertain; reads are retried by the next tick at the latest.
-    fn on_forwards_lost(&self, batch: &mut Batch, peer: MemberIndex) {
-        self.mark_reads_lost(peer);
-        self.requeue_remote_blocks(peer);
-        self.fail_forwards(batch, |_, forward| forward.is_at(peer) && !forward.is_lost());
-    }
-
     fn on_acks_lost(&self, batch: &mut Batch, peer: MemberIndex, lost: &[(AckTarget, u8)]) {
-        let mut completed = CompletedWrites::new();
-        {
-            let mut pending = self.inflight.pending_writes.lock();
-            for &(target, replica_index) in lost {
-                if let AckTarget::Write(key) = target {
-                    let verdict =
-                        |write: &mut PendingWrite| write.tally.lost(usize::from(replica_index));
-                    update_tally(&mut pending, key, verdict, &mut completed);
-                }
-            }
-        }
-        self.complete_writes(batch, completed);
+        self.inflight.update_tallies(batch, lost, AckTally::lost);
         for &(target, _) in lost {
             if let AckTarget::Quorum(key) = target {
                 self.on_quorum_ack_lost(batch, key, peer);
             }
         }
-    }
-
-    fn complete_writes(&self, batch: &mut Batch, completed: CompletedWrites) {
-        for (write, verdict) in completed {
-            match verdict {
-                TallyOutcome::Reached => batch.complete(write.reply_to, FwdStatus::Ok, write.reply),
-                _ => {
-                    let writes = if let ReplyTo::WriteGroup { count, .. } = write.reply_to {
-                        count
-                    } else {
-                        1
-                    };
-                    self.metrics.uncertain.add(writes.into());
-                    batch.complete(write.reply_to, FwdStatus::Uncertain, uncertain_reply());
-                }
-            }
-        }
-    }
-
-    /// Fails the selected forwarded requests, which will get no reply.
-    fn fail_forwards(&self, batch: &mut Batch, which: impl Fn(UnixMs, &ForwardedRequest) -> bool) {
-        let now = batch.now;
-        let failed: Vec<ForwardedRequest> = {
-            let mut forwards = self.inflight.forwards.lock();
-            let keys = forwards.keys_where(|forward| which(now, forward));
-            keys.into_iter().filter_map(|key| forwards.remove(key)).collect()
-        };
-        for forward in failed {
-            if forward.writes {
-                self.metrics.uncertain.bump();
-                batch.complete(
-                    forward.reply_to,
-                    FwdStatus::Uncertain,
-                    ReplyBytes::from_slice(COORDINATOR_LOST_REPLY),
-                );
-            } else {
-                self.metrics.tryagain.bump();
-                let text = "TRYAGAIN the coordinator did not answer, nothing was done";
-                batch.complete(forward.reply_to, FwdStatus::NotRun, error_reply(text));
-            }
-        }
-    }
-
-    /// Handles the reply to a forwarded request.
-    pub(in crate::node) fn on_forward_reply(
-        &self,
-        batch: &mut Batch,
-        id: u64,
-        status: FwdStatus,
-        reply: &[u8],
-    ) {
-        if status == FwdStatus::Unserved {
-            return self.on_forward_unserved(batch, SlabKey::of(id));
-        }
-        let forward = self.inflight.forwards.lock().remove(SlabKey::of(id));
-        if let Some(forward) = forward {
-            if let Some(retry) = &forward.retry {
-                batch.forwards.latencies_ms.push(batch.monotonic.since(retry.since));
-            }
-            if batch.events.is_tracked {
-                batch
-                    .events
-                    .answered
-                    .extend(session_of(&forward.reply_to).map(|client| (id, client)));
-            }
-            batch.complete(forward.reply_to, status, ReplyBytes::from_slice(reply));
-        }
-    }
-
-    /// The local client whose forwarded request has the id encoded in `number`, if any.
-    pub(in crate::node) fn client_of_forward(
-        &self,
-        batch: &Batch,
-        number: &[u8],
-    ) -> Option<Arc<ReplyQueue>> {
-        let id = u64::from_le_bytes(number.try_into().ok()?);
-        let answered = batch.events.answered.iter().find(|(other, _)| *other == id);
-        answered.map(|(_, client)| client.clone()).or_else(|| {
-            let mut forwards = self.inflight.forwards.lock();
-            forwards.find(SlabKey::of(id)).and_then(|forward| session_of(&forward.reply_to))
-        })
     }
 
     /// Times out requests that wait for a silent peer. Requests in a long queue that is making
@@ -316,8 +335,8 @@ impl Executor {
                 completed.extend(pending.remove(key).map(|write| (write, TallyOutcome::Failed)));
             }
         }
-        self.complete_writes(batch, completed);
-        self.fail_forwards(batch, |now, forward| {
+        self.inflight.complete_writes(batch, completed);
+        self.inflight.fail_forwards(batch, |now, forward| {
             forward.deadline <= now && !self.replication.is_responsive(forward.peer, now)
                 || forward.deadline.0.saturating_add(QUEUE_MS_MAX) <= now.0
         });
@@ -329,18 +348,5 @@ impl Executor {
             AckTarget::Quorum(key) => Some(key),
             AckTarget::Write(_) => None,
         })
-    }
-}
-
-fn update_tally(
-    pending: &mut Slab<PendingWrite>,
-    key: SlabKey,
-    verdict: impl FnOnce(&mut PendingWrite) -> TallyOutcome,
-    completed: &mut CompletedWrites,
-) {
-    // A completed write is no longer in the table.
-    let Some(verdict) = pending.find(key).map(verdict) else { return };
-    if matches!(verdict, TallyOutcome::Reached | TallyOutcome::Failed) {
-        completed.extend(pending.remove(key).map(|write| (write, verdict)));
     }
 }

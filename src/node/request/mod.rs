@@ -74,15 +74,15 @@ pub(crate) struct Executor {
     /// Requests that wait for a disk read or for backpressure to ease.
     parked: ColdRequests,
     /// Clients blocked on a key.
-    blocked: Arc<BlockedClients>,
+    pub(super) blocked: Arc<BlockedClients>,
     /// Requests that wait for peers.
-    inflight: Inflight,
+    pub(super) inflight: Inflight,
     /// Quorum operations, which query other replicas first, and their per-key order.
     operations: OperationTable,
     key_queues: KeyQueues,
     hedge: HedgeTimers,
     /// Requests that wait for a coordinator handover.
-    standby: HandoverQueue,
+    pub(super) handover: HandoverQueue,
     /// The script cache for EVALSHA.
     pub scripts: Arc<ScriptCache>,
     /// The function library cache for FCALL.
@@ -117,11 +117,11 @@ impl Executor {
             request_timeout_ms,
             parked: ColdRequests::default(),
             blocked: Arc::default(),
-            inflight: Inflight::default(),
+            inflight: Inflight::new(metrics),
             operations: OperationTable::default(),
             key_queues: KeyQueues::default(),
             hedge: HedgeTimers::new(request_timeout_ms),
-            standby: HandoverQueue::default(),
+            handover: HandoverQueue::default(),
             scripts: Arc::default(),
             libraries: Arc::default(),
             busy_scripts: BusyScripts::default(),

@@ -109,7 +109,7 @@ impl Node {
             (0..previous.main_vnodes()).map(|vnode| cluster.coordinator(VnodeId(vnode))).collect()
         };
         let before = is_together.then(|| {
-            self.executor.pause();
+            self.executor.handover.pause();
             coordinators()
         });
         cluster.apply_topology(topology);

@@ -84,7 +84,7 @@ impl Executor {
             }
         });
         let changed = write.changed_keys;
-        self.signal_changed_keys(batch, changed.iter().map(Vec::as_slice));
+        self.blocked.signal_changed_keys(batch, changed.iter().map(Vec::as_slice));
         self.engine.require_commit(batch, vnode);
         self.replicate(batch, vnode, &[], None, 1);
         self.serve_blocked_clients(batch);

@@ -133,7 +133,7 @@ impl Executor {
         vnode: VnodeId,
         key: &[u8],
     ) {
-        self.signal_changed_keys(batch, self.blocked.any().then_some(key));
+        self.blocked.signal_changed_keys(batch, self.blocked.any().then_some(key));
         self.engine.require_commit(batch, vnode);
     }
 

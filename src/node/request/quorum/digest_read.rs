@@ -150,7 +150,7 @@ impl Executor {
             batch.operations.latencies_ms.push(batch.monotonic.since(read.since));
             batch.events.emit_misses(&read.absent);
             batch.complete(read.reply_to, FwdStatus::Ok, read.reply);
-            return self.leave_queue(slab_key, read.queue);
+            return self.key_queues.leave_queue(slab_key, read.queue);
         }
         let Some(operation) = self.operation(slab_key) else { return };
         let first = operation.lock().digest_check.take_if(|(asked, _)| *asked == peer);

@@ -79,25 +79,7 @@ impl QueuePosition {
     }
 }
 
-impl Executor {
-    /// Appends a new operation, not yet visible to other tasks, to its queue. Returns `false` if it
-    /// has no predecessor.
-    pub(in crate::node::request) fn enqueue_operation(
-        &self,
-        slab_key: SlabKey,
-        line: Option<KeyQueueId>,
-    ) -> bool {
-        let Some(line) = line else { return false };
-        let last = self.key_queues.0.lock().insert(line.0, slab_key);
-        let Some(last) = last.and_then(|last| self.operation(last)) else { return false };
-        let mut last = last.lock();
-        if last.position.has_released_next {
-            return false;
-        }
-        last.position.next = Some(slab_key);
-        true
-    }
-
+impl KeyQueues {
     /// Marks an operation as far enough along for its successor to proceed.
     pub(in crate::node::request) fn finish_turn(
         &self,
@@ -116,30 +98,6 @@ impl Executor {
                 &mut operation.position,
                 read_digest,
             );
-        }
-    }
-
-    /// Resumes the operations whose turn has come. Call after anything that may finish an
-    /// operation's turn.
-    pub(in crate::node::request) fn run_ready_operations(&self, batch: &mut Batch) {
-        while let Some(ReadyOperation { next, read_digest }) = batch.ready_operations.pop_front() {
-            let Some(operation) = self.operation(next) else { continue };
-            let mut operation = operation.lock();
-            operation.position.is_waiting = false;
-            if operation.position.is_finished {
-                // It has failed in the meantime.
-                self.release_next(
-                    &mut batch.ready_operations,
-                    next,
-                    &mut operation.position,
-                    read_digest,
-                );
-                self.remove_operation(next);
-                continue;
-            }
-            let may_be_older =
-                read_digest.is_some() && read_digest != operation.machine.read_digest();
-            self.on_turn(batch, next, &mut operation, may_be_older);
         }
     }
 
@@ -162,9 +120,53 @@ impl Executor {
 
     /// Removes the queue if `slab_key` is its last operation.
     pub(in crate::node::request) fn leave_queue(&self, slab_key: SlabKey, line: KeyQueueId) {
-        let mut queues = self.key_queues.0.lock();
+        let mut queues = self.0.lock();
         if queues.get(&line.0) == Some(&slab_key) {
             queues.remove(&line.0);
+        }
+    }
+}
+
+impl Executor {
+    /// Appends a new operation, not yet visible to other tasks, to its queue. Returns `false` if it
+    /// has no predecessor.
+    pub(in crate::node::request) fn enqueue_operation(
+        &self,
+        slab_key: SlabKey,
+        line: Option<KeyQueueId>,
+    ) -> bool {
+        let Some(line) = line else { return false };
+        let last = self.key_queues.0.lock().insert(line.0, slab_key);
+        let Some(last) = last.and_then(|last| self.operation(last)) else { return false };
+        let mut last = last.lock();
+        if last.position.has_released_next {
+            return false;
+        }
+        last.position.next = Some(slab_key);
+        true
+    }
+
+    /// Resumes the operations whose turn has come. Call after anything that may finish an
+    /// operation's turn.
+    pub(in crate::node::request) fn run_ready_operations(&self, batch: &mut Batch) {
+        while let Some(ReadyOperation { next, read_digest }) = batch.ready_operations.pop_front() {
+            let Some(operation) = self.operation(next) else { continue };
+            let mut operation = operation.lock();
+            operation.position.is_waiting = false;
+            if operation.position.is_finished {
+                // It has failed in the meantime.
+                self.key_queues.release_next(
+                    &mut batch.ready_operations,
+                    next,
+                    &mut operation.position,
+                    read_digest,
+                );
+                self.operations.remove(next);
+                continue;
+            }
+            let may_be_older =
+                read_digest.is_some() && read_digest != operation.machine.read_digest();
+            self.on_turn(batch, next, &mut operation, may_be_older);
         }
     }
 }

@@ -61,6 +61,10 @@ impl OperationTable {
         self.0.lock().insert(OperationSlot::Full(operation.clone()))
     }
 
+    fn remove(&self, slab_key: SlabKey) {
+        self.0.lock().remove(slab_key);
+    }
+
     /// Removes a digest read, if it is one that has asked `peer`.
     pub(super) fn take_digest_read(
         &self,
@@ -319,7 +323,7 @@ impl Executor {
                 Effect::Run => {
                     let unchanged = self.run_operation(batch, slab_key, operation);
                     operation.machine.on_executed(unchanged, &mut effects);
-                    self.finish_turn(batch, slab_key, operation);
+                    self.key_queues.finish_turn(batch, slab_key, operation);
                 }
                 Effect::Reply => {
                     batch.events.emit_misses(&std::mem::take(&mut operation.absent));
@@ -334,21 +338,17 @@ impl Executor {
                     if let Some(reply_to) = operation.reply_to.take() {
                         batch.complete(reply_to, FwdStatus::Ok, reply);
                     }
-                    self.finish_turn(batch, slab_key, operation);
+                    self.key_queues.finish_turn(batch, slab_key, operation);
                 }
                 Effect::Fail(reason) => {
                     self.fail_operation(batch, operation, reason);
-                    self.finish_turn(batch, slab_key, operation);
+                    self.key_queues.finish_turn(batch, slab_key, operation);
                 }
             }
         }
         if operation.machine.is_done() && !operation.position.is_waiting {
-            self.remove_operation(slab_key);
+            self.operations.remove(slab_key);
         }
-    }
-
-    pub(super) fn remove_operation(&self, slab_key: SlabKey) {
-        self.operations.0.lock().remove(slab_key);
     }
 
     fn fail_operation(&self, batch: &mut Batch, operation: &mut QuorumTask, reason: QuorumFailure) {

@@ -24,7 +24,38 @@ use crate::resp::reply::Reply;
 use crate::resp::scanner::RequestScanner;
 
 use crate::node::request::forward::{options_of, protocol_of, with_decoded};
+use crate::node::request::inflight::Inflight;
 use crate::node::request::{Executor, run_detached};
+
+impl Inflight {
+    /// Marks the reads forwarded to a lost `peer` for retry, except those that their client
+    /// followed with a write: the write may have been applied, and the read would see it.
+    pub(in crate::node::request) fn mark_reads_lost(&self, peer: MemberIndex) {
+        let mut forwards = self.forwards.lock();
+        let mut written: HashMap<*const ReplyQueue, u64> = HashMap::new();
+        for key in forwards.keys_where(|forward| forward.writes && forward.is_at(peer)) {
+            if let Some(ForwardedRequest {
+                reply_to: ReplyTo::Session { replies, position }, ..
+            }) = forwards.find(key)
+            {
+                let last = written.entry(Arc::as_ptr(replies)).or_default();
+                *last = (*last).max(*position);
+            }
+        }
+        for key in forwards.keys_where(|forward| forward.retry.is_some() && forward.is_at(peer)) {
+            let Some(forward) = forwards.find(key) else { continue };
+            let would_see = match &forward.reply_to {
+                ReplyTo::Session { replies, position } => {
+                    written.get(&Arc::as_ptr(replies)).is_some_and(|last| position < last)
+                }
+                _ => false,
+            };
+            if let Some(retry) = &mut forward.retry {
+                retry.is_lost = !would_see;
+            }
+        }
+    }
+}
 
 impl Executor {
     /// Saves what another node needs to rerun a forwarded read. The encoded request is in the
@@ -61,17 +92,13 @@ impl Executor {
             return false;
         };
         self.cluster.routes.set_slow(peer, true);
-        let mut stuck: Vec<ForwardedRequest> = {
-            let mut forwards = self.inflight.forwards.lock();
-            let keys = forwards.keys_where(|forward| {
-                let retry = forward.retry.as_ref().filter(|_| forward.peer == peer);
-                retry.is_some_and(|retry| {
-                    let admission = self.cluster.admission(retry.quorum);
-                    retry.quorum.is_strict() && admission.failover_reader(retry.vnode).is_some()
-                })
-            });
-            keys.into_iter().filter_map(|key| forwards.remove(key)).collect()
-        };
+        let mut stuck = self.inflight.take_forwards(|forward| {
+            let retry = forward.retry.as_ref().filter(|_| forward.peer == peer);
+            retry.is_some_and(|retry| {
+                let admission = self.cluster.admission(retry.quorum);
+                retry.quorum.is_strict() && admission.failover_reader(retry.vnode).is_some()
+            })
+        });
         stuck.sort_by_key(reply_position);
         let is_rerouted = !stuck.is_empty();
         for ForwardedRequest { reply_to, retry, .. } in stuck {
@@ -90,45 +117,14 @@ impl Executor {
         is_rerouted
     }
 
-    /// Marks the reads forwarded to a lost `peer` for retry, except those that their client
-    /// followed with a write: the write may have been applied, and the read would see it.
-    pub(in crate::node::request) fn mark_reads_lost(&self, peer: MemberIndex) {
-        let mut forwards = self.inflight.forwards.lock();
-        let mut written: HashMap<*const ReplyQueue, u64> = HashMap::new();
-        for key in forwards.keys_where(|forward| forward.writes && forward.is_at(peer)) {
-            if let Some(ForwardedRequest {
-                reply_to: ReplyTo::Session { replies, position }, ..
-            }) = forwards.find(key)
-            {
-                let last = written.entry(Arc::as_ptr(replies)).or_default();
-                *last = (*last).max(*position);
-            }
-        }
-        for key in forwards.keys_where(|forward| forward.retry.is_some() && forward.is_at(peer)) {
-            let Some(forward) = forwards.find(key) else { continue };
-            let would_see = match &forward.reply_to {
-                ReplyTo::Session { replies, position } => {
-                    written.get(&Arc::as_ptr(replies)).is_some_and(|last| position < last)
-                }
-                _ => false,
-            };
-            if let Some(retry) = &mut forward.retry {
-                retry.is_lost = !would_see;
-            }
-        }
-    }
-
     /// Reruns the reads whose coordinator was lost, once its successor is known.
     pub(in crate::node::request) fn retry_lost_reads(&self, batch: &mut Batch) {
-        let mut lost: Vec<ForwardedRequest> = {
-            let mut forwards = self.inflight.forwards.lock();
-            let may_run = |retry: &ReadRetry| {
-                retry.is_lost
-                    && !self.cluster.admission(retry.quorum).is_reader_reconnecting(retry.vnode)
-            };
-            let keys = forwards.keys_where(|forward| forward.retry.as_ref().is_some_and(may_run));
-            keys.into_iter().filter_map(|key| forwards.remove(key)).collect()
+        let may_run = |retry: &ReadRetry| {
+            retry.is_lost
+                && !self.cluster.admission(retry.quorum).is_reader_reconnecting(retry.vnode)
         };
+        let mut lost =
+            self.inflight.take_forwards(|forward| forward.retry.as_ref().is_some_and(may_run));
         lost.sort_by_key(reply_position);
         for ForwardedRequest { reply_to, retry, .. } in lost {
             let retry = retry.expect("only retryable reads were selected");

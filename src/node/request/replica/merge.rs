@@ -196,7 +196,7 @@ impl Executor {
             (_, prewritten) => self.merge_atomically(batch, records, prewritten, peer_watermark),
         };
         if self.blocked.any() {
-            self.signal_changed_keys(batch, records.iter().map(|one| one.key));
+            self.blocked.signal_changed_keys(batch, records.iter().map(|one| one.key));
         }
         if let Err(why) = &merged {
             error!(vnode = records[0].vnode.0, %why, "cannot merge a replicated write: its key cannot be read from disk");

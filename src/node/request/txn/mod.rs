@@ -308,7 +308,7 @@ impl Executor {
         if self.cluster.routes.members() > 1 {
             batch.records.combine();
         }
-        self.signal_changed_keys(batch, changed.iter().map(Vec::as_slice));
+        self.blocked.signal_changed_keys(batch, changed.iter().map(Vec::as_slice));
         vnodes.iter().for_each(|&vnode| self.engine.require_commit(batch, vnode));
     }
 }
