@@ -35,6 +35,7 @@ use crate::ring::database::Database;
 
 use super::Executor;
 use super::blocking::FOREVER;
+use super::txn::busy_script::{is_script, may_be_silent};
 
 /// The reply to a request that exceeds the frame size.
 const TOO_LONG_REPLY: &[u8] =
@@ -164,7 +165,7 @@ impl Executor {
         let writes = request.writes();
         let (reply_to, remote_block) = (reply_to(), RemoteBlock::of(request));
         batch.is_deferred |= reply_to.is_whole_request() && self.pubsub.is_peer_active(peer);
-        if let Some(origin) = reply_to.peer().filter(|_| self.is_script(request)) {
+        if let Some(origin) = reply_to.peer().filter(|_| is_script(request)) {
             self.pubsub.lose_script_reads(batch, origin);
         }
         encode_request(request.args, &mut batch.records.bytes);
@@ -178,7 +179,7 @@ impl Executor {
             if remote_block.is_some() { 0 } else { self.part_timeout_ms(request, size) };
         let deadline = match remote_block {
             Some(_) => FOREVER,
-            None if self.may_be_silent(request) => UnixMs(batch.now.0 + LONG_MS_MAX),
+            None if may_be_silent(request) => UnixMs(batch.now.0 + LONG_MS_MAX),
             None => UnixMs(batch.now.0 + u64::from(timeout_ms)),
         };
         let retry =
@@ -312,11 +313,11 @@ impl Executor {
                 return self.run_forwarded_vnode_part(batch, forward, request, out, run_admin);
             }
             ExecKind::Peer(PeerQuery::ScriptControl) => {
-                self.run_script_control_for_peer(request.args, out);
+                self.scripting.run_script_control_for_peer(request.args, out);
                 return DONE;
             }
             ExecKind::Peer(PeerQuery::ScriptText) => {
-                self.reply_with_script(request.args, out);
+                self.scripting.reply_with_script(request.args, out);
                 return DONE;
             }
             ExecKind::Peer(PeerQuery::Durability) => {

@@ -42,10 +42,8 @@ use super::cluster::Cluster;
 use super::common::batch::{Batch, ReplyTo};
 use super::common::blocked_clients::BlockedClients;
 use super::common::expired_events::ExpiredEvents;
-use super::common::function_cache::FunctionCache;
 use super::common::grace_period::GracePeriods;
 use super::common::reply_queue::{ReplyBytes, ReplyQueue};
-use super::common::script_cache::ScriptCache;
 use super::common::{Request, RequestOutcome};
 use super::engine::Engine;
 use super::pubsub::PubSub;
@@ -57,7 +55,7 @@ use parked::ColdRequests;
 use quorum::OperationTable;
 use quorum::hedge::HedgeTimers;
 use quorum::key_order::KeyQueues;
-use txn::busy_script::BusyScripts;
+use txn::script::Scripting;
 
 /// Timeout for one node's part of KV.DIVERGENCE, which walks all of its vnodes.
 const DIVERGENCE_TIMEOUT_MS: u32 = 60_000;
@@ -83,12 +81,8 @@ pub(crate) struct Executor {
     hedge: HedgeTimers,
     /// Requests that wait for a coordinator handover.
     pub(super) handover: HandoverQueue,
-    /// The script cache for EVALSHA.
-    pub scripts: Arc<ScriptCache>,
-    /// The function library cache for FCALL.
-    libraries: Arc<FunctionCache>,
-    /// Long-running scripts.
-    busy_scripts: BusyScripts,
+    /// Lua scripts and function libraries.
+    pub scripting: Scripting,
     /// Held by a transaction that may touch any key.
     exclusive_txn: Mutex<()>,
     /// Tracks which expiries have been announced.
@@ -122,9 +116,7 @@ impl Executor {
             key_queues: KeyQueues::default(),
             hedge: HedgeTimers::new(request_timeout_ms),
             handover: HandoverQueue::default(),
-            scripts: Arc::default(),
-            libraries: Arc::default(),
-            busy_scripts: BusyScripts::default(),
+            scripting: Scripting::new(engine, cluster, request_timeout_ms),
             exclusive_txn: Mutex::default(),
             expired_events: pubsub.expired_events.clone(),
             grace_periods: Arc::default(),

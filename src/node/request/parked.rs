@@ -26,7 +26,6 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use crate::base::id::VnodeId;
-use crate::command::spec::{ExecKind, Spec};
 use crate::node::common::batch::{Batch, ReplyTo};
 use crate::node::common::{
     ColdKeys, OwnedRequest, Request, RequestOutcome, VnodeRequest, keys_of, reply_error,
@@ -142,7 +141,7 @@ impl Executor {
             self.replication.must_throttle_write(request, vnode)
                 || self.should_offload(request, vnode)
         };
-        let should_offload = || requester.is_some() && self.may_take_long(request);
+        let should_offload = || requester.is_some() && self.scripting.may_take_long(request);
         if self.must_queue(request) || writes && (must_wait() || should_offload()) {
             if let Some(script) =
                 self.busy_script_for(request).filter(|script| script.is_past_threshold)
@@ -177,24 +176,12 @@ impl Executor {
     fn busy_script_for(&self, request: &Request<'_>) -> Option<BusyStatus> {
         match self.parked.is_idle() {
             true => None,
-            false => self.busy_script_among(request.spec, keys_of(request)),
+            false => self.scripting.busy_script_among(request.spec, keys_of(request)),
         }
     }
 
     fn busy_script_for_parked(&self, parked: &ParkedRequest) -> Option<BusyStatus> {
-        self.busy_script_among(parked.request.spec, parked.keys.iter().map(Vec::as_slice))
-    }
-
-    fn busy_script_among<'k>(
-        &self,
-        spec: &Spec,
-        keys: impl Iterator<Item = &'k [u8]>,
-    ) -> Option<BusyStatus> {
-        if self.cluster.routes.is_together() && matches!(spec.run, ExecKind::Atomic(_)) {
-            return self.busy_scripts.find(|_| true);
-        }
-        let mut vnodes = keys.map(|key| self.cluster.vnode_of(key));
-        vnodes.find_map(|wanted| self.busy_scripts.find(|vnode| vnode == wanted))
+        self.scripting.busy_script_among(parked.request.spec, parked.keys.iter().map(Vec::as_slice))
     }
 
     /// Parks a single-vnode request until `cold` are loaded, backpressure has eased and earlier
@@ -246,6 +233,7 @@ impl Executor {
         tokio::spawn(async move {
             let requester = first.reply_to.lock().as_ref().and_then(ReplyTo::peer);
             let busy = node
+                .scripting
                 .wait_for_busy_scripts(|| node.busy_script_for_parked(&first), requester.is_some())
                 .await;
             *first.busy_error.lock() = busy;

@@ -322,7 +322,7 @@ fn write_memory(server: &Server, text: &mut InfoWriter) {
     text.field("mem_aof_buffer", server.node.engine.persistence().pending_bytes);
     let clients = server.clients.all();
     text.field("mem_clients_normal", clients.iter().map(|client| client.memory()).sum::<u64>());
-    text.field("number_of_cached_scripts", server.node.executor.scripts.count());
+    text.field("number_of_cached_scripts", server.node.executor.scripting.scripts.count());
     text.field("mem_allocator", "jemalloc");
     text.field("hot_keys", memory.hot_keys);
     text.field("cold_keys", memory.cold_keys);

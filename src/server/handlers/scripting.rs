@@ -88,9 +88,9 @@ impl ScriptCall {
             ScriptRef::Digest | ScriptRef::Text => {
                 let key_count = count(args, "ERR value is not an integer or out of range")?;
                 let script = match self.source {
-                    ScriptRef::Text => executor.scripts.load(args[1])?,
+                    ScriptRef::Text => executor.scripting.scripts.load(args[1])?,
                     _ => ScriptSha::parse(args[1])
-                        .and_then(|digest| executor.scripts.get(&digest))
+                        .and_then(|digest| executor.scripting.scripts.get(&digest))
                         .ok_or(UNKNOWN)?,
                 };
                 header.extend([script.digest.text().into(), script.text]);
@@ -173,13 +173,13 @@ pub(in crate::server) fn run(
     args: &[&[u8]],
     out: &mut Reply,
 ) {
-    let scripts = &server.node.executor.scripts;
+    let scripts = &server.node.executor.scripting.scripts;
     if let Some(script_call) = ScriptCall::of(SessionCommand::Script(what)) {
         return call(server, session, script_call, args, out);
     }
     match what {
         Script::Load => match scripts.load(args[2]) {
-            Ok(script) => match server.node.executor.check_script(&script) {
+            Ok(script) => match server.node.executor.scripting.check_script(&script) {
                 Ok(()) => out.bulk(script.digest.text().as_bytes()),
                 Err(why) => out.error(why),
             },
@@ -208,7 +208,7 @@ pub(in crate::server) fn run(
 /// # Errors
 /// The error reply, if the function does not exist or the libraries cannot be read.
 fn find_library(server: &Server, function: &[u8]) -> Result<Arc<FunctionLibrary>, Vec<u8>> {
-    let (libraries, error) = server.node.executor.libraries();
+    let (libraries, error) = server.node.executor.scripting.libraries();
     let found = libraries.with_function(function).cloned();
     found.ok_or_else(|| error.unwrap_or_else(|| b"ERR Function not found".to_vec()))
 }

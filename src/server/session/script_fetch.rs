@@ -81,7 +81,7 @@ impl Session {
         let executor = &server.node.executor;
         for digest in digests {
             let Some(digest) = ScriptSha::parse(digest) else { continue };
-            if executor.scripts.get(&digest).is_some()
+            if executor.scripting.scripts.get(&digest).is_some()
                 || self.script_fetch.requested.contains(&digest)
             {
                 continue;
@@ -99,11 +99,12 @@ impl Session {
     /// Reads the libraries again if they may have changed. Returns whether the request must wait.
     fn fetch_libraries(&mut self, server: &Server, args: &[&[u8]]) -> bool {
         let executor = &server.node.executor;
-        let knows = |function: &[u8]| executor.libraries().0.with_function(function).is_some();
+        let knows =
+            |function: &[u8]| executor.scripting.libraries().0.with_function(function).is_some();
         let must_know = match args {
             [name, function, ..] if is_keyword(name, "fcall") || is_keyword(name, "fcall_ro") => {
                 !self.multi.is_open()
-                    && (!executor.has_fresh_libraries(&self.batch) || !knows(function))
+                    && (!executor.scripting.has_fresh_libraries(&self.batch) || !knows(function))
             }
             [name, ..] if is_keyword(name, "function") => {
                 !self.multi.is_open() && resolve(args).is_ok_and(reads_libraries)
@@ -112,7 +113,8 @@ impl Session {
                 let calls = self.multi.commands().filter(|(spec, _)| is_function_call(spec));
                 let mut functions = calls.map(|(_, args)| &args[1][..]).peekable();
                 self.multi.commands().any(|(spec, _)| reads_libraries(spec))
-                    || functions.peek().is_some() && !executor.has_fresh_libraries(&self.batch)
+                    || functions.peek().is_some()
+                        && !executor.scripting.has_fresh_libraries(&self.batch)
                     || !functions.all(knows)
             }
             _ => return false,
@@ -194,13 +196,13 @@ impl Session {
     /// Flushes the local script cache, after the peers have flushed theirs.
     pub(in crate::server) fn flush_scripts(&mut self, server: &Server, out: &mut Reply) {
         self.script_fetch.peer_replies = None;
-        server.node.executor.run_script_control(ScriptControl::Flush, out);
+        server.node.executor.scripting.run_script_control(ScriptControl::Flush, out);
     }
 
     /// Kills a long-running local script, and replies for all nodes.
     pub(in crate::server) fn kill(&mut self, server: &Server, kind: ScriptKind, out: &mut Reply) {
         let mut local = Reply::new(Protocol::Resp2);
-        server.node.executor.run_script_control(ScriptControl::Kill(kind), &mut local);
+        server.node.executor.scripting.run_script_control(ScriptControl::Kill(kind), &mut local);
         let mut all = self.take_peer_replies();
         all.extend(decode(&local.bytes, Protocol::Resp2).ok().flatten().map(|(reply, _)| reply));
         // A successful kill takes precedence, then a script that cannot be killed.
@@ -221,7 +223,7 @@ impl Session {
         server: &Server,
     ) -> Option<RunningFunction> {
         let mut local = Reply::new(Protocol::Resp2);
-        server.node.executor.run_script_control(ScriptControl::Report, &mut local);
+        server.node.executor.scripting.run_script_control(ScriptControl::Report, &mut local);
         let mut all = self.take_peer_replies();
         all.extend(decode(&local.bytes, Protocol::Resp2).ok().flatten().map(|(reply, _)| reply));
         all.into_iter().find_map(|reply| {

@@ -14,9 +14,9 @@ use smallvec::SmallVec;
 use tokio::time::sleep;
 
 use crate::base::id::VnodeId;
-use crate::command::spec::ExecKind;
 use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::{AtomicCommand, FanOutCommand};
+use crate::command::spec::{ExecKind, Spec};
 use crate::command::txn::specs;
 use crate::node::common::batch::{Batch, ReplyTo};
 use crate::node::common::reply_queue::ReplyQueue;
@@ -24,6 +24,7 @@ use crate::node::common::script_cache::{PeerLookup, PeerReplies};
 use crate::node::common::{OwnedRequest, Request, RequestOutcome, reply_error};
 use crate::resp::reply::Reply;
 
+use super::script::Scripting;
 use crate::node::request::{Executor, run_detached};
 
 /// Interval between checks whether a script has released the requested vnodes.
@@ -153,7 +154,39 @@ impl BusyScripts {
     }
 }
 
-impl Executor {
+/// Whether a request runs a script, or the code of a library.
+pub(in crate::node::request) fn is_script(request: &Request<'_>) -> bool {
+    match request.spec.run {
+        ExecKind::Atomic(AtomicCommand::Exec) => {
+            let names = [&specs::EVAL, &specs::EVAL_RO, &specs::FCALL, &specs::FCALL_RO];
+            request.args.iter().any(|arg| names.iter().any(|spec| spec.name.as_bytes() == *arg))
+        }
+        ExecKind::Atomic(AtomicCommand::One | AtomicCommand::Watch) => false,
+        ExecKind::Atomic(_) => true,
+        _ => false,
+    }
+}
+
+/// Whether another node may work on a request for long without sending anything.
+pub(in crate::node::request) fn may_be_silent(request: &Request<'_>) -> bool {
+    let makes = request.spec.flags.has(Flag::BuildsCollection);
+    makes || is_script(request) || matches!(request.spec.run, ExecKind::Atomic(AtomicCommand::One))
+}
+
+impl Scripting {
+    /// The long-running script that a request for these keys must wait for, if any.
+    pub(in crate::node::request) fn busy_script_among<'k>(
+        &self,
+        spec: &Spec,
+        keys: impl Iterator<Item = &'k [u8]>,
+    ) -> Option<BusyStatus> {
+        if self.cluster.routes.is_together() && matches!(spec.run, ExecKind::Atomic(_)) {
+            return self.busy_scripts.find(|_| true);
+        }
+        let mut vnodes = keys.map(|key| self.cluster.vnode_of(key));
+        vnodes.find_map(|wanted| self.busy_scripts.find(|vnode| vnode == wanted))
+    }
+
     /// Sets the time after which requests for a script's keys get BUSY; zero: never.
     pub fn set_busy_after(&self, after: Duration) {
         self.busy_scripts.busy_after_ms.store(after.as_millis() as u64, Ordering::Relaxed);
@@ -191,6 +224,38 @@ impl Executor {
         }
     }
 
+    /// Whether a forwarded request may stall all messages from its peer: it is a script not known
+    /// to be short.
+    pub(in crate::node::request) fn may_take_long(&self, request: &Request<'_>) -> bool {
+        use AtomicCommand::{Eval, EvalRo, FCall, FCallRo};
+        match request.spec.run {
+            ExecKind::Atomic(what @ (Eval | EvalRo | FCall | FCallRo)) => {
+                !self.scripts.is_short(what, request.args)
+            }
+            _ => is_script(request),
+        }
+    }
+
+    /// Waits until no script blocks the request, or returns the BUSY error if that takes too long.
+    /// With `is_forwarded`, returns it before the forwarding peer would time out.
+    pub(in crate::node::request) async fn wait_for_busy_scripts(
+        &self,
+        blocker: impl Fn() -> Option<BusyStatus>,
+        is_forwarded: bool,
+    ) -> Option<&'static str> {
+        let max_wait = Duration::from_millis(u64::from(self.request_timeout_ms / 2));
+        let begun = Instant::now();
+        while let Some(blocker) = blocker() {
+            if blocker.is_past_threshold || is_forwarded && begun.elapsed() >= max_wait {
+                return Some(blocker.error);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        None
+    }
+}
+
+impl Executor {
     /// Sends a control request to all linked peers. Returns `false` if there are none; otherwise
     /// reserves a position in `replies` that is released when all have answered.
     pub fn broadcast_script_control(
@@ -210,39 +275,6 @@ impl Executor {
         })
     }
 
-    /// Whether a request runs a script, or the code of a library.
-    pub(in crate::node::request) fn is_script(&self, request: &Request<'_>) -> bool {
-        match request.spec.run {
-            ExecKind::Atomic(AtomicCommand::Exec) => {
-                let names = [&specs::EVAL, &specs::EVAL_RO, &specs::FCALL, &specs::FCALL_RO];
-                request.args.iter().any(|arg| names.iter().any(|spec| spec.name.as_bytes() == *arg))
-            }
-            ExecKind::Atomic(AtomicCommand::One | AtomicCommand::Watch) => false,
-            ExecKind::Atomic(_) => true,
-            _ => false,
-        }
-    }
-
-    /// Whether another node may work on a request for long without sending anything.
-    pub(in crate::node::request) fn may_be_silent(&self, request: &Request<'_>) -> bool {
-        let makes = request.spec.flags.has(Flag::BuildsCollection);
-        makes
-            || self.is_script(request)
-            || matches!(request.spec.run, ExecKind::Atomic(AtomicCommand::One))
-    }
-
-    /// Whether a forwarded request may stall all messages from its peer: it is a script not known
-    /// to be short.
-    pub(in crate::node::request) fn may_take_long(&self, request: &Request<'_>) -> bool {
-        use AtomicCommand::{Eval, EvalRo, FCall, FCallRo};
-        match request.spec.run {
-            ExecKind::Atomic(what @ (Eval | EvalRo | FCall | FCallRo)) => {
-                !self.scripts.is_short(what, request.args)
-            }
-            _ => self.is_script(request),
-        }
-    }
-
     /// Defers a fan-out request until no long-running script holds any of `vnodes`, or answers BUSY
     /// past the threshold. `None` if it can run now.
     pub(in crate::node::request) fn defer_behind_scripts(
@@ -256,15 +288,16 @@ impl Executor {
         if self.parked.is_idle() || kind == FanOutCommand::DbSize {
             return None;
         }
-        let blocker = self.busy_scripts.find(|vnode| vnodes.contains(&vnode))?;
+        let blocker = self.scripting.busy_scripts.find(|vnode| vnodes.contains(&vnode))?;
         if blocker.is_past_threshold {
             return Some(reply_error(out, blocker.error));
         }
         let node = self.weak_self.upgrade()?;
         let (owned, vnodes, reply_to) = (OwnedRequest::of(request), vnodes.to_vec(), reply_to());
         tokio::spawn(async move {
-            let blocker = || node.busy_scripts.find(|vnode| vnodes.contains(&vnode));
-            let busy = node.wait_for_busy_scripts(blocker, reply_to.peer().is_some()).await;
+            let blocker = || node.scripting.busy_scripts.find(|vnode| vnodes.contains(&vnode));
+            let busy =
+                node.scripting.wait_for_busy_scripts(blocker, reply_to.peer().is_some()).await;
             let mut batch = node.batch();
             node.begin(&mut batch);
             run_detached(&mut batch, owned.protocol, reply_to, |batch, out, take| match busy {
@@ -276,23 +309,5 @@ impl Executor {
             let _ = node.commit_batch(&mut batch).await;
         });
         Some(RequestOutcome::Pending)
-    }
-
-    /// Waits until no script blocks the request, or returns the BUSY error if that takes too long.
-    /// With `is_forwarded`, returns it before the forwarding peer would time out.
-    pub(in crate::node::request) async fn wait_for_busy_scripts(
-        &self,
-        blocker: impl Fn() -> Option<BusyStatus>,
-        is_forwarded: bool,
-    ) -> Option<&'static str> {
-        let max_wait = Duration::from_millis(u64::from(self.request_timeout_ms / 2));
-        let begun = Instant::now();
-        while let Some(blocker) = blocker() {
-            if blocker.is_past_threshold || is_forwarded && begun.elapsed() >= max_wait {
-                return Some(blocker.error);
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-        None
     }
 }

@@ -30,7 +30,7 @@ use crate::value::view::{KeyReader, ValueKind};
 
 use super::TxnExecutor;
 use super::function_library;
-use super::script::ScriptArgs;
+use super::script::{ScriptArgs, Scripting};
 use crate::node::request::Executor;
 
 /// Time limit for a library's code while it is loaded.
@@ -38,7 +38,7 @@ const LOAD_MAX: Duration = Duration::from_millis(500);
 
 const NOT_FOUND: &str = "ERR Function not found";
 
-impl Executor {
+impl Scripting {
     /// The current version of the libraries, as far as this node can tell.
     fn libraries_as_of(&self, batch: &Batch) -> LibraryVersion {
         let (vnode, routes) = (self.cluster.vnode_of(&LIBRARIES_KEY), &self.cluster.routes);
@@ -63,37 +63,6 @@ impl Executor {
     pub fn library_write_override(&self, requested: QuorumOverride) -> QuorumOverride {
         let eligible = self.cluster.routes.route(self.cluster.vnode_of(&LIBRARIES_KEY)).eligible;
         QuorumOverride { w: requested.w.or(Some(eligible.max(1))), ..requested }
-    }
-
-    /// Reads the libraries into the cache. If peers must be asked, reserves a position in `replies`
-    /// that is released when they have answered.
-    pub fn fetch_libraries(&self, batch: &mut Batch, replies: &Arc<ReplyQueue>) -> Submitted {
-        let as_of = self.libraries_as_of(batch);
-        let request = Request {
-            spec: lookup(b"hgetall").expect("a known command"),
-            args: &[b"hgetall", &LIBRARIES_KEY],
-            database: Database::INTERNAL,
-            slot: None,
-            protocol: Protocol::Resp2,
-            quorum_override: QuorumOverride::default(),
-            readonly: false,
-            touches: true,
-        };
-        let mut out = Reply::new(Protocol::Resp2);
-        let outcome = self.execute(batch, &request, &mut out, || {
-            let position = replies.reserve();
-            let cache = self.libraries.clone();
-            ReplyTo::Lookup(Arc::new(PeerLookup::libraries(
-                cache,
-                as_of,
-                replies.clone(),
-                position,
-            )))
-        });
-        if let RequestOutcome::Replied(_) = outcome {
-            self.libraries.update(as_of, &out.bytes);
-        }
-        outcome.into()
     }
 
     /// The cached libraries, and the text of the error reply if they cannot be read now.
@@ -127,6 +96,39 @@ impl Executor {
     }
 }
 
+impl Executor {
+    /// Reads the libraries into the cache. If peers must be asked, reserves a position in `replies`
+    /// that is released when they have answered.
+    pub fn fetch_libraries(&self, batch: &mut Batch, replies: &Arc<ReplyQueue>) -> Submitted {
+        let as_of = self.scripting.libraries_as_of(batch);
+        let request = Request {
+            spec: lookup(b"hgetall").expect("a known command"),
+            args: &[b"hgetall", &LIBRARIES_KEY],
+            database: Database::INTERNAL,
+            slot: None,
+            protocol: Protocol::Resp2,
+            quorum_override: QuorumOverride::default(),
+            readonly: false,
+            touches: true,
+        };
+        let mut out = Reply::new(Protocol::Resp2);
+        let outcome = self.execute(batch, &request, &mut out, || {
+            let position = replies.reserve();
+            let cache = self.scripting.libraries.clone();
+            ReplyTo::Lookup(Arc::new(PeerLookup::libraries(
+                cache,
+                as_of,
+                replies.clone(),
+                position,
+            )))
+        });
+        if let RequestOutcome::Replied(_) = outcome {
+            self.scripting.libraries.update(as_of, &out.bytes);
+        }
+        outcome.into()
+    }
+}
+
 /// Returns a check of whether code that starts now has exceeded the load time limit.
 fn load_deadline() -> impl FnMut() -> bool {
     let begun = Instant::now();
@@ -149,7 +151,7 @@ impl TxnExecutor<'_, '_> {
         let fields = view.as_ref().and_then(|view| view.collection(ValueKind::Hash).ok());
         let texts = fields.iter().flat_map(|fields| fields.iter());
         let texts = texts.map(|field| Bytes::copy_from_slice(&field.value));
-        Ok(self.executor.load_all(texts))
+        Ok(self.executor.scripting.load_all(texts))
     }
 
     /// Runs FUNCTION: `kv.function 1 key FUNCTION LOAD …`.
@@ -168,7 +170,7 @@ impl TxnExecutor<'_, '_> {
             Err(why) => return out.error(why),
         };
         let (mut after, mark) = (before.clone(), out.bytes.len());
-        self.executor.with_engine(|engine| {
+        self.executor.scripting.with_engine(|engine| {
             function_library::run(what, &mut after, engine, requested, &mut load_deadline(), out);
         });
         if let Err(why) = self.store_libraries(&before, &after) {
@@ -216,7 +218,7 @@ impl TxnExecutor<'_, '_> {
             return out.error("ERR malformed internal FCALL request, nothing was done");
         };
         let library = match ScriptSha::parse(digest) {
-            Some(digest) => self.executor.load_library(&digest, text),
+            Some(digest) => self.executor.scripting.load_library(&digest, text),
             // The same transaction may have loaded it.
             None => self.libraries().and_then(|libraries| {
                 libraries.with_function(name).cloned().ok_or_else(|| NOT_FOUND.to_owned())
@@ -232,6 +234,6 @@ impl TxnExecutor<'_, '_> {
             self.run_script(&parts, what == AtomicCommand::FCallRo, |engine, request, host| {
                 engine.call(&library, name, request, host, out);
             });
-        self.executor.scripts.record_duration(digest, function, length);
+        self.executor.scripting.scripts.record_duration(digest, function, length);
     }
 }

@@ -23,10 +23,12 @@ use crate::command::spec::{ExecKind, Spec};
 use crate::command::table::error::LookupError as Unfit;
 use crate::command::table::resolve;
 use crate::command::txn::specs;
+use crate::node::cluster::Cluster;
 use crate::node::common::batch::Batch;
+use crate::node::common::function_cache::FunctionCache;
 use crate::node::common::reply_queue::ReplyQueue;
-use crate::node::common::script_cache::{PeerLookup, ScriptDuration};
-use crate::node::engine;
+use crate::node::common::script_cache::{PeerLookup, ScriptCache, ScriptDuration};
+use crate::node::engine::{self, Engine};
 use crate::resp::reply::Reply;
 use crate::ring::database::{Database, name_of};
 use crate::script::engine::{Options, ScriptEngine, ScriptRequest};
@@ -38,7 +40,7 @@ use crate::script::source::{ScriptSha, ScriptSource};
 use crate::value::number::parse_strict_integer;
 
 use super::TxnExecutor;
-use super::busy_script::BusyScript;
+use super::busy_script::{BusyScript, BusyScripts};
 use crate::node::request::Executor;
 
 /// The Redis version reported to scripts.
@@ -62,7 +64,34 @@ thread_local! {
     static ENGINE: RefCell<Option<ScriptEngine>> = const { RefCell::new(None) };
 }
 
-impl Executor {
+/// A node's scripts and functions: those that are cached, and those that are running for long.
+pub struct Scripting {
+    pub(super) engine: Arc<Engine>,
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) request_timeout_ms: u32,
+    /// The script cache for EVALSHA.
+    pub scripts: Arc<ScriptCache>,
+    /// The function library cache for FCALL.
+    pub(super) libraries: Arc<FunctionCache>,
+    pub(super) busy_scripts: BusyScripts,
+}
+
+impl Scripting {
+    pub(in crate::node::request) fn new(
+        engine: &Arc<Engine>,
+        cluster: &Arc<Cluster>,
+        request_timeout_ms: u32,
+    ) -> Scripting {
+        Scripting {
+            engine: engine.clone(),
+            cluster: cluster.clone(),
+            request_timeout_ms,
+            scripts: Arc::default(),
+            libraries: Arc::default(),
+            busy_scripts: BusyScripts::default(),
+        }
+    }
+
     /// Runs `act` with this thread's Lua engine.
     pub(in crate::node::request) fn with_engine<T>(
         &self,
@@ -86,6 +115,17 @@ impl Executor {
         self.with_engine(|engine| engine.check(script))
     }
 
+    /// Answers a peer's request for a script.
+    pub(in crate::node) fn reply_with_script(&self, args: &[&[u8]], out: &mut Reply) {
+        let digest = args.get(1).and_then(|digest| ScriptSha::parse(digest));
+        match digest.and_then(|digest| self.scripts.get(&digest)) {
+            Some(script) => out.bulk(&script.text),
+            None => out.null(),
+        }
+    }
+}
+
+impl Executor {
     /// Asks the linked peers for a script. Returns `false` if there are none; otherwise reserves a
     /// position in `replies` that is released when all have answered.
     pub fn fetch_script(
@@ -97,17 +137,8 @@ impl Executor {
         let digest = digest.text();
         let args = [specs::SCRIPT.name.as_bytes(), digest.as_bytes()];
         self.broadcast_request(batch, &specs::SCRIPT, &args, |asked| {
-            PeerLookup::new(&self.scripts, asked, replies.clone(), replies.reserve())
+            PeerLookup::new(&self.scripting.scripts, asked, replies.clone(), replies.reserve())
         })
-    }
-
-    /// Answers a peer's request for a script.
-    pub(in crate::node) fn reply_with_script(&self, args: &[&[u8]], out: &mut Reply) {
-        let digest = args.get(1).and_then(|digest| ScriptSha::parse(digest));
-        match digest.and_then(|digest| self.scripts.get(&digest)) {
-            Some(script) => out.bulk(&script.text),
-            None => out.null(),
-        }
     }
 }
 
@@ -187,8 +218,9 @@ impl TxnExecutor<'_, '_> {
         else {
             return out.error("ERR malformed internal EVAL request, nothing was done");
         };
-        let known = ScriptSha::parse(digest).and_then(|digest| self.executor.scripts.get(&digest));
-        let script = match known.map_or_else(|| self.executor.scripts.load(text), Ok) {
+        let known = ScriptSha::parse(digest)
+            .and_then(|digest| self.executor.scripting.scripts.get(&digest));
+        let script = match known.map_or_else(|| self.executor.scripting.scripts.load(text), Ok) {
             Ok(script) => script,
             Err(why) => return out.error(why),
         };
@@ -197,7 +229,7 @@ impl TxnExecutor<'_, '_> {
             self.run_script(&parts, what == AtomicCommand::EvalRo, |engine, request, host| {
                 engine.eval(&script, request, host, out);
             });
-        self.executor.scripts.record_duration(digest, None, length);
+        self.executor.scripting.scripts.record_duration(digest, None, length);
     }
 
     /// Sets up the host for a script with these arguments, and calls `run`.
@@ -229,7 +261,7 @@ impl TxnExecutor<'_, '_> {
             last_yield: begun,
         };
         let request = ScriptRequest { keys: &keys, args: parts.args, now, random };
-        requests.with_engine(|engine| run(engine, &request, &mut host));
+        requests.scripting.with_engine(|engine| run(engine, &request, &mut host));
         if begun.elapsed() < BUSY_AFTER { ScriptDuration::Short } else { ScriptDuration::Long }
     }
 }
@@ -246,7 +278,7 @@ impl ScriptHost<'_, '_, '_> {
             has_written: AtomicBool::new(false),
             is_killed: AtomicBool::new(false),
         });
-        requests.busy_scripts.enter(&busy);
+        requests.scripting.busy_scripts.enter(&busy);
         requests.parked.add_busy_script();
         let (taken, is_taken) = channel();
         tokio::spawn(async move { taken.send(()) });
@@ -337,7 +369,7 @@ impl Drop for ScriptHost<'_, '_, '_> {
     fn drop(&mut self) {
         if let Some(busy) = &self.busy {
             let requests = self.txn.executor;
-            requests.busy_scripts.leave(busy);
+            requests.scripting.busy_scripts.leave(busy);
             requests.parked.remove_busy_script();
         }
     }
