@@ -189,17 +189,27 @@ fn watch(host: &str, port: u16, since: u64) -> io::Result<()> {
     }
 }
 
-/// The text, followed by a progress bar if a change is running.
+/// Parses the status line of a running change, `change forth, 16 of 64 vnodes are there`, into its
+/// direction and both counts. The line keeps that form because earlier releases parse it too.
+fn parse_progress(line: &str) -> Option<(&str, usize, usize)> {
+    let (direction, counts) = line.strip_prefix("change ")?.split_once(", ")?;
+    let mut words = counts.split(' ');
+    Some((direction, words.next()?.parse().ok()?, words.nth(1)?.parse().ok()?))
+}
+
+/// The text for an operator, followed by a progress bar if a change is running.
 fn with_bar(text: &str) -> String {
-    bar(text).map_or_else(|| text.to_owned(), |bar| format!("{text}\n{bar}"))
+    let reword = |line: &str| match parse_progress(line) {
+        Some(("back", done, all)) => format!("rolling back: {done} of {all} vnodes moved"),
+        Some((_, done, all)) => format!("rebalancing: {done} of {all} vnodes moved"),
+        None => line.to_owned(),
+    };
+    text.lines().map(reword).chain(bar(text)).collect::<Vec<_>>().join("\n")
 }
 
 /// Builds `[#####·····] 52 %, sent about 5 MB of 10 MB` from the status lines.
 fn bar(text: &str) -> Option<String> {
-    let way = text.lines().find_map(|line| line.strip_prefix("change "))?;
-    let (_, counts) = way.split_once(", ")?;
-    let mut words = counts.split(' ');
-    let (done, all): (usize, usize) = (words.next()?.parse().ok()?, words.nth(1)?.parse().ok()?);
+    let (_, done, all) = text.lines().find_map(parse_progress)?;
     let full = (BAR_WIDTH * done).checked_div(all).unwrap_or(BAR_WIDTH).min(BAR_WIDTH);
     let percent = (100 * done).checked_div(all).unwrap_or(100);
     let sent = text.lines().find(|line| line.starts_with("sent "));
@@ -229,7 +239,10 @@ mod tests {
     fn running_change_shows_progress_bar() {
         let text = "epoch 7\nchange forth, 16 of 64 vnodes are there\nsent about 5 MB of 20 MB";
         let bar = format!("[{}{}] 25 %, sent about 5 MB of 20 MB", "#".repeat(10), ".".repeat(30));
-        assert_eq!(with_bar(text), format!("{text}\n{bar}"));
+        let shown = "epoch 7\nrebalancing: 16 of 64 vnodes moved\nsent about 5 MB of 20 MB";
+        assert_eq!(with_bar(text), format!("{shown}\n{bar}"));
+        let back = with_bar("change back, 1 of 2 vnodes are there");
+        assert!(back.starts_with("rolling back: 1 of 2 vnodes moved\n["), "{back}");
         assert_eq!(with_bar("epoch 7\nchange none"), "epoch 7\nchange none");
         assert_eq!(
             [epoch(text), epoch("change started at epoch 12; and so on"), epoch("")],

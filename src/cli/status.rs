@@ -21,8 +21,17 @@ use serde_json::Value;
 
 use super::client::Client;
 
-const AFTER_HELP: &str = "Exit code 0 if every member is up, 1 if not or if the node does not answer. The client \
-     password is read from KVORUM_REQUIREPASS.";
+const AFTER_HELP: &str = "Columns:
+  node           * marks the node that was asked; the other columns show its view
+  phi            suspicion level of the failure detector; it rises while heartbeats are missing
+  lag            writes that the member has not acknowledged to this node
+  behind         age of the oldest of those writes
+  hints          keys that this node stores for the member (hinted handoff)
+  recovering     vnodes that the member is restoring from other replicas
+  last exchange  when anti-entropy last compared this node with the member
+  clock          how far the member's clock is ahead of this node's
+
+Exit code 0 if every member is up, 1 if not or if the node does not answer. The client password is read from KVORUM_REQUIREPASS.";
 
 /// The command-line definition of `kvorum status`.
 pub(crate) fn status_command() -> Command {
@@ -188,8 +197,8 @@ fn table(members: &[MemberFields]) -> String {
         let (node, why) = (text(field(member, "node")), text(field(member, "waits-for")));
         format!("\n{node} is not ready: it {why}")
     });
-    let remember = members.iter().filter(|member| *field(member, "remembers") != RespValue::Null);
-    let remember = remember.map(|member| {
+    let tombstones = members.iter().filter(|member| *field(member, "remembers") != RespValue::Null);
+    let tombstones = tombstones.map(|member| {
         format!("\n{} {}", text(field(member, "node")), text(field(member, "remembers")))
     });
     let fullest = ["memory", "disk"].into_iter().filter_map(|what| {
@@ -199,7 +208,7 @@ fn table(members: &[MemberFields]) -> String {
             (text(field(member, "node")), [usage.used, usage.limit].map(format_bytes));
         Some(format!("\nhighest {what} use: {node}, {used} of {limit}"))
     });
-    table.to_string() + &fullest.chain(waits).chain(remember).collect::<String>()
+    table.to_string() + &fullest.chain(waits).chain(tombstones).collect::<String>()
 }
 
 /// A member's memory or disk usage, if it reports a limit.

@@ -155,7 +155,7 @@ impl fmt::Display for RejectReason {
                 "it has another secret, or one with a space or line end around it (without a \
                  secret, nodes must have the same password)"
             }
-            RejectReason::UnknownNode => "this node is no member there",
+            RejectReason::UnknownNode => "this node is not a member there",
             RejectReason::DuplicateNode => "another process is running with this node's id",
             RejectReason::SelfConnection => "it is the same node",
             RejectReason::WrongDirection => "the node with the lower id must open the connection",

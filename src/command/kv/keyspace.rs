@@ -106,7 +106,7 @@ impl fmt::Display for KeyspaceOptionError {
             KeyspaceOptionError::NotANumber(name) => write!(f, "{name} must be a number of copies"),
             KeyspaceOptionError::UnknownLevel => f.write_str("LEVEL must be eventual or quorum"),
             KeyspaceOptionError::MissingQuorum => {
-                f.write_str("say LEVEL eventual, LEVEL quorum, or both R and W")
+                f.write_str("expected LEVEL eventual, LEVEL quorum, or both R and W")
             }
             KeyspaceOptionError::InvalidContract(why) => why.fmt(f),
             KeyspaceOptionError::LevelMismatch(contract) => {
@@ -230,8 +230,8 @@ mod tests {
     #[test]
     fn errors_list_valid_options() {
         for (words, expected) in [
-            ("", "say LEVEL eventual, LEVEL quorum, or both R and W"),
-            ("R 2", "say LEVEL eventual, LEVEL quorum, or both R and W"),
+            ("", "expected LEVEL eventual, LEVEL quorum, or both R and W"),
+            ("R 2", "expected LEVEL eventual, LEVEL quorum, or both R and W"),
             ("LEVEL", "syntax error"),
             ("LEVELS quorum", "syntax error"),
             ("LEVEL linear", "LEVEL must be eventual or quorum"),

@@ -99,7 +99,7 @@ impl fmt::Display for TombstoneBacklog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (keys, seconds, nodes) =
             (self.keys, self.age_ms / 1_000, join_node_names(&self.waits_for));
-        write!(f, "remembers {keys} deleted keys until {nodes} knows of them, for {seconds} s now")
+        write!(f, "has {keys} tombstones that wait for {nodes}; the oldest is {seconds} s old")
     }
 }
 

@@ -32,7 +32,7 @@ impl RepairService {
     /// Why this node is not ready, phrased to follow "this node …"; `None` if it is ready.
     pub fn unready_reason(&self) -> Option<String> {
         if self.engine.is_loading() {
-            return Some("reads its log".to_owned());
+            return Some("is loading its log".to_owned());
         }
         if self.cluster.unsettled.read(PendingSync::has_met_no_peer) {
             let others = self.cluster.peers().map(|peer| self.cluster.routes.node(peer)).collect();
@@ -42,10 +42,10 @@ impl RepairService {
             ));
         }
         if self.cluster.config_check.is_removed() {
-            return Some("is no member of its cluster any more".to_owned());
+            return Some("is no longer a member of its cluster".to_owned());
         }
         if self.cluster.is_possibly_removed() {
-            return Some("is no member according to its reachable peers".to_owned());
+            return Some("is not a member according to its reachable peers".to_owned());
         }
         if !self.cluster.config_check.is_compatible() {
             let others = join_node_names(&self.cluster.differing_peers().into_iter().collect());

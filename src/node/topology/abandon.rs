@@ -78,7 +78,7 @@ impl Node {
         }
         for node in lost {
             if self.cluster.routes.index(*node).is_none() {
-                return Err(format!("ERR {node} is no member, nothing was done"));
+                return Err(format!("ERR {node} is not a member, nothing was done"));
             }
             if self.cluster.routes.index(*node).is_some_and(|peer| self.replication.is_linked(peer))
             {
@@ -111,14 +111,16 @@ fn describe_abandon(rest: &AbandonOutcome, lost: &BTreeSet<NodeId>) -> Vec<Strin
     let (lost, remaining) =
         (format_nodes(lost.iter().copied()), topology.members().iter().map(|one| one.node));
     let mut lines = vec![
-        format!("{} would go on without {lost}", format_nodes(remaining)),
-        format!("writes that only {lost} had are gone"),
+        format!("{} would continue without {lost}", format_nodes(remaining)),
+        format!("writes that only {lost} had would be lost"),
     ];
     if !rest.lost_vnodes.is_empty() {
         let (gone, all) = (rest.lost_vnodes.len(), topology.vnodes());
-        lines.push(format!("no copy is left of {gone} of {all} vnodes: their keys are gone"));
+        lines.push(format!(
+            "no replica is left of {gone} of {all} vnodes: their keys would be lost"
+        ));
     }
-    lines.push(format!("should {lost} return, the others refuse what is there"));
-    lines.push("nothing was done: say it again with FOREVER".to_owned());
+    lines.push(format!("if {lost} returned, the others would reject the connection"));
+    lines.push("nothing was done; to proceed, repeat with FOREVER (--forever)".to_owned());
     lines
 }

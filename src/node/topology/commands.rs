@@ -277,7 +277,7 @@ impl Node {
     fn reply_with_topology(&self, member: &Member, out: &mut Reply) -> RequestOutcome {
         let topology = self.cluster.topology();
         if topology.member(member.node).is_none() {
-            return reply_error(out, format!("ERR {} is no member", member.node));
+            return reply_error(out, format!("ERR {} is not a member", member.node));
         }
         let mut bytes = Vec::new();
         topology.encode(&mut bytes);

@@ -126,7 +126,7 @@ impl MetaDriver {
 
 /// The error returned by a node that was removed from the cluster.
 pub(in crate::node) const REMOVED_ERROR: &str =
-    "this node is no member of its cluster any more, nothing was done";
+    "this node is no longer a member of its cluster, nothing was done";
 
 /// The reply to a request that cannot be forwarded. A new leader is elected within seconds.
 const LEADER_UNLINKED: &str = "TRYAGAIN the topology's leader is unreachable, nothing was done";

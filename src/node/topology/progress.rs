@@ -58,7 +58,7 @@ pub(in crate::node) fn describe_change(change: &TopologyChange, sizes: &[u64]) -
     let mut lines = vec![format!("{} vnodes move", moves.len())];
     for (node, share) in change.shares() {
         let gets = if share.incoming > 0 {
-            format!(", is sent {}", share.incoming)
+            format!(", receives {}", share.incoming)
         } else {
             String::new()
         };
@@ -74,23 +74,22 @@ pub(in crate::node) fn describe_change(change: &TopologyChange, sizes: &[u64]) -
         let [from, to] = [&one.from, &one.to].map(|nodes| format_nodes(nodes.iter().copied()));
         lines.push(match (from.is_empty(), to.is_empty()) {
             (false, false) => format!("vnode {} from {from} to {to}", one.vnode.0),
-            (true, _) => format!("vnode {} also to {to}", one.vnode.0),
-            (false, true) => format!("vnode {} no more on {from}", one.vnode.0),
+            (true, _) => format!("vnode {} copied to {to}", one.vnode.0),
+            (false, true) => format!("vnode {} removed from {from}", one.vnode.0),
         });
     }
     for (node, (bytes, sources)) in &sent {
         lines.push(format!(
-            "{node} is sent about {} by {}",
+            "{node} receives about {} from {}",
             format_bytes(*bytes),
             format_nodes(sources.clone())
         ));
     }
     let all = sent.values().map(|(bytes, _)| bytes).sum();
-    lines.push(format!("about {} are sent in all", format_bytes(all)));
+    lines.push(format!("about {} are sent in total", format_bytes(all)));
     let [before, after] = [&change.from, &change.to].map(max_load_ratio);
-    lines.push(format!(
-        "the fullest member holds {before:.2} times its even share, then {after:.2} times"
-    ));
+    lines
+        .push(format!("highest load: {before:.2} times the fair share now, {after:.2} afterwards"));
     lines
 }
 
@@ -263,7 +262,8 @@ impl Node {
                 && node != self.cluster.id()
                 && self.cluster.reachability(node) == Reachability::Down
             {
-                lines.push(format!("{node} is out of reach: what it is to hold waits for it"));
+                lines
+                    .push(format!("{node} is unreachable; the vnodes that move to it are waiting"));
             }
         }
         lines.extend(self.layout_lines(view));
@@ -271,17 +271,15 @@ impl Node {
             lines.extend(self.disk_stall_lines());
         }
         if self.cluster.config_check.is_removed() {
-            lines.push(format!("{} is no member any more", self.cluster.id()));
+            lines.push(format!("{} is no longer a member", self.cluster.id()));
         } else if view.has_amnesia {
             let awaited = format_nodes(view.awaited.iter().copied());
             let waits = match awaited.is_empty() {
                 true => String::new(),
-                false => format!(": it waits for {awaited}"),
+                false => format!("; it waits for {awaited}"),
             };
             let me = self.cluster.id();
-            lines.push(format!(
-                "{me} decides nothing yet, for it may have forgotten something{waits}"
-            ));
+            lines.push(format!("{me} does not vote until it has resynced the metadata{waits}"));
         }
         lines
     }
@@ -311,13 +309,13 @@ mod tests {
         let held = change.shares()[&NodeId(2)].before;
         assert_eq!(lines[0], format!("{held} vnodes move"));
         let last = &lines[lines.len() - 3..];
-        assert_eq!(last[0], format!("n9 is sent about {held} MB by n1 n2 n3 n4"));
-        assert_eq!(last[1], format!("about {held} MB are sent in all"));
-        assert_eq!(last[2], "the fullest member holds 1.00 times its even share, then 1.00 times");
+        assert_eq!(last[0], format!("n9 receives about {held} MB from n1 n2 n3 n4"));
+        assert_eq!(last[1], format!("about {held} MB are sent in total"));
+        assert_eq!(last[2], "highest load: 1.00 times the fair share now, 1.00 afterwards");
         let grown =
             plan(&document(3), &[TopologyOp::Add(member(4)), TopologyOp::Weight(NodeId(1), 3)]);
         let balance = describe_change(&grown.unwrap(), &[0; 64]).pop().unwrap();
-        assert!(balance.contains("holds 1.00 times") && balance.contains("then 1."), "{balance}");
+        assert!(balance.contains("load: 1.00 times") && balance.contains("now, 1."), "{balance}");
     }
 
     #[test]

@@ -31,9 +31,9 @@ fn await_leaderless(cluster: &Cluster, at: usize) {
 /// Waits until a returned node knows that it is no longer a member, and checks that it rejects
 /// writes.
 fn await_removed(cluster: &Cluster, node: usize) {
-    until("it knows that it is no member", WITHIN, || {
+    until("it knows that it is not a member", WITHIN, || {
         let (exit, output) = cluster.tool(node, &["health", "--ready"]);
-        let knows_removal = !exit.success() && output.contains("no member of its cluster any more");
+        let knows_removal = !exit.success() && output.contains("no longer a member of its cluster");
         if knows_removal { Ok(()) } else { Err(output) }
     });
     let reply = cluster.client(node).run("SET brought back").expect("an answer");
@@ -52,8 +52,11 @@ fn survivor_of_two_members_continues_after_abandon() {
     cluster.kill(2);
     await_leaderless(cluster, 1);
     let (done, output) = abandon(cluster, 1, "n2", false);
-    assert!(done && output.contains("n1 would go on without n2"), "{output}");
-    assert!(output.contains("nothing was done") && !output.contains("no copy is left"), "{output}");
+    assert!(done && output.contains("n1 would continue without n2"), "{output}");
+    assert!(
+        output.contains("nothing was done") && !output.contains("no replica is left"),
+        "{output}"
+    );
     await_leaderless(cluster, 1);
     let before = status(cluster, 1).expect("an answer");
     assert!(before.iter().any(|line| line.starts_with("n2 ")), "{before:?}");

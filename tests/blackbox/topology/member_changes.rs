@@ -135,13 +135,13 @@ fn node_joins_automatically_and_another_is_removed() {
     assert!(info.contains("cluster_known_nodes:3"), "{info}");
 
     // The removed node keeps running. It reports its removal once in its log, and on every query.
-    let text = "no member of its cluster any more";
+    let text = "no longer a member of its cluster";
     until("the removed node knows", WITHIN, || {
         let (status, output) = cluster.tool(2, &["health", "--ready"]);
         if !status.success() && output.contains(text) { Ok(()) } else { Err(output) }
     });
     assert!(cluster.tool(2, &["status"]).1.contains(text));
-    await_status(cluster, 2, |line| line == "n2 is no member any more");
+    await_status(cluster, 2, |line| line == "n2 is no longer a member");
     let reply = cluster.client(2).run("KV.CLUSTER COMMIT WEIGHT n1 2").expect("an answer");
     assert!(matches!(&reply, Value::Error(why) if why.contains(text)), "{reply:?}");
     write_keys(cluster, 1, round);
@@ -214,7 +214,7 @@ fn dead_node_is_replaced_by_one_command() {
     cluster.kill(3);
     let new = member_spec(cluster, 4);
     let plan = cluster.tool(1, &["cluster", "plan", "replace", "n3", &new]).1;
-    assert!(plan.contains("32 vnodes move") && plan.contains("n4 is sent about "), "{plan}");
+    assert!(plan.contains("32 vnodes move") && plan.contains("n4 receives about "), "{plan}");
     let host = cluster.address(1).to_string();
     cluster.add_args(&["--join", &host]);
     cluster.join();
@@ -372,7 +372,7 @@ fn leaving_node_leaves_no_write_uncertain() {
     let cluster = &Cluster::with(Options::new(4, 3, 2, 2).args("--vnodes 8"));
     commit(cluster, 1, "REMOVE n4");
     let mut client = cluster.client(4);
-    until("it is no member", WITHIN, || {
+    until("it is not a member", WITHIN, || {
         let writes = (0..KEYS).map(|key| vec!["INCR".to_owned(), format!("key:{key}")]);
         for reply in client.pipeline(writes).expect("answers") {
             assert!(reply.error_code().is_none() || reply.is_rejection(), "{reply:?}");
@@ -380,7 +380,7 @@ fn leaving_node_leaves_no_write_uncertain() {
         let lines = status(cluster, 4)?;
         lines
             .iter()
-            .any(|line| line == "n4 is no member any more")
+            .any(|line| line == "n4 is no longer a member")
             .then_some(())
             .ok_or(lines.join(", "))
     });

@@ -181,7 +181,7 @@ fn node_joins_and_another_leaves_while_the_first_serves() {
         let mut client = Client::connect(cluster.address(2)).map_err(|why| why.to_string())?;
         let why = client.info("quorum", "waits_for").map_err(|why| why.to_string())?;
         let reply = client.run("GET key:1").map_err(|why| why.to_string())?;
-        match (why.contains("no member"), &reply) {
+        match (why.contains(" a member "), &reply) {
             (true, Value::Error(_)) => Ok(()),
             _ => Err(format!("{why:?}, {reply:?}")),
         }

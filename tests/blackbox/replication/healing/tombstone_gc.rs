@@ -159,7 +159,7 @@ fn unreachable_node_delays_gc_until_it_returns() {
         let shown = client.info("quorum", "deletes_remembered_for").expect("INFO");
         if shown == "n3" { Ok(()) } else { Err(shown) }
     });
-    assert!(cluster.tool(1, &["status"]).1.contains("deleted keys until n3 knows of them"));
+    assert!(cluster.tool(1, &["status"]).1.contains("tombstones that wait for n3;"));
     let shown = pairs(&client.run("KV.DIVERGENCE").expect("an answer"));
     assert_eq!(shown["deletes-remembered-for"], Value::Array(vec![Value::bulk("n3")]));
     assert_eq!(tombstones_collected(&cluster, 1), before);
