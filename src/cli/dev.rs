@@ -76,7 +76,8 @@ pub(crate) fn dev_command() -> Command {
             arg("n", "COUNT", "N, the replication factor [default: 3]"),
             arg("r", "COUNT", "R, the read quorum [default: 1]"),
             arg("w", "COUNT", "W, the write quorum [default: 2]"),
-            arg("log", "FILTER", "The nodes' log filter [default: info]"),
+            arg("log", "FILTER", "The nodes' log filter, such as info [default: warn]")
+                .env("KVORUM_LOG"),
         ])
         .after_help(AFTER_HELP)
 }
@@ -187,6 +188,9 @@ fn settings(flags: &ArgMatches, ports: &[u16], dir: &Path) -> Result<Vec<Setting
     let secret = dir.join(SECRET_FILE).display().to_string();
     let members: Vec<String> =
         ports.iter().zip(1..).map(|(port, id)| format!("{id}=127.0.0.1:{port}")).collect();
+    // At `info`, the nodes' startup would bury the welcome text. An empty variable counts as unset.
+    let log = flags.get_one::<String>("log").filter(|log| !log.is_empty());
+    let log = log.map_or("warn", String::as_str);
     let one = |id: usize| {
         let mut pairs = vec![
             ("node-id", id.to_string()),
@@ -194,8 +198,9 @@ fn settings(flags: &ArgMatches, ports: &[u16], dir: &Path) -> Result<Vec<Setting
             ("secret-file", secret.clone()),
             ("data-dir", dir.join(format!("n{id}")).display().to_string()),
             ("cluster", "dev".to_owned()),
+            ("log", log.to_owned()),
         ];
-        for name in ["n", "r", "w", "log"] {
+        for name in ["n", "r", "w"] {
             pairs.extend(flags.get_one::<String>(name).map(|text| (name, text.clone())));
         }
         Settings::read(&SettingSources::of(pairs))

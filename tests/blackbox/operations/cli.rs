@@ -16,23 +16,28 @@ use crate::support::cluster::{Cluster, Options, free_ports, program, tool, tool_
 struct DevCluster(Child);
 
 impl DevCluster {
-    /// Starts the cluster in a directory. Also returns the address of its last node.
-    fn start(dir: &TempDir) -> (DevCluster, SocketAddr) {
+    /// Starts the cluster in a directory, with `log` in `KVORUM_LOG`. Also returns the address of
+    /// its last node, and the lines before its welcome text.
+    fn start(dir: &TempDir, log: &str) -> (DevCluster, SocketAddr, Vec<String>) {
         // It uses consecutive ports. Other tests use lower ones.
         let port = 31_000 + std::process::id() % 1_700;
         let mut command = program();
         command.args(["dev", "--nodes", "2", "--port", &port.to_string(), "--data-dir"]);
-        let child = command.arg(dir.path()).stdout(Stdio::piped()).spawn();
+        let child = command.arg(dir.path()).env("KVORUM_LOG", log).stdout(Stdio::piped()).spawn();
         let mut dev = DevCluster(child.expect("the program starts"));
         let lines = BufReader::new(dev.0.stdout.take().expect("it is piped")).lines();
         let mut lines = lines.map(|line| line.expect("UTF-8"));
-        let ready = lines.find(|line| line.contains(" nodes are ready on 127.0.0.1, ports "));
+        let mut before = Vec::new();
+        let ready = lines
+            .by_ref()
+            .inspect(|line| before.push(line.clone()))
+            .find(|line| line.contains(" nodes are ready on 127.0.0.1, ports "));
         let ready = ready.expect("the nodes become ready");
         // Keep draining the nodes' log output.
         std::thread::spawn(move || lines.for_each(drop));
         let ports = ready.split("ports ").nth(1).and_then(|rest| rest.split(": ").next());
         let last = ports.and_then(|ports| ports.split(", ").last()?.parse::<u16>().ok());
-        (dev, ([127, 0, 0, 1], last.expect("a port")).into())
+        (dev, ([127, 0, 0, 1], last.expect("a port")).into(), before)
     }
 
     fn terminate(mut self) {
@@ -49,15 +54,17 @@ impl Drop for DevCluster {
 }
 
 #[test]
-fn dev_cluster_keeps_its_data_across_restarts() {
+fn dev_cluster_is_quiet_by_default_and_keeps_its_data_across_restarts() {
     let dir = TempDir::with_prefix("kvorum-").expect("a directory");
-    let (dev, address) = DevCluster::start(&dir);
+    let (dev, address, output) = DevCluster::start(&dir, "");
+    assert!(!output.iter().any(|line| line.contains("INFO")), "{output:?}");
     let mut client = Client::connect(address).expect("it takes connections");
     assert_eq!(client.run("SET greeting hello").expect("an answer"), Value::ok());
     dev.terminate();
     let (exit, output) = tool(&["dev", "--nodes", "3", "--data-dir"], dir.path());
     assert!(!exit.success() && output.contains("start it with --nodes 2"), "{output}");
-    let (dev, address) = DevCluster::start(&dir);
+    let (dev, address, output) = DevCluster::start(&dir, "info");
+    assert!(output.iter().any(|line| line.contains("INFO")), "{output:?}");
     let mut client = Client::connect(address).expect("it takes connections");
     let greeting = client.run("GET greeting").expect("an answer");
     assert_eq!(greeting, Value::bulk("hello"));
