@@ -5,10 +5,11 @@ use std::net::{TcpStream, ToSocketAddrs};
 use std::time::{Duration, Instant};
 
 use crate::base::invisible_chars;
+use crate::config::environment::port_of;
 use crate::resp::decode::decode;
 use crate::resp::reply::Protocol;
 use crate::resp::value::RespValue;
-use clap::{Arg, value_parser};
+use clap::{Arg, ArgMatches};
 
 /// Timeout for one reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -118,17 +119,21 @@ impl Client {
     }
 }
 
-/// The `--host` and `--port` flags of a command that can use any node of the cluster.
-pub(crate) fn node_args() -> [Arg; 2] {
+/// The `--host` and `--port` flags of a command that connects to a node.
+pub(crate) fn node_args(host_help: &'static str) -> [Arg; 2] {
     let host = Arg::new("host").long("host").value_name("HOST").default_value("127.0.0.1");
     let port = Arg::new("port").long("port").value_name("PORT").env("KVORUM_PORT");
     [
-        host.global(true).help("Host of any node of the cluster"),
-        port.global(true)
-            .help("The node's client port")
-            .value_parser(value_parser!(u16).range(1..))
-            .default_value("6379"),
+        host.help(host_help),
+        port.help("The node's client port").value_parser(port_of).default_value("6379"),
     ]
+    .map(|arg| arg.global(true))
+}
+
+/// The values of [`node_args`].
+pub(crate) fn node_address(flags: &ArgMatches) -> (&str, u16) {
+    let host: &String = flags.get_one("host").expect("it has a default");
+    (host, *flags.get_one("port").expect("it has a default"))
 }
 
 /// The client password. An empty variable counts as unset.

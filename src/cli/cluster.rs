@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::resp::value::RespValue;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
-use super::client::{Client, node_args};
+use super::client::{Client, node_address, node_args};
 
 /// Interval between status polls, and between retries.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -64,7 +64,7 @@ pub(crate) fn cluster_command() -> Command {
         .after_help(AFTER_HELP)
         .subcommand_required(true)
         .arg_required_else_help(true)
-        .args(node_args())
+        .args(node_args("Host of any node of the cluster"))
         .subcommand(Command::new("init").about(init))
         .subcommand(Command::new("plan").about(plan).arg(changes()).after_help(AFTER_HELP))
         .subcommand(
@@ -95,8 +95,7 @@ pub(crate) fn cluster_command() -> Command {
 /// Runs `kvorum cluster`.
 pub(crate) fn run_cluster(flags: &ArgMatches) -> ExitCode {
     let (what, flags) = flags.subcommand().expect("one is required");
-    let host: &String = flags.get_one("host").expect("it has a default");
-    let port: u16 = *flags.get_one("port").expect("it has a default");
+    let (host, port) = node_address(flags);
     let changes = flags.try_get_many::<String>("change").ok().flatten().into_iter().flatten();
     let is_set =
         |flag| flags.try_get_one::<bool>(flag).ok().flatten().is_some_and(|is_set| *is_set);

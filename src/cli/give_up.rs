@@ -9,9 +9,9 @@ use std::io;
 use std::process::ExitCode;
 
 use crate::resp::value::RespValue;
-use clap::{Arg, ArgMatches, Command, value_parser};
+use clap::{Arg, ArgMatches, Command};
 
-use super::client::Client;
+use super::client::{Client, node_address, node_args};
 
 const AFTER_HELP: &str = "After a power cut, the nodes of a cluster with consistency level `quorum` may have lost their last writes, and wait for every member that may hold them. If such a member never returns, this command declares it dead: writes that only it held are given up, and the other nodes serve again. It is rejected if the member is reachable or may still be starting, or if no node waits for it. If the member returns after all, its data is merged. Until then INFO shows `given_up`.
 
@@ -19,24 +19,16 @@ The client password is read from KVORUM_REQUIREPASS.";
 
 /// The command-line definition of `kvorum give-up`.
 pub(crate) fn give_up_command() -> Command {
-    let host = Arg::new("host").long("host").value_name("HOST").default_value("127.0.0.1");
-    let port = Arg::new("port").long("port").value_name("PORT").env("KVORUM_PORT");
     Command::new("give-up")
         .about("Declare a member dead, so that no node waits for writes that only it may hold")
         .after_help(AFTER_HELP)
-        .args([
-            Arg::new("node").value_name("NODE").required(true).help("The member, such as n2"),
-            host.help("Host of any other node of the cluster"),
-            port.help("The node's client port")
-                .value_parser(value_parser!(u16).range(1..))
-                .default_value("6379"),
-        ])
+        .args(node_args("Host of any other node of the cluster"))
+        .arg(Arg::new("node").value_name("NODE").required(true).help("The member, such as n2"))
 }
 
 /// Runs `kvorum give-up`.
 pub(crate) fn run_give_up(flags: &ArgMatches) -> ExitCode {
-    let host: &String = flags.get_one("host").expect("it has a default");
-    let port: u16 = *flags.get_one("port").expect("it has a default");
+    let (host, port) = node_address(flags);
     let node: &String = flags.get_one("node").expect("it is required");
     let node = &format!("n{}", node.trim_start_matches(['n', 'N']));
     let message = Client::connect(host, port)

@@ -18,11 +18,10 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use crate::config::environment::port_of;
 use crate::resp::value::RespValue;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
-use super::client::{Client, Timeout, explain_timeout, password};
+use super::client::{Client, Timeout, explain_timeout, node_address, node_args, password};
 
 /// Timeout for the whole probe, from connecting to the reply.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,23 +34,17 @@ const AFTER_HELP: &str = "A node that is still loading its log counts as healthy
 
 /// The command-line definition of `kvorum health`.
 pub(crate) fn health_command() -> Command {
-    let host = Arg::new("host").long("host").value_name("HOST").default_value("127.0.0.1");
-    let port = Arg::new("port").long("port").value_name("PORT").env("KVORUM_PORT");
     let ready = Arg::new("ready").long("ready").action(ArgAction::SetTrue);
     Command::new("health")
         .about("Check that a node is alive: exit code 0 if it answers, 1 if not")
         .after_help(AFTER_HELP)
-        .args([
-            ready.help("Check readiness: whether clients should be sent to the node"),
-            host.help("The node's host"),
-            port.help("The node's client port").value_parser(port_of).default_value("6379"),
-        ])
+        .args(node_args("The node's host"))
+        .arg(ready.help("Check readiness: whether clients should be sent to the node"))
 }
 
 /// Probes the node once.
 pub(crate) fn run_health(flags: &ArgMatches) -> ExitCode {
-    let host: &String = flags.get_one("host").expect("it has a default");
-    let port: u16 = *flags.get_one("port").expect("it has a default");
+    let (host, port) = node_address(flags);
     let wants_ready = flags.get_flag("ready");
     let (password, command) = if wants_ready { (password(), "KV.READY") } else { (None, "PING") };
     let state = match probe((host, port), PROBE_TIMEOUT, password, command) {

@@ -9,7 +9,7 @@ use crate::node::topology::prefix_move::PREFIX_MOVE_TIMEOUT;
 use crate::resp::value::RespValue;
 use clap::{Arg, ArgMatches, Command};
 
-use super::client::{Client, node_args};
+use super::client::{Client, node_address, node_args};
 
 const AFTER_HELP: &str = "Use LEVEL quorum for keys that must never be read stale, LEVEL eventual for keys that must \
      stay available during a network partition, or R 2 W 2 for explicit quorums. N 1 or N 5 sets \
@@ -28,7 +28,7 @@ pub(crate) fn keyspace_command() -> Command {
         .after_help(AFTER_HELP)
         .subcommand_required(true)
         .arg_required_else_help(true)
-        .args(node_args())
+        .args(node_args("Host of any node of the cluster"))
         .subcommand(
             Command::new("create")
                 .about("Create a keyspace")
@@ -49,8 +49,7 @@ pub(crate) fn keyspace_command() -> Command {
 /// Runs `kvorum keyspace`.
 pub(crate) fn run_keyspace(flags: &ArgMatches) -> ExitCode {
     let (what, flags) = flags.subcommand().expect("one is required");
-    let host: &String = flags.get_one("host").expect("it has a default");
-    let port: u16 = *flags.get_one("port").expect("it has a default");
+    let (host, port) = node_address(flags);
     let words = ["prefix", "option"]
         .into_iter()
         .flat_map(|name| flags.try_get_many::<String>(name).ok().flatten().into_iter().flatten());

@@ -80,3 +80,24 @@ fn usage_error(subcommand: &str, why: &dyn std::fmt::Display) -> ExitCode {
     eprintln!("kvorum: {why}\nNothing was started. For all settings: kvorum {subcommand} --help");
     ExitCode::from(EXIT_USAGE)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `--port` and `KVORUM_PORT` go through the same parser.
+    #[test]
+    fn every_client_command_takes_an_empty_port_or_a_service_link_as_the_default() {
+        let commands =
+            ["health", "status", "repair", "cluster status", "keyspace list", "give-up n2"];
+        for words in commands {
+            let port_of = |text| {
+                let args = ["kvorum"].into_iter().chain(words.split(' ')).chain(["--port", text]);
+                let matches = command().try_get_matches_from(args).ok()?;
+                matches.subcommand()?.1.get_one::<u16>("port").copied()
+            };
+            let ports = ["", "tcp://10.96.0.7:7000", "7000", "0", "x"].map(port_of);
+            assert_eq!(ports, [Some(6379), Some(6379), Some(7000), None, None], "{words}");
+        }
+    }
+}

@@ -13,11 +13,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::base::size::format_thousands;
-use crate::config::environment::port_of;
 use crate::resp::value::RespValue;
 use clap::{Arg, ArgMatches, Command, value_parser};
 
-use super::client::Client;
+use super::client::{Client, node_address, node_args};
 
 /// Interval between progress polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -32,8 +31,6 @@ const AFTER_HELP: &str = "Every vnode's coordinator compares it with all other r
 
 /// The command-line definition of `kvorum repair`.
 pub(crate) fn repair_command() -> Command {
-    let host = Arg::new("host").long("host").value_name("HOST").default_value("127.0.0.1");
-    let port = Arg::new("port").long("port").value_name("PORT").env("KVORUM_PORT");
     let vnode = Arg::new("vnode").long("vnode").value_name("NUMBER");
     Command::new("repair")
         .about(
@@ -41,17 +38,13 @@ pub(crate) fn repair_command() -> Command {
              for it",
         )
         .after_help(AFTER_HELP)
-        .args([
-            host.help("Host of any node of the cluster"),
-            port.help("The node's client port").value_parser(port_of).default_value("6379"),
-            vnode.help("Repair only this vnode").value_parser(value_parser!(u16)),
-        ])
+        .args(node_args("Host of any node of the cluster"))
+        .arg(vnode.help("Repair only this vnode").value_parser(value_parser!(u16)))
 }
 
 /// Starts the repair and waits until it has finished.
 pub(crate) fn run_repair(flags: &ArgMatches) -> ExitCode {
-    let host: &String = flags.get_one("host").expect("it has a default");
-    let port: u16 = *flags.get_one("port").expect("it has a default");
+    let (host, port) = node_address(flags);
     let vnode: Option<u16> = flags.get_one("vnode").copied();
     match repair(host, port, vnode) {
         Ok(last) => {

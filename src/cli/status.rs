@@ -11,7 +11,6 @@ use std::thread;
 use std::time::Duration;
 
 use crate::base::size::format_bytes;
-use crate::config::environment::port_of;
 use crate::membership::usage::{ResourceUsage, fullest};
 use crate::resp::value::RespValue;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
@@ -19,7 +18,7 @@ use comfy_table::presets::UTF8_BORDERS_ONLY;
 use comfy_table::{CellAlignment, Table};
 use serde_json::Value;
 
-use super::client::Client;
+use super::client::{Client, node_address, node_args};
 
 const AFTER_HELP: &str = "Columns:
   node           * marks the node that was asked; the other columns show its view
@@ -35,16 +34,13 @@ Exit code 0 if every member is up, 1 if not or if the node does not answer. The 
 
 /// The command-line definition of `kvorum status`.
 pub(crate) fn status_command() -> Command {
-    let host = Arg::new("host").long("host").value_name("HOST").default_value("127.0.0.1");
-    let port = Arg::new("port").long("port").value_name("PORT").env("KVORUM_PORT");
     let json = Arg::new("json").long("json").action(ArgAction::SetTrue);
     let watch = Arg::new("watch").long("watch").value_name("SECONDS");
     Command::new("status")
         .about("Show the cluster's members as one node sees them")
         .after_help(AFTER_HELP)
+        .args(node_args("The node's host"))
         .args([
-            host.help("The node's host"),
-            port.help("The node's client port").value_parser(port_of).default_value("6379"),
             json.help("Print JSON: an array of objects on one line"),
             watch
                 .help("Refresh at this interval; 1 second if no value is given")
@@ -56,8 +52,7 @@ pub(crate) fn status_command() -> Command {
 
 /// Shows the status once, or repeatedly with `--watch`.
 pub(crate) fn run_status(flags: &ArgMatches) -> ExitCode {
-    let host: &String = flags.get_one("host").expect("it has a default");
-    let port: u16 = *flags.get_one("port").expect("it has a default");
+    let (host, port) = node_address(flags);
     let every = flags.get_one("watch").map(|seconds| Duration::from_secs(*seconds));
     let show = if flags.get_flag("json") { json } else { table };
     loop {
