@@ -10,7 +10,8 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use super::{
-    FILE, GROUP, TOGETHER, lock, peer_addresses, peer_incarnations, topology_file, with_path,
+    FILE, GROUP, TOGETHER, lock, peer_addresses, peer_incarnations, peer_keys, topology_file,
+    with_path,
 };
 
 /// Reads the persisted state of the metadata Raft group; see [`super::Life::persist_raft_state`].
@@ -53,8 +54,14 @@ pub fn is_decommissioned(dir: &Path) -> io::Result<bool> {
 /// The directory cannot be written or is in use by another process. It may be partly wiped.
 pub fn wipe(dir: &Path) -> io::Result<()> {
     let _lock = lock(dir)?;
-    for name in [FILE, topology_file::FILE, peer_incarnations::FILE, peer_addresses::FILE, TOGETHER]
-    {
+    for name in [
+        FILE,
+        topology_file::FILE,
+        peer_incarnations::FILE,
+        peer_addresses::FILE,
+        peer_keys::FILE,
+        TOGETHER,
+    ] {
         ignore_not_found(fs::remove_file(dir.join(name)))?;
     }
     ignore_not_found(fs::remove_dir_all(dir.join("log")))?;
@@ -95,6 +102,15 @@ mod tests {
         assert!(!is_decommissioned(dir.path()).unwrap());
         fs::write(&path, "x").unwrap();
         assert!(is_decommissioned(dir.path()).is_err());
+    }
+
+    #[test]
+    fn wipe_deletes_the_keys_derived_from_passwords() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("peer-keys");
+        fs::write(&path, "kvorum-peer-keys 1\nown 6b6579\n2 00ff\n").unwrap();
+        wipe(dir.path()).unwrap();
+        assert!(!path.exists());
     }
 
     #[test]

@@ -16,7 +16,7 @@ use crate::base::id::NodeId;
 
 use super::{NodeState, replace, with_path};
 
-const FILE: &str = "peer-keys";
+pub(super) const FILE: &str = "peer-keys";
 const HEAD: &str = "kvorum-peer-keys 1";
 
 /// The content of the file. An empty key stands for no password.
