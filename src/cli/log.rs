@@ -261,18 +261,7 @@ fn format_torn_tail(cut: &TornTail) -> String {
 // ---- JSON output ----
 
 fn json_text(text: &str) -> String {
-    let mut out = String::from("\"");
-    for letter in text.chars() {
-        match letter {
-            '"' | '\\' => out.extend(['\\', letter]),
-            _ if letter < ' ' => {
-                let _ = write!(out, "\\u{:04x}", u32::from(letter));
-            }
-            _ => out.push(letter),
-        }
-    }
-    out.push('"');
-    out
+    serde_json::Value::from(text).to_string()
 }
 
 fn json_list<T>(items: &[T], of: impl Fn(&T) -> String) -> String {
@@ -427,7 +416,7 @@ mod tests {
 
     #[test]
     fn json_strings_and_dates_use_standard_formats() {
-        assert_eq!(json_text("a\"b\\\n"), "\"a\\\"b\\\\\\u000a\"");
+        assert_eq!(json_text("a\"b\\\n"), "\"a\\\"b\\\\\\n\"");
         assert_eq!(date(0), "-");
         assert_eq!(date(951_827_696_000), "2000-02-29 12:34:56");
         assert_eq!(date(1_767_225_599_999), "2025-12-31 23:59:59");
