@@ -137,7 +137,7 @@ impl OperationMachine {
         if let OperationMachine::Write(write) = self { write.w() } else { 0 }
     }
 
-    /// The vnode of the running command is moving: see [`Write::joint_quorum`].
+    /// The vnode of the running command is moving: see [`QuorumWrite::joint_quorum`].
     pub(super) fn require_joint(&mut self, others: SmallVec<[NodeId; 8]>, needed: u8) {
         if let OperationMachine::Write(write) = self {
             write.joint_quorum(others, needed);

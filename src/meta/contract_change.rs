@@ -93,7 +93,7 @@ impl TopologyDocument {
     }
 
     /// How many of `replicas` fenced replicas a new one must fetch the vnode from: the maximum of
-    /// [`sources`] over its contracts.
+    /// [`sources_needed`] over its contracts.
     pub fn sources(&self, vnode: VnodeId, replicas: usize) -> usize {
         self.contracts_on(vnode, replicas)
             .map(|contract| sources_needed(contract, replicas))

@@ -20,7 +20,7 @@
 //!   before those writes happened.
 //! - `base` is the receiver's context from before it computed its first range digest. A receiver
 //!   whose context no longer includes it has lost or dropped state since, and ignores the delta.
-//! - Ranges refer to the element order that all replicas share: see `body/reach`.
+//! - Ranges refer to the element order that all replicas share: see `collection/range_scan`.
 //!
 //! Ranges can therefore be compared one at a time while both sides keep writing. An element removed
 //! after its range was compared stays until the next comparison, as if the removal had not arrived

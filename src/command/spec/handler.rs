@@ -23,7 +23,7 @@ pub enum SessionCommand {
     Cluster(Cluster),
     /// See [`Info`].
     Info(Info),
-    /// See [`Saving`].
+    /// See [`PersistenceCommand`].
     Persistence(PersistenceCommand),
     /// See [`Kv`].
     Kv(Kv),

@@ -10,7 +10,7 @@ use std::sync::{Arc, LazyLock};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::base::hash::Digest as State;
+use crate::base::hash::Digest;
 use crate::base::time::MonotonicMs;
 use crate::resp::decode::decode;
 use crate::resp::reply::Protocol;
@@ -35,7 +35,7 @@ const REMOTE_TTL_MS: u64 = 1_000;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::node) enum LibraryVersion {
     /// Read locally, when the key had this state.
-    Local(State),
+    Local(Digest),
     /// Fetched from other nodes at this time.
     Remote(MonotonicMs),
 }
@@ -134,18 +134,18 @@ mod tests {
         assert!(!cache.is_fresh(then), "nothing was read");
         cache.update(then, b"*2\r\n$1\r\na\r\n$4\r\ntext\r\n");
         assert!(cache.is_fresh(LibraryVersion::Remote(MonotonicMs(6))) && !cache.is_fresh(later));
-        assert!(!cache.is_fresh(LibraryVersion::Local(State(1))));
-        cache.update(LibraryVersion::Local(State(1)), b"*0\r\n");
+        assert!(!cache.is_fresh(LibraryVersion::Local(Digest(1))));
+        cache.update(LibraryVersion::Local(Digest(1)), b"*0\r\n");
         assert!(
-            cache.is_fresh(LibraryVersion::Local(State(1)))
-                && !cache.is_fresh(LibraryVersion::Local(State(2)))
+            cache.is_fresh(LibraryVersion::Local(Digest(1)))
+                && !cache.is_fresh(LibraryVersion::Local(Digest(2)))
         );
     }
 
     #[test]
     fn read_error_is_reported_and_not_cached() {
         let cache = FunctionCache::default();
-        let local = LibraryVersion::Local(State(1));
+        let local = LibraryVersion::Local(Digest(1));
         cache.update(local, b"*2\r\n$1\r\na\r\n$4\r\ntext\r\n");
         cache.update(local, b"-CLUSTERDOWN nobody\r\n");
         assert!(!cache.is_fresh(local));

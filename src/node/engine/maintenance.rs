@@ -214,7 +214,7 @@ impl Engine {
 
     /// Whether the WAL is idle and less than half of it is live, so that it can be compacted
     /// without affecting clients. Returns `true` once per idle period. A WAL that is being written
-    /// may grow for a while: see [`pace`](crate::storage::log::compaction_policy).
+    /// may grow for a while: see [`compaction_policy`](crate::storage::log::compaction_policy).
     pub(in crate::node) fn should_shrink_log(&self) -> bool {
         let Some(log) = self.log.as_ref().filter(|_| !self.is_loading()) else { return false };
         let bytes = (0..log.lanes()).map(|lane| log.lane_bytes(lane)).sum();

@@ -24,7 +24,7 @@ use crate::node::common::batch::{Batch, ReplyTo};
 use crate::node::common::column_merge::ColumnMerge;
 use crate::node::common::reply_queue::ReplyBytes;
 use crate::node::common::scatter_gather::{MergeRule, ScatterGather};
-use crate::node::common::{DONE, Request, RequestOutcome as Fate, reply_error};
+use crate::node::common::{DONE, Request, RequestOutcome, reply_error};
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::{Protocol, Reply};
 
@@ -134,7 +134,7 @@ impl RepairService {
         what: AdminCommand,
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
-    ) -> Fate {
+    ) -> RequestOutcome {
         match what {
             AdminCommand::GiveUp => self.execute_give_up(batch, request, out, reply_to),
             // These are not per-vnode commands: `node::topology::commands` runs them.
@@ -154,7 +154,7 @@ impl RepairService {
         what: AdminCommand,
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
-    ) -> Fate {
+    ) -> RequestOutcome {
         let (kind, one) = match parse_repair_request(request, what, self.cluster.routes.vnodes()) {
             Ok(kind) => kind,
             Err(why) => return reply_error(out, why),
@@ -209,11 +209,11 @@ impl RepairService {
             } else {
                 self.executor.forward_vnode_part(batch, request, *peer, vnodes, || of(index))
             };
-            if let Fate::Replied(status) = outcome {
+            if let RequestOutcome::Replied(status) = outcome {
                 batch.complete(of(index), status, ReplyBytes::from_slice(&part.bytes));
             }
         }
-        Fate::Pending
+        RequestOutcome::Pending
     }
 
     /// The number of overdue tombstones, their age in milliseconds, and the nodes that they wait
@@ -235,14 +235,14 @@ impl RepairService {
         vnodes: &[VnodeId],
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
-    ) -> Fate {
+    ) -> RequestOutcome {
         let numbers = match parse_repair_request(request, what, self.cluster.routes.vnodes()) {
             Ok((RepairRequest::Repair, _)) => vec![self.schedule_repair(vnodes) as i64],
             Ok((RepairRequest::Progress, _)) => self.repair_progress(),
             Ok((RepairRequest::Divergence, _)) => {
                 match self.start_divergence_check(batch, vnodes, reply_to) {
                     Some(numbers) => numbers,
-                    None => return Fate::Pending,
+                    None => return RequestOutcome::Pending,
                 }
             }
             Err(why) => return reply_error(out, why),

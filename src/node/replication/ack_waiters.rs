@@ -14,7 +14,7 @@ use crate::base::time::UnixMs;
 use crate::node::common::batch::{AckWaiter, OutgoingFrames};
 use crate::node::common::slab::SlabKey;
 use crate::peer::outbox::OutboxError;
-use crate::peer::stream::{BacklogLimits, ReplicationStream as Changes};
+use crate::peer::stream::{BacklogLimits, ReplicationStream};
 use crate::value::record::LARGE_RECORD_SIZE;
 
 use super::Replication;
@@ -54,14 +54,14 @@ pub(super) struct PeerStream(Mutex<PeerStreamState>);
 pub(super) struct PeerStreamState {
     waiters: VecDeque<StreamWaiter>,
     /// The stream's backlog while there is no link.
-    pub(super) parked: Option<Changes>,
+    pub(super) parked: Option<ReplicationStream>,
     /// The number of dropped backlogs already counted in the metrics.
     pub(super) dropped_seen: u64,
 }
 
 impl PeerStreamState {
     fn new(bounds: BacklogLimits) -> PeerStreamState {
-        let parked = Some(Changes::new(bounds));
+        let parked = Some(ReplicationStream::new(bounds));
         PeerStreamState { waiters: VecDeque::new(), parked, dropped_seen: 0 }
     }
 }

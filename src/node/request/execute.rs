@@ -129,11 +129,11 @@ impl Executor {
                 if self.cluster.is_holding_all_requests() {
                     return self.queue_or_forward(batch, task, to, mode, reply_to());
                 }
-                self.forward(batch, request, Some(vnode), to, mode, reply_to)
+                self.forward(batch, request, Some(vnode), to, mode, reply_to())
             }
             RouteDecision::Forward { to, is_fallback: true } => {
                 let mode = ForwardMode { is_fallback: true, ..mode };
-                self.forward(batch, request, None, to, mode, reply_to)
+                self.forward(batch, request, None, to, mode, reply_to())
             }
             RouteDecision::Rejected(error) => self.reject(out, error),
         }
@@ -215,7 +215,7 @@ impl Executor {
             RouteDecision::Forward { to, is_fallback: false } => {
                 let is_part = matches!(request.spec.run, ExecKind::PerKey { .. });
                 let mode = ForwardMode { is_part, ..ForwardMode::WHOLE };
-                Ok(self.forward(batch, request, Some(vnode), to, mode, reply_to))
+                Ok(self.forward(batch, request, Some(vnode), to, mode, reply_to()))
             }
             RouteDecision::Local | RouteDecision::Forward { .. } => {
                 self.coordinate_once(batch, task, out, reply_to)

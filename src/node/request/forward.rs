@@ -160,10 +160,10 @@ impl Executor {
         failover_vnode: Option<VnodeId>,
         peer: MemberIndex,
         mode: ForwardMode,
-        reply_to: impl FnOnce() -> ReplyTo,
+        reply_to: ReplyTo,
     ) -> RequestOutcome {
         let writes = request.writes();
-        let (reply_to, remote_block) = (reply_to(), RemoteBlock::of(request));
+        let remote_block = RemoteBlock::of(request);
         batch.is_deferred |= reply_to.is_whole_request() && self.pubsub.is_peer_active(peer);
         if let Some(origin) = reply_to.peer().filter(|_| is_script(request)) {
             self.pubsub.lose_script_reads(batch, origin);
@@ -244,7 +244,7 @@ impl Executor {
         args.push(&list);
         let request = Request { args: &args, ..*request };
         let mode = ForwardMode { is_fan_out: true, ..ForwardMode::WHOLE };
-        self.forward(batch, &request, None, peer, mode, reply_to)
+        self.forward(batch, &request, None, peer, mode, reply_to())
     }
 
     /// Sends all linked peers a [`PeerQuery`]. Returns `false` if there are none.
@@ -263,9 +263,8 @@ impl Executor {
         let collector = Arc::new(collector(peers.len()));
         let request = request_of(spec, args, ForwardOptions::default());
         for peer in peers {
-            self.forward(batch, &request, None, peer, ForwardMode::WHOLE, || {
-                ReplyTo::Lookup(collector.clone())
-            });
+            let reply_to = ReplyTo::Lookup(collector.clone());
+            self.forward(batch, &request, None, peer, ForwardMode::WHOLE, reply_to);
         }
         true
     }

@@ -230,7 +230,7 @@ impl Executor {
             Ok(()) => RequestOutcome::Pending,
             Err(reply_to) => {
                 let vnode = Some(task.vnode);
-                self.forward(batch, task.request, vnode, to, mode, || reply_to)
+                self.forward(batch, task.request, vnode, to, mode, reply_to)
             }
         }
     }
@@ -286,7 +286,7 @@ impl Executor {
             }
             RouteDecision::Forward { to, .. } => {
                 let mode = ForwardMode { is_reforwarded: true, is_fallback: false, ..mode };
-                self.forward(batch, request, Some(vnode), to, mode, reply_to)
+                self.forward(batch, request, Some(vnode), to, mode, reply_to())
             }
             RouteDecision::Rejected(AdmissionError::CoordinatorReconnecting) => {
                 self.queue_for_coordinator(batch, task, mode, reply_to())
@@ -385,7 +385,7 @@ impl Executor {
                     _ if batch.origin.is_some() => self.serve_peer(batch, task, mode, out, take),
                     RouteDecision::Local => self.coordinate(batch, task, out, take),
                     RouteDecision::Forward { to, is_fallback: false } => {
-                        self.forward(batch, request, Some(vnode), to, mode, take)
+                        self.forward(batch, request, Some(vnode), to, mode, take())
                     }
                     _ => self.execute_at(batch, task, mode, out, take),
                 })

@@ -15,7 +15,7 @@ use crate::command::spec::handler::Info;
 use crate::command::table::lookup;
 use crate::coordinator::quorum::Quorum;
 use crate::metrics::commands::CommandStats;
-use crate::metrics::counters::MetricSection as Counted;
+use crate::metrics::counters::MetricSection;
 use crate::node::common::clock;
 use crate::node::common::publish_batch::ChannelKind;
 use crate::node::engine::LoadingStats;
@@ -211,7 +211,7 @@ impl InfoWriter {
         self.field("loading_eta_seconds", eta_s as u64);
     }
 
-    fn counters(&mut self, server: &Server, section: Counted) {
+    fn counters(&mut self, server: &Server, section: MetricSection) {
         for row in server.node.metrics().rows().iter().filter(|row| row.section == section) {
             self.field(row.name, row.value);
         }
@@ -284,7 +284,7 @@ fn write_server(server: &Server, text: &mut InfoWriter) {
 }
 
 fn write_clients(server: &Server, text: &mut InfoWriter) {
-    text.counters(server, Counted::Clients);
+    text.counters(server, MetricSection::Clients);
     let (waits, keys) = server.node.executor.blocked_counts();
     text.field("blocked_clients", server.clients.blocked());
     text.field("total_blocking_keys", keys);
@@ -326,11 +326,11 @@ fn write_memory(server: &Server, text: &mut InfoWriter) {
     text.field("mem_allocator", "jemalloc");
     text.field("hot_keys", memory.hot_keys);
     text.field("cold_keys", memory.cold_keys);
-    text.counters(server, Counted::Memory);
+    text.counters(server, MetricSection::Memory);
 }
 
 fn write_stats(server: &Server, text: &mut InfoWriter) {
-    text.counters(server, Counted::Stats);
+    text.counters(server, MetricSection::Stats);
     let rate = server.rates.current();
     text.field("instantaneous_ops_per_sec", rate.commands.round());
     text.field("instantaneous_input_kbps", format_args!("{:.2}", rate.input_bytes / 1_024.0));
@@ -441,7 +441,7 @@ fn write_persistence(server: &Server, text: &mut InfoWriter) {
         // A line break would start a new field.
         text.field(name, why.as_deref().unwrap_or_default().replace(['\r', '\n'], " "));
     }
-    text.counters(server, Counted::Persistence);
+    text.counters(server, MetricSection::Persistence);
     if let Some(loading) = &log.loading {
         text.progress(loading);
     }
@@ -548,7 +548,7 @@ fn write_quorum(server: &Server, text: &mut InfoWriter) {
     let declared_dead: Vec<String> =
         node.repair.given_up().iter().map(ToString::to_string).collect();
     text.field("given_up", declared_dead.join(","));
-    text.counters(server, Counted::Quorum);
+    text.counters(server, MetricSection::Quorum);
 }
 
 fn all_vnodes(server: &Server) -> impl Iterator<Item = VnodeId> + use<> {
@@ -570,7 +570,7 @@ fn write_peers(server: &Server, text: &mut InfoWriter) {
     metrics.connected_peers.set(peers_up(server) as u64);
     metrics.recovering_vnodes.set(node.cluster.vnodes_recovering() as u64);
     metrics.streams_with_gap.set(node.replication.streams_with_gap() as u64);
-    text.counters(server, Counted::Peers);
+    text.counters(server, MetricSection::Peers);
     text.field("settings_differ_from", names(&node.cluster.differing_peers()));
     if node.cluster.has_secondary_secret() {
         text.field("secret_also_unknown_to", names(&node.cluster.peers_without_secondary_secret()));

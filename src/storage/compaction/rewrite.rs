@@ -12,7 +12,7 @@
 //!
 //! Redis's AOF rewrite always works this way. It pays off when little is live; otherwise only the
 //! keys of the oldest generation are rewritten. A scan needs less disk space than either, but looks
-//! up every dead frame. `pace` chooses between them.
+//! up every dead frame. `compaction_policy` chooses between them.
 //!
 //! Invariants: a segment is removed only after every key of the lane's vnodes has, since `last` was
 //! sealed, been deleted, superseded by a later frame or appended as a State frame; after all of

@@ -281,7 +281,7 @@ impl Lane {
     /// older segments stay readable.
     pub(super) fn start(&self, context: &LaneContext, number: u32) -> io::Result<()> {
         if self.wanted_size.load(Ordering::Acquire) == 0 {
-            // Until the live bytes are known: see `pace`.
+            // Until the live bytes are known: see `compaction_policy`.
             self.set_segment_size(compaction_policy::segment_size(0, context.segment_size));
         }
         let has_space = {

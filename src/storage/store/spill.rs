@@ -23,7 +23,7 @@ use crate::base::time::UnixMs;
 use crate::storage::log::frame::FrameKind;
 use crate::storage::log::position::LogPosition;
 use crate::value::entry::Entry;
-use crate::value::view::ValueKind as Type;
+use crate::value::view::ValueKind;
 
 use super::accounting::{BlockStats, decoded};
 use super::block::{Block, ColdEntry, Encoding};
@@ -458,7 +458,7 @@ fn build_stub(seed: HashSeed, block: &Block, position: LogPosition) -> Block {
 fn cold_entry(seed: HashSeed, hash: u64, entry: &Entry, len: usize) -> ColdEntry {
     // At time zero nothing has expired.
     let visible = entry.visible(UnixMs(0));
-    let string = visible.filter(|(kind, _)| *kind == Type::String).and(entry.view(UnixMs(0)));
+    let string = visible.filter(|(kind, _)| *kind == ValueKind::String).and(entry.view(UnixMs(0)));
     let raw_len = match string.and_then(|view| view.string_len().ok()) {
         Some(len) => len as u32,
         None => ColdEntry::seconds_of(entry.first_field_expiry()),
@@ -467,7 +467,7 @@ fn cold_entry(seed: HashSeed, hash: u64, entry: &Entry, len: usize) -> ColdEntry
         digest: entry.digest(seed, hash),
         state_digest: entry.state_digest(seed, hash),
         hlc_max: entry.hlc_max(),
-        kind: visible.map_or(Type::String, |(kind, _)| kind),
+        kind: visible.map_or(ValueKind::String, |(kind, _)| kind),
         visible: visible.is_some(),
         alive: entry.is_live(),
         raw_len,

@@ -30,7 +30,7 @@ use crate::storage::store::cold_read::{LoadOutcome, ReadMode, Tier};
 use crate::storage::store::footprint::Footprint;
 use crate::storage::store::merge::MergeOutcome;
 use crate::value::entry::Entry;
-use crate::value::mutation::{Amount, ContextWrite as WriteSeen, Edit, Expire, Mutation};
+use crate::value::mutation::{Amount, ContextWrite, Edit, Expire, Mutation};
 use crate::value::record::{self, Record};
 use crate::value::view::{KeyReader, ValueKind, ViewValue};
 
@@ -469,7 +469,7 @@ impl TierHarness {
                 let held = self.model.read(VNODE, now, |keys| keys.history(&name(key)));
                 let context = held.filter(|_| *all).map(|entry| entry.context().clone());
                 let put = size.map(|size| (value(size), Expire::Keep));
-                Mutation::WithContext(Box::new(WriteSeen {
+                Mutation::WithContext(Box::new(ContextWrite {
                     context: context.unwrap_or_default(),
                     put,
                 }))

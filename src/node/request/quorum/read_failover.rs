@@ -108,7 +108,7 @@ impl Executor {
                 match self.cluster.admission(retry.quorum).failover_reader(retry.vnode) {
                     Some(peer) if peer != self.cluster.routes.me() => {
                         let vnode = Some(retry.vnode);
-                        self.forward(batch, task.request, vnode, peer, retry.options.mode, take)
+                        self.forward(batch, task.request, vnode, peer, retry.options.mode, take())
                     }
                     _ => self.coordinate(batch, task, out, take),
                 }

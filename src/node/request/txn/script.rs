@@ -20,7 +20,7 @@ use crate::command::key::database::{KeyRewrite, parse_db_index};
 use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::{AtomicCommand, Connection, Info, Pubsub, SessionCommand};
 use crate::command::spec::{ExecKind, Spec};
-use crate::command::table::error::LookupError as Unfit;
+use crate::command::table::error::LookupError;
 use crate::command::table::resolve;
 use crate::command::txn::specs;
 use crate::node::cluster::Cluster;
@@ -379,7 +379,7 @@ impl LuaHost for ScriptHost<'_, '_, '_> {
     fn call(&mut self, args: &[&[u8]], access: ScriptAccess, reply: &mut Reply) -> CallOutcome {
         let spec = match resolve(args) {
             Ok(spec) => spec,
-            Err(Unfit::Arity(_)) => return CallOutcome::Refused(ScriptCallError::Arity),
+            Err(LookupError::Arity(_)) => return CallOutcome::Refused(ScriptCallError::Arity),
             Err(_) => return CallOutcome::Refused(ScriptCallError::Unknown),
         };
         if spec.flags.has(Flag::Noscript) {
