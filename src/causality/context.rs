@@ -18,9 +18,9 @@
 //! dot into the vector when its predecessor arrives. Otherwise a merge with a full state, or the GC
 //! watermark, does that.
 //!
-//! All writes below the vnode's *GC watermark* are known (`storage::store::gc_watermark`). A context may
-//! be [given a watermark](CausalContext::set_gc_watermark) for the duration of a merge; it is
-//! neither persisted nor sent.
+//! All writes below the vnode's *GC watermark* are known (`storage::store::gc_watermark`). A
+//! context may be [given a watermark](CausalContext::set_gc_watermark) for the duration of a merge;
+//! it is neither persisted nor sent.
 //!
 //! Each timestamp comes with `n`, the author's count of its writes on the key. It is for display
 //! only, so that people read `D([n1,3],[n2,1])` instead of timestamps.

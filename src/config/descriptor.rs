@@ -97,7 +97,8 @@ Example, the first of three nodes on one machine (kvorum dev starts all three):
   M=1=127.0.0.1:6379,2=127.0.0.1:6380,3=127.0.0.1:6381
   KVORUM_SECRET=change-me kvorum server --members $M --port 6379";
 
-/// The command-line definition of `kvorum server`. Values stay texts; [`super::resolve`] parses them.
+/// The command-line definition of `kvorum server`. Values stay texts; [`super::resolve`] parses
+/// them.
 pub fn server_command() -> Command {
     let arg = |descriptor: &'static SettingDescriptor| {
         Arg::new(descriptor.name)

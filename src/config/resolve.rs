@@ -22,8 +22,8 @@ use super::settings::{LANES_MAX, SETTINGS, Settings};
 use super::source::SettingSources;
 
 impl Settings {
-    /// Reads the settings from the flags (of [`super::descriptor::server_command`]), the environment and
-    /// the file.
+    /// Reads the settings from the flags (of [`super::descriptor::server_command`]), the
+    /// environment and the file.
     pub(crate) fn from_command_line(flags: &ArgMatches) -> Result<Settings, ConfigError> {
         Settings::read(&SettingSources::gather(flags, std::env::vars_os())?)
     }

@@ -14,9 +14,9 @@
 //! requested reread or run.
 //!
 //! Invariants: the state machine gets an event for a peer once that peer has responded for all
-//! keys, and only for the latest request. The operation's state ([`super::quorum_round`]) grows only
-//! through [`Effect::Reread`], so the reply always belongs to that state, and the state machine is
-//! notified of the growth at once.
+//! keys, and only for the latest request. The operation's state ([`super::quorum_round`]) grows
+//! only through [`Effect::Reread`], so the reply always belongs to that state, and the state
+//! machine is notified of the growth at once.
 
 use smallvec::SmallVec;
 

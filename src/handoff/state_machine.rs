@@ -338,7 +338,8 @@ impl HintedHandoff {
         }
     }
 
-    /// Sets how much `node` may be sent until the next call, in units of [`rate_control::hint_cost`].
+    /// Sets how much `node` may be sent until the next call, in units of
+    /// [`rate_control::hint_cost`].
     pub fn set_allowance(&mut self, node: NodeId, allowance: usize) {
         self.peers.entry(node).or_default().allowance = allowance;
     }

@@ -1,10 +1,10 @@
 //! Cluster membership and failure detection (sans-I/O): gossip, generations and phi accrual
 //! suspicion.
 //!
-//! [`gossip`] tracks which members are alive. [`peer_state`] combines that with link events into the
-//! peer status that routing uses. [`clock_skew`] detects skew of this node's own clock. Suspicion
-//! affects routing, never ownership. [`incarnation`] detects nodes that have lost their data directory,
-//! and [`usage`] those that are running out of memory or disk.
+//! [`gossip`] tracks which members are alive. [`peer_state`] combines that with link events into
+//! the peer status that routing uses. [`clock_skew`] detects skew of this node's own clock.
+//! Suspicion affects routing, never ownership. [`incarnation`] detects nodes that have lost their
+//! data directory, and [`usage`] those that are running out of memory or disk.
 
 pub(crate) mod clock_skew;
 pub mod gossip;

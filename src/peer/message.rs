@@ -308,7 +308,8 @@ pub enum Message<'a> {
         record: &'a [u8],
     },
     /// A message about the GC watermarks of the sender's vnodes
-    /// ([`crate::anti_entropy::gc_watermark::WatermarkMessage`]). The first release does not support it.
+    /// ([`crate::anti_entropy::gc_watermark::WatermarkMessage`]). The first release does not
+    /// support it.
     GcWatermarks {
         /// The encoded message.
         body: &'a [u8],

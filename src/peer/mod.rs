@@ -3,13 +3,14 @@
 //! From the bottom up:
 //!
 //! - [`message`]: the peer protocol's messages; [`frame`]: their framing on the wire.
-//! - [`hello`]: mutual authentication, with [`identity`], [`keyring`], [`packet`] and [`handshake_error`].
-//! - [`stream`]: the outgoing replication stream, which outlives links; [`stream_receiver`]: the receiving
-//!   side; [`rate_limiter`]: the rate limit for catching up.
+//! - [`hello`]: mutual authentication, with [`identity`], [`keyring`], [`packet`] and
+//!   [`handshake_error`].
+//! - [`stream`]: the outgoing replication stream, which outlives links; [`stream_receiver`]: the
+//!   receiving side; [`rate_limiter`]: the rate limit for catching up.
 //! - [`outbox`]: the send queue; [`inbox`]: the node's callbacks for incoming traffic.
 //! - [`reader`] and [`writer`]: the two halves of a connection.
-//! - [`link_slot`]: the slot for one peer's link; [`address_book`]: its addresses; [`link`]: all links
-//!   together.
+//! - [`link_slot`]: the slot for one peer's link; [`address_book`]: its addresses; [`link`]: all
+//!   links together.
 //! - [`gossip_link`]: a second, smaller connection in each direction, for heartbeats only.
 
 pub mod address_book;

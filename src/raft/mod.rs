@@ -8,8 +8,8 @@
 //!             a newer term or a leader; as leader, also when no majority responds
 //! ```
 //!
-//! [`state_machine::Raft`] is sans-I/O: it takes time, messages and proposals, and returns effects. Log
-//! entries are opaque to it; they currently carry the topology document.
+//! [`state_machine::Raft`] is sans-I/O: it takes time, messages and proposals, and returns effects.
+//! Log entries are opaque to it; they currently carry the topology document.
 //!
 //! | module | purpose |
 //! |---|---|

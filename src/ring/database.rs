@@ -13,8 +13,8 @@
 //! had a header. In database 0 such a name is escaped by a header with n = 0. No two keys share a
 //! stored name, except for keys with such a name written by the first release.
 //!
-//! A key in a [keyspace ring](super::keyspace_ring) has a header in every database, which also holds its
-//! vnode:
+//! A key in a [keyspace ring](super::keyspace_ring) has a header in every database, which also
+//! holds its vnode:
 //!
 //! ```text
 //!  ┌────┬───┬───────┬───┬────┬───────────┬────────┐

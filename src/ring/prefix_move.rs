@@ -1,5 +1,5 @@
-//! Prefix moves: assigning a prefix to another [ring](super::keyspace_ring) when a keyspace is created or
-//! dropped.
+//! Prefix moves: assigning a prefix to another [ring](super::keyspace_ring) when a keyspace is
+//! created or dropped.
 //!
 //! No data is migrated, so the prefix must have no keys, and none may be written while members
 //! disagree on its ring:

@@ -1,8 +1,8 @@
 //! The driver of a simulated node: process starts, links, and peer messages.
 //!
-//! It mirrors the real one (`node/mod.rs`, `node/peer_handler.rs`, `node/repair/data_loss.rs`) step by step. A
-//! real node delays all output until the writes that it reports are in the WAL; here the WAL is
-//! written instantly.
+//! It mirrors the real one (`node/mod.rs`, `node/peer_handler.rs`, `node/repair/data_loss.rs`) step
+//! by step. A real node delays all output until the writes that it reports are in the WAL; here the
+//! WAL is written instantly.
 
 use std::rc::Rc;
 

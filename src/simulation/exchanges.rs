@@ -1,5 +1,5 @@
-//! Simulated anti-entropy, mirroring `node/repair/exchange.rs`: pending exchanges with each peer run
-//! one vnode at a time.
+//! Simulated anti-entropy, mirroring `node/repair/exchange.rs`: pending exchanges with each peer
+//! run one vnode at a time.
 
 use std::collections::VecDeque;
 

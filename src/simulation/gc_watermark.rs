@@ -1,5 +1,5 @@
-//! Simulated GC watermarks, mirroring `node/repair/gc_watermark.rs`: the messages about them, and the
-//! tombstones that are collected.
+//! Simulated GC watermarks, mirroring `node/repair/gc_watermark.rs`: the messages about them, and
+//! the tombstones that are collected.
 
 use std::rc::Rc;
 

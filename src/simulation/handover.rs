@@ -1,7 +1,7 @@
 //! Simulated coordinator handover and failover.
 //!
-//! It mirrors the real driver (`node/cluster/handover.rs`, `node/request/handover_queue.rs`). A simulated
-//! node's actions take no time, so a node that is asked to step down does so at once.
+//! It mirrors the real driver (`node/cluster/handover.rs`, `node/request/handover_queue.rs`). A
+//! simulated node's actions take no time, so a node that is asked to step down does so at once.
 
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::time::MonotonicMs;

@@ -12,8 +12,8 @@
 //! ```
 //!
 //! Next to every replica runs an oracle that only accumulates facts and never merges anything
-//! ([`oracle`]); the replica's data must match its oracle. The invariants are in [`invariants`]. The
-//! rules that are disabled to show that the checks detect it are in [`mutants`].
+//! ([`oracle`]); the replica's data must match its oracle. The invariants are in [`invariants`].
+//! The rules that are disabled to show that the checks detect it are in [`mutants`].
 //!
 //! `SEED=17 cargo test
 //! simulation::tests::seeds` replays one seed and prints its trace; `scripts/sim.sh FROM TO` runs

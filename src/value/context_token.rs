@@ -2,9 +2,9 @@
 //! (Dynamo §4.4).
 //!
 //! `KV.GET` returns a token; `KV.SET` and `KV.DEL` accept it. A write
-//! [merges](super::mutation::ContextWrite) its token's context into the key, so only tokens issued by
-//! this cluster may be trusted. A keyed hash (MAC) authenticates them, with a key derived from the
-//! cluster secret. During secret rotation, tokens are signed with one secret and accepted under
+//! [merges](super::mutation::ContextWrite) its token's context into the key, so only tokens issued
+//! by this cluster may be trusted. A keyed hash (MAC) authenticates them, with a key derived from
+//! the cluster secret. During secret rotation, tokens are signed with one secret and accepted under
 //! both.
 //!
 //! ```text

@@ -3,8 +3,8 @@
 //!
 //! The general path reads the key, replies, and then applies a [mutation](super::mutation), which
 //! looks the element up again. An element operation looks it up once, and [consecutive
-//! operations](super::element_op_batch) share all per-key work. This is purely a fast path: reply, entry and
-//! record are identical.
+//! operations](super::element_op_batch) share all per-key work. This is purely a fast path: reply,
+//! entry and record are identical.
 
 use super::view::ValueKind;
 

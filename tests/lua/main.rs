@@ -1,8 +1,8 @@
 //! Compares the Lua module with Redis.
 //!
-//! `scripts/bless.sh --write` records the transcripts in `tests/lua/transcripts` from a real redis-server.
-//! Here they are replayed against a small server made of the `script` module and a store with a few
-//! commands.
+//! `scripts/bless.sh --write` records the transcripts in `tests/lua/transcripts` from a real
+//! redis-server. Here they are replayed against a small server made of the `script` module and a
+//! store with a few commands.
 
 #[path = "../blackbox/support/client.rs"]
 #[allow(dead_code, reason = "the black-box tests use more of it")]

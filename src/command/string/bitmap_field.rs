@@ -118,8 +118,8 @@ impl OverflowMode {
         }
     }
 
-    /// The value to write for `number`. Because of an internal overflow, Redis saturates some values
-    /// far below the minimum to the maximum; that is not reproduced.
+    /// The value to write for `number`. Because of an internal overflow, Redis saturates some
+    /// values far below the minimum to the maximum; that is not reproduced.
     fn fit(self, field_type: BitfieldType, number: i128) -> Option<i128> {
         let (min, max) = field_type.bounds();
         match self {

@@ -1,8 +1,8 @@
 //! The contracts in effect on this node, from its configuration and from the topology.
 //!
 //! The configuration describes the default keyspace. The topology's contract for it also applies
-//! until the metadata group has updated it ([`crate::meta::contract_change`]), because other nodes may still
-//! use that one.
+//! until the metadata group has updated it ([`crate::meta::contract_change`]), because other nodes
+//! may still use that one.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

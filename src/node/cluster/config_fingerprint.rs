@@ -14,9 +14,10 @@
 //! the progress of a rotation; authentication uses proofs ([`crate::peer::hello`]). Every tag
 //! includes the nonce, so two handshakes share no tag.
 //!
-//! The hash seed is derived from the cluster's original secret ([`crate::storage::node_state::cluster_identity`]). A
-//! node with an empty data directory that knows only a later secret learns the seed here. Links are
-//! not encrypted, so the seed is sent masked, once per secret.
+//! The hash seed is derived from the cluster's original secret
+//! ([`crate::storage::node_state::cluster_identity`]). A node with an empty data directory that
+//! knows only a later secret learns the seed here. Links are not encrypted, so the seed is sent
+//! masked, once per secret.
 
 use smallvec::SmallVec;
 

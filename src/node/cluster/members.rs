@@ -7,7 +7,8 @@
 //! ```
 //!
 //! The state machines are in [`crate::membership`]; this file supplies the time. The caller that
-//! reports an event applies its effects ([`crate::node::gossip`], [`crate::node::repair::peer_state`]).
+//! reports an event applies its effects ([`crate::node::gossip`],
+//! [`crate::node::repair::peer_state`]).
 //!
 //! Invariants: a member's reachability changes under that member's lock, in event order. The gossip
 //! lock is taken before any member's lock, never after.

@@ -1,6 +1,6 @@
 //! Tracks the vnodes that may have missed writes. The state machine
-//! ([`crate::anti_entropy::pending_sync`]) is behind one lock, because it is rarely updated; requests read
-//! a lock-free flag per vnode.
+//! ([`crate::anti_entropy::pending_sync`]) is behind one lock, because it is rarely updated;
+//! requests read a lock-free flag per vnode.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

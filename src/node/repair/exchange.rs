@@ -3,8 +3,8 @@
 //!
 //! The state machine ([`crate::anti_entropy::exchange`]) decides what is sent, the schedule
 //! ([`crate::anti_entropy::schedule`]) which vnode is next, and the exchange locks
-//! ([`crate::anti_entropy::exchange_lock`]) whether it may start. Entries are sent as `Put` frames, a few
-//! at a time, no faster than the link and the budget allow.
+//! ([`crate::anti_entropy::exchange_lock`]) whether it may start. Entries are sent as `Put` frames,
+//! a few at a time, no faster than the link and the budget allow.
 //!
 //! [`crate::anti_entropy::pending_sync`] decides what a completed exchange settles and restores.
 

@@ -1,18 +1,18 @@
 //! Active expiry: collects expired keys and hash fields.
 //!
 //! An expired key is invisible at once on every replica. Each replica frees it independently at the
-//! next GC watermark ([`crate::storage::store::gc_watermark`]). If no watermark comes, or only part of the
-//! value has expired, the vnode's coordinator writes an ordinary delete, so that replicas never
-//! remove anything by their own clocks. The same applies to a hash field, whose removal deletes the
-//! hash if it was the last.
+//! next GC watermark ([`crate::storage::store::gc_watermark`]). If no watermark comes, or only part
+//! of the value has expired, the vnode's coordinator writes an ordinary delete, so that replicas
+//! never remove anything by their own clocks. The same applies to a hash field, whose removal
+//! deletes the hash if it was the last.
 //!
 //! Each vnode has an expiry index, so the cost is proportional to the number of expired keys. In a
 //! cluster the sweep pauses for as long as it works, and while replicas lag; otherwise a second's
 //! worth of deletes would queue ahead of client writes in the streams.
 //!
 //! The coordinator announces each expiry, starting from the vnode's [expiry
-//! watermark](crate::node::common::expired_events). A node that was not announcing has left keys to the GC
-//! watermark unseen, so it revisits them when it starts to announce.
+//! watermark](crate::node::common::expired_events). A node that was not announcing has left keys to
+//! the GC watermark unseen, so it revisits them when it starts to announce.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};

@@ -8,8 +8,8 @@
 //!                the watermark rises: the store purges what is below it
 //! ```
 //!
-//! The protocol is in `anti_entropy::gc_watermark`, the purge in `storage::store::gc_watermark`. A cluster
-//! without deletes sends no messages.
+//! The protocol is in `anti_entropy::gc_watermark`, the purge in `storage::store::gc_watermark`. A
+//! cluster without deletes sends no messages.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -57,7 +57,8 @@ const OVERDUE_MS: u64 = 10_000;
 #[derive(Debug)]
 pub(in crate::node) struct GcDriverState {
     watermarks: Mutex<GcWatermarks>,
-    /// The candidate to promise once all earlier batches have finished (see `common::grace_period`).
+    /// The candidate to promise once all earlier batches have finished (see
+    /// `common::grace_period`).
     pending_promise: Mutex<Option<(Hlc, GraceToken)>>,
     /// Held while a watermark is computed and raised, and while this node's vnodes change: a result
     /// for a vnode that it did not store must not apply once it does.

@@ -1,8 +1,9 @@
 //! Range sync: compares large collections range by range during an exchange.
 //!
-//! The state machine ([`crate::anti_entropy::range_sync`]) decides which ranges are compared and sent.
-//! Each read of the entry takes the vnode's lock for one range only. A range delta carries the
-//! causal context that was read before the first range was hashed: see [`crate::value::range_delta`].
+//! The state machine ([`crate::anti_entropy::range_sync`]) decides which ranges are compared and
+//! sent. Each read of the entry takes the vnode's lock for one range only. A range delta carries
+//! the causal context that was read before the first range was hashed: see
+//! [`crate::value::range_delta`].
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;

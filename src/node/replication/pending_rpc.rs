@@ -60,7 +60,8 @@ pub(in crate::node) struct SentHint {
 pub(in crate::node) struct SentEntries {
     pub(in crate::node) peer: MemberIndex,
     pub(in crate::node) vnode: VnodeId,
-    /// The result of [`PendingSync::on_sent`](crate::anti_entropy::pending_sync::PendingSync::on_sent).
+    /// The result of
+    /// [`PendingSync::on_sent`](crate::anti_entropy::pending_sync::PendingSync::on_sent).
     pub(in crate::node) sent: SyncSeq,
     pub(in crate::node) deadline: UnixMs,
     pub(in crate::node) cost: usize,

@@ -13,8 +13,8 @@
 //!
 //! Invariants: a blocked request has had no effect, so it can be moved to another node. It enters
 //! the queues before its keys are read for the last time, so no change is missed
-//! ([`crate::coordinator::blocked_queue`]). A wait ends only by its reply, or by its session or link: the
-//! coordinator has no timer.
+//! ([`crate::coordinator::blocked_queue`]). A wait ends only by its reply, or by its session or
+//! link: the coordinator has no timer.
 
 use std::cell::Cell;
 use std::sync::Arc;

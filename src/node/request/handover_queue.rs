@@ -8,7 +8,8 @@
 //!
 //! A new topology can name another coordinator for the main ring while the old one is alive, and
 //! nodes apply it at different times. So each node *pauses* requests while it switches, until the
-//! old coordinator has switched too and its last writes have arrived ([`crate::node::topology::apply`]).
+//! old coordinator has switched too and its last writes have arrived
+//! ([`crate::node::topology::apply`]).
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! This node's part in a [prefix move](crate::ring::prefix_move): it searches for keys with the prefix
-//! and reports the outcome to the client.
+//! This node's part in a [prefix move](crate::ring::prefix_move): it searches for keys with the
+//! prefix and reports the outcome to the client.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

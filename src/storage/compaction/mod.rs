@@ -15,8 +15,8 @@
 //! needed. At twice the live bytes, uniform overwrites leave a fifth of the oldest segment live.
 //! The worst case, data that is never updated, moves one byte per byte written.
 //!
-//! `compaction_policy` decides when and how fast to compact. If little is live in the lane or in its oldest
-//! [generation](generations), that part is [rewritten](rewrite) from memory instead of
+//! `compaction_policy` decides when and how fast to compact. If little is live in the lane or in
+//! its oldest [generation](generations), that part is [rewritten](rewrite) from memory instead of
 //! scanned, provided there is space for a second copy of its live data. On a full disk it is
 //! scanned: that only needs space for the live data of one segment, and half a segment is still
 //! reserved when writes start to be rejected. A lane that waits for the disk yields to the others.

@@ -14,7 +14,8 @@ use super::{
     with_path,
 };
 
-/// Reads the persisted state of the metadata Raft group; see [`super::NodeState::persist_raft_state`].
+/// Reads the persisted state of the metadata Raft group; see
+/// [`super::NodeState::persist_raft_state`].
 ///
 /// # Errors
 /// The file cannot be read.

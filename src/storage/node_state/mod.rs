@@ -286,7 +286,8 @@ impl NodeState {
         decommission::read_raft_state(&self.dir)
     }
 
-    /// Atomically persists the state of the metadata Raft group ([`crate::meta::persistent_state`]).
+    /// Atomically persists the state of the metadata Raft group
+    /// ([`crate::meta::persistent_state`]).
     ///
     /// # Errors
     /// The directory cannot be written. The previous state stays.

@@ -1,8 +1,8 @@
 //! Persists the incarnations of peers that this node has seen.
 //!
 //! A node whose data directory was wiped or restored from an older copy is detected by the peers
-//! that remember it (see [`crate::membership::incarnation`]). All of them may have restarted since, so
-//! this knowledge must be on disk.
+//! that remember it (see [`crate::membership::incarnation`]). All of them may have restarted since,
+//! so this knowledge must be on disk.
 //!
 //! The file `met` in the data directory is replaced atomically whenever a peer is seen in a new
 //! incarnation, so about once per peer start:

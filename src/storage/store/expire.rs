@@ -1,7 +1,7 @@
 //! Active expiry of keys and hash fields. A hash is deleted with its last field.
 //!
-//! Invariant: code that takes a key from the [expiry index](super::expiry_index) puts it back as long as
-//! any part of the key has an expiry.
+//! Invariant: code that takes a key from the [expiry index](super::expiry_index) puts it back as
+//! long as any part of the key has an expiry.
 
 use std::iter;
 

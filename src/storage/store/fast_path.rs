@@ -1,5 +1,5 @@
-//! Fast paths for a vnode's writes: runs of [element ops](crate::value::element_op), a plain SET, and
-//! INCR on a single node.
+//! Fast paths for a vnode's writes: runs of [element ops](crate::value::element_op), a plain SET,
+//! and INCR on a single node.
 //!
 //! Afterwards memory, log and records are exactly as if [`VnodeWrite::apply`] had made each change.
 

@@ -1,8 +1,8 @@
 //! A vnode's GC watermark: tombstones and expired keys below it are garbage-collected.
 //!
-//! Every replica knows every write up to the watermark ([`crate::anti_entropy::gc_watermark`] decides
-//! when that is so). A write below it that is not stored is therefore dead, and no tombstone is
-//! needed:
+//! Every replica knows every write up to the watermark ([`crate::anti_entropy::gc_watermark`]
+//! decides when that is so). A write below it that is not stored is therefore dead, and no
+//! tombstone is needed:
 //!
 //! ```text
 //!                    watermark

@@ -1,5 +1,5 @@
-//! Collection support for [element operations](crate::value::element_op), each of which looks up its
-//! element only once.
+//! Collection support for [element operations](crate::value::element_op), each of which looks up
+//! its element only once.
 
 use crate::value::element::ListName;
 use crate::value::element_op::{CollectionEnd, ElementOp};

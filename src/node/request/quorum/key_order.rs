@@ -8,8 +8,8 @@
 //! ```
 //!
 //! A session submits writes of one key concurrently, and likewise reads; between the two kinds it
-//! waits (`server/session/key_order.rs`). Here each queue holds the operations of one kind, on one key, from
-//! one origin (this node's clients, or those of one peer), in arrival order.
+//! waits (`server/session/key_order.rs`). Here each queue holds the operations of one kind, on one
+//! key, from one origin (this node's clients, or those of one peer), in arrival order.
 //!
 //! Invariant: no task that holds an operation's lock waits for the lock of an earlier one.
 
