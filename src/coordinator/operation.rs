@@ -1,7 +1,7 @@
 //! A quorum operation: any request that contacts other replicas before it replies. It keeps a
 //! snapshot of its keys, sends each peer one request per key, and aggregates the responses into
 //! events for its state machine ([`read`](super::read), [`write`](super::write),
-//! [`probe`](super::replica_probe)).
+//! [`replica_probe`](super::replica_probe)).
 //!
 //! ```text
 //!   responses ──► all keys? ──► state machine ──► Check, Put ──► a request per key ──► peers

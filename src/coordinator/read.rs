@@ -17,7 +17,7 @@
 //! its round concurrently, but replies in order, and from a state no older than its predecessor's.
 //!
 //! Its [operation](super::operation) keeps the snapshot that the command ran on, and reruns the
-//! command when the state grows. [`round`](super::quorum_round) states what strict keyspaces
+//! command when the state grows. [`quorum_round`](super::quorum_round) states what strict keyspaces
 //! require of digests and of the visible value.
 
 use crate::base::id::NodeId;

@@ -130,7 +130,7 @@ impl Simulation {
     /// changes before `end`, and each node learns of that at a different time.
     fn plan_layout(&mut self, end: u64) {
         // Use a copy of the generator, so that the layout does not affect other draws.
-        let mut rng = self.rng.clone();
+        let mut rng = self.rng;
         let together = rng.percent(50);
         let changes =
             matches!(self.plan.fault_profile, FaultProfile::Network | FaultProfile::Everything)

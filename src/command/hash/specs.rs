@@ -13,7 +13,7 @@ use crate::value::element_op::ElementOp;
 
 use super::expiry;
 
-use Access::{Access as Exposed, Delete, Insert, Ro, Rw, Update};
+use Access::{Delete, Exposed, Insert, Ro, Rw, Update};
 use Flag::{Blind, Denyoom, Fast, Readonly, Write};
 
 const fn hash_spec(name: &'static str, arity: i32, flags: &[Flag], run: CommandFn) -> Spec {

@@ -8,7 +8,7 @@ use crate::command::spec::{ExecKind, Spec};
 
 use super::sort;
 
-use Access::{Access as Exposed, Ow, Ro, Update};
+use Access::{Exposed, Ow, Ro, Update};
 use Flag::{BuildsCollection, Denyoom, Movablekeys, Readonly, Write};
 
 /// ACL categories of SORT.

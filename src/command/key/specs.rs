@@ -10,7 +10,7 @@ use crate::command::spec::{CommandFn, ExecKind, ReplyMerge, Spec};
 
 use super::{dump, expiry, object};
 
-use Access::{Access as Exposed, Delete, Insert, Ow, Rm, Ro, Rw, Update};
+use Access::{Delete, Exposed, Insert, Ow, Rm, Ro, Rw, Update};
 use Flag::{BuildsCollection, Denyoom, Fast, Loading, Readonly, Stale, Write};
 
 const KEYSPACE: &[AclCategory] = &[AclCategory::Keyspace];

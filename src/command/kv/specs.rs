@@ -18,7 +18,7 @@ const PER_VNODE: &str = "O(N) in the number of vnodes";
 const PER_WRITER: &str = "O(N) in the number of nodes that wrote the key";
 const PER_SIBLING: &str = "O(N) in the size of the key's concurrent values";
 
-const READ_KEY: &[KeySpec] = &[KeySpec::at(1, &[Access::Ro, Access::Access])];
+const READ_KEY: &[KeySpec] = &[KeySpec::at(1, &[Access::Ro, Access::Exposed])];
 
 /// Expiry options of KV.SET.
 const SET_EXPIRATION: &[Arg] = &[
@@ -96,7 +96,7 @@ pub const SPECS: &[Spec] = &[
     Spec::new("kv.set", -3, ExecKind::Slot(siblings::set))
         .flags(&[Write, Denyoom, Blind], &[AclCategory::String])
         .blind_unless(crate::command::spec::common_args::set_reads_old_value)
-        .keys(&[KeySpec::at(1, &[Access::Rw, Access::Access, Access::Update])])
+        .keys(&[KeySpec::at(1, &[Access::Rw, Access::Exposed, Access::Update])])
         .docs(
             CommandGroup::Kvorum,
             "0.1.0",
@@ -124,7 +124,7 @@ pub const SPECS: &[Spec] = &[
         .args(&[Arg::oneof("which", &[VNODE, ALL]).optional()]),
     Spec::new("kv.explain", 2, ExecKind::Session(SessionCommand::Kv(Kv::Explain)))
         .flags(&[Readonly], &[AclCategory::Keyspace])
-        .keys(&[KeySpec::at(1, &[Access::Ro, Access::Access])])
+        .keys(&[KeySpec::at(1, &[Access::Ro, Access::Exposed])])
         .tips(&["nondeterministic_output"])
         .docs(
             CommandGroup::Kvorum,

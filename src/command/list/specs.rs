@@ -10,7 +10,7 @@ use crate::value::element_op::{CollectionEnd, ElementOp};
 
 use super::blocking;
 
-use Access::{Access as Exposed, Delete, Insert, Ro, Rw, Update};
+use Access::{Delete, Exposed, Insert, Ro, Rw, Update};
 use Flag::{Blind, Blocking, Denyoom, Fast, Movablekeys, Noscript, Readonly, Write};
 
 const LISTS: &[AclCategory] = &[AclCategory::List];

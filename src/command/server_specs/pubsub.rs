@@ -3,7 +3,7 @@
 use crate::command::spec::common_args::{BY_SUBCOMMAND, CONSTANT};
 use crate::command::spec::docs::{Arg, CommandGroup};
 use crate::command::spec::flags::{Access, Flag};
-use crate::command::spec::handler::{Pubsub as What, SessionCommand};
+use crate::command::spec::handler::{Pubsub as PubsubCommand, SessionCommand};
 use crate::command::spec::keyspec::KeySpec;
 use crate::command::spec::{ExecKind, Spec};
 
@@ -29,7 +29,7 @@ const ONE_SHARD_CHANNEL: &[KeySpec] = &[KeySpec::at(1, &[Access::NotKey])];
 const fn pubsub_spec(
     name: &'static str,
     arity: i32,
-    command: What,
+    command: PubsubCommand,
     flags: &[Flag],
     complexity: &'static str,
     summary: &'static str,
@@ -43,7 +43,7 @@ const PUBSUB: &[Spec] = &[
     pubsub_spec(
         "pubsub|channels",
         -2,
-        What::Channels,
+        PubsubCommand::Channels,
         INTROSPECT_FLAGS,
         PER_CHANNEL,
         "Lists the channels that have a subscriber anywhere in the cluster",
@@ -56,7 +56,7 @@ const PUBSUB: &[Spec] = &[
     pubsub_spec(
         "pubsub|numpat",
         2,
-        What::NumPat,
+        PubsubCommand::NumPat,
         INTROSPECT_FLAGS,
         CONSTANT,
         "Counts the patterns that have a subscriber anywhere in the cluster",
@@ -65,7 +65,7 @@ const PUBSUB: &[Spec] = &[
     pubsub_spec(
         "pubsub|numsub",
         -2,
-        What::NumSub,
+        PubsubCommand::NumSub,
         INTROSPECT_FLAGS,
         PER_NAME,
         "Counts the subscribers of each channel",
@@ -75,7 +75,7 @@ const PUBSUB: &[Spec] = &[
     pubsub_spec(
         "pubsub|shardchannels",
         -2,
-        What::ShardChannels,
+        PubsubCommand::ShardChannels,
         INTROSPECT_FLAGS,
         PER_CHANNEL,
         "Lists the shard channels that have a subscriber",
@@ -85,7 +85,7 @@ const PUBSUB: &[Spec] = &[
     pubsub_spec(
         "pubsub|shardnumsub",
         -2,
-        What::ShardNumSub,
+        PubsubCommand::ShardNumSub,
         INTROSPECT_FLAGS,
         PER_NAME,
         "Counts the subscribers of each shard channel",
@@ -99,7 +99,7 @@ pub const SPECS: &[Spec] = &[
     pubsub_spec(
         "psubscribe",
         -2,
-        What::PSubscribe,
+        PubsubCommand::PSubscribe,
         SUBSCRIBE_FLAGS,
         PER_NAME,
         "Subscribes to all channels whose names match the patterns",
@@ -108,7 +108,7 @@ pub const SPECS: &[Spec] = &[
     pubsub_spec(
         "publish",
         3,
-        What::Publish,
+        PubsubCommand::Publish,
         PUBLISH_FLAGS,
         PER_SUBSCRIBER,
         "Sends a message to a channel's subscribers on all nodes",
@@ -125,7 +125,7 @@ pub const SPECS: &[Spec] = &[
     pubsub_spec(
         "punsubscribe",
         -1,
-        What::PUnsubscribe,
+        PubsubCommand::PUnsubscribe,
         SUBSCRIBE_FLAGS,
         PER_NAME,
         "Unsubscribes from some or all patterns",
@@ -134,7 +134,7 @@ pub const SPECS: &[Spec] = &[
     pubsub_spec(
         "spublish",
         3,
-        What::SPublish,
+        PubsubCommand::SPublish,
         PUBLISH_FLAGS,
         "O(N) in the number of subscribers of the channel",
         "Sends a message to a shard channel's subscribers on all nodes",
@@ -145,7 +145,7 @@ pub const SPECS: &[Spec] = &[
     pubsub_spec(
         "ssubscribe",
         -2,
-        What::SSubscribe,
+        PubsubCommand::SSubscribe,
         SUBSCRIBE_FLAGS,
         PER_NAME,
         "Subscribes to shard channels, which only SPUBLISH publishes to",
@@ -156,7 +156,7 @@ pub const SPECS: &[Spec] = &[
     pubsub_spec(
         "subscribe",
         -2,
-        What::Subscribe,
+        PubsubCommand::Subscribe,
         SUBSCRIBE_FLAGS,
         PER_NAME,
         "Subscribes to channels",
@@ -165,7 +165,7 @@ pub const SPECS: &[Spec] = &[
     pubsub_spec(
         "sunsubscribe",
         -1,
-        What::SUnsubscribe,
+        PubsubCommand::SUnsubscribe,
         SUBSCRIBE_FLAGS,
         PER_NAME,
         "Unsubscribes from some or all shard channels",
@@ -176,7 +176,7 @@ pub const SPECS: &[Spec] = &[
     pubsub_spec(
         "unsubscribe",
         -1,
-        What::Unsubscribe,
+        PubsubCommand::Unsubscribe,
         SUBSCRIBE_FLAGS,
         PER_NAME,
         "Unsubscribes from some or all channels",

@@ -13,7 +13,7 @@ use crate::value::element_op::ElementOp;
 
 use super::algebra;
 
-use Access::{Access as Exposed, Delete, Insert, Ow, Ro, Rw, Update};
+use Access::{Delete, Exposed, Insert, Ow, Ro, Rw, Update};
 use Flag::{Blind, BuildsCollection, Denyoom, Fast, Movablekeys, Readonly, Write};
 
 const fn set_spec(name: &'static str, arity: i32, flags: &[Flag], run: CommandFn) -> Spec {

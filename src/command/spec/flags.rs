@@ -241,8 +241,8 @@ pub enum Access {
     Ow,
     /// Removes.
     Rm,
-    /// The reply contains the value or data derived from it.
-    Access,
+    /// The reply contains the value or data derived from it: `access` in COMMAND.
+    Exposed,
     /// The value is updated.
     Update,
     /// Data is added, and none is overwritten or deleted.
@@ -265,7 +265,7 @@ impl AccessFlags {
         (Access::Ro, "RO"),
         (Access::Ow, "OW"),
         (Access::Rm, "RM"),
-        (Access::Access, "access"),
+        (Access::Exposed, "access"),
         (Access::Update, "update"),
         (Access::Insert, "insert"),
         (Access::Delete, "delete"),

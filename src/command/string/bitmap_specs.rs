@@ -8,7 +8,7 @@ use crate::command::spec::{ExecKind, Spec};
 
 use super::{bitmap, bitmap_field};
 
-use Access::{Access as Exposed, Ow, Ro, Rw, Update, VariableFlags};
+use Access::{Exposed, Ow, Ro, Rw, Update, VariableFlags};
 use Flag::{Denyoom, Fast, Readonly, Write};
 
 const fn bitmap_spec(name: &'static str, arity: i32, flags: &[Flag], run: ExecKind) -> Spec {

@@ -8,7 +8,7 @@ use crate::command::spec::{ExecKind, Spec};
 
 use super::hyperloglog;
 
-use Access::{Access as Exposed, Insert, Ro, Rw};
+use Access::{Exposed, Insert, Ro, Rw};
 use Flag::{Denyoom, Fast, Readonly, Write};
 
 const fn hyperloglog_spec(name: &'static str, arity: i32, flags: &[Flag], run: ExecKind) -> Spec {

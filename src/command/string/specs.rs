@@ -10,7 +10,7 @@ use crate::value::number::parse_strict_integer;
 
 use super::{counter, lcs, range};
 
-use Access::{Access as Exposed, Delete, Insert, Ow, Ro, Rw, Update, VariableFlags};
+use Access::{Delete, Exposed, Insert, Ow, Ro, Rw, Update, VariableFlags};
 use Flag::{Blind, Denyoom, Fast, Readonly, Write};
 
 const STRINGS: &[AclCategory] = &[AclCategory::String];

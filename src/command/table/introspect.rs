@@ -323,10 +323,10 @@ fn accesses_of(key_spec: &KeySpec, args: &[&[u8]]) -> AccessFlags {
     }
     if is_keyword(args[0], "bitfield") {
         let access = if is_read_only_bitfield(args) { Access::Ro } else { Access::Rw };
-        let update = if is_read_only_bitfield(args) { Access::Access } else { Access::Update };
-        AccessFlags::of(&[access, Access::Access, update])
+        let update = if is_read_only_bitfield(args) { Access::Exposed } else { Access::Update };
+        AccessFlags::of(&[access, Access::Exposed, update])
     } else if args.iter().skip(3).any(|arg| is_keyword(arg, "get")) {
-        AccessFlags::of(&[Access::Rw, Access::Access, Access::Update])
+        AccessFlags::of(&[Access::Rw, Access::Exposed, Access::Update])
     } else {
         AccessFlags::of(&[Access::Ow, Access::Update])
     }

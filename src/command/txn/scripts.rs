@@ -49,8 +49,8 @@ const fn script_spec(
 }
 
 pub(super) const READ_WRITE_KEYS: &[KeySpec] =
-    &[KeySpec::counted(2, &[Access::Rw, Access::Access, Access::Update])];
-pub(super) const READ_KEYS: &[KeySpec] = &[KeySpec::counted(2, &[Access::Ro, Access::Access])];
+    &[KeySpec::counted(2, &[Access::Rw, Access::Exposed, Access::Update])];
+pub(super) const READ_KEYS: &[KeySpec] = &[KeySpec::counted(2, &[Access::Ro, Access::Exposed])];
 
 const SCRIPT: &[Spec] = &[
     script_spec(

@@ -10,7 +10,7 @@ use crate::command::spec::{ExecKind, Spec};
 
 use Flag::{AllowBusy, Denyoom, Fast, Loading, Noscript, Readonly, SkipSlowlog, Stale, Write};
 
-const KEYS: &[KeySpec] = &[KeySpec::counted(1, &[Access::Rw, Access::Access, Access::Update])];
+const KEYS: &[KeySpec] = &[KeySpec::counted(1, &[Access::Rw, Access::Exposed, Access::Update])];
 
 /// A transaction that cannot increase memory use.
 pub static EXEC: Spec =

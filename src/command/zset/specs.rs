@@ -11,7 +11,7 @@ use crate::value::element_op::{CollectionEnd, ElementOp};
 
 use super::{algebra, pop, range};
 
-use Access::{Access as Exposed, Delete, Ow, Ro, Rw, Update};
+use Access::{Delete, Exposed, Ow, Ro, Rw, Update};
 use Flag::{
     Blind, Blocking, BuildsCollection, Denyoom, Fast, Movablekeys, Noscript, Readonly, Write,
 };

@@ -45,7 +45,6 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
 }
 
 /// An open file.
-#[expect(clippy::len_without_is_empty, reason = "a file is no collection")]
 pub trait DiskFile: fmt::Debug + Send + Sync + 'static {
     /// Writes all of `bytes`. An error may leave any part of them written.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
