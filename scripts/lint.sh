@@ -41,3 +41,5 @@ stage mypy check_types
 [[ ${1-} != --python ]] || exit 0
 stage rustfmt cargo fmt --all --check
 stage clippy cargo clippy --quiet --locked --all-targets -- -D warnings
+# --all-targets leaves out a test with `test = false`.
+stage 'clippy on bless' cargo clippy --quiet --locked --test bless -- -D warnings

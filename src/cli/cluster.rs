@@ -172,7 +172,7 @@ fn watch(host: &str, port: u16, since: u64) -> io::Result<()> {
                 if is_terminal {
                     writeln!(io::stdout(), "\x1b[2J\x1b[H{}", with_bar(&text))?;
                 } else if is_done {
-                    writeln!(io::stdout(), "{text}")?;
+                    writeln!(io::stdout(), "{}", with_bar(&text))?;
                 } else if bar != last {
                     writeln!(io::stdout(), "{bar}")?;
                     last = bar;
@@ -196,12 +196,24 @@ fn parse_progress(line: &str) -> Option<(&str, usize, usize)> {
     Some((direction, words.next()?.parse().ok()?, words.nth(1)?.parse().ok()?))
 }
 
+/// Phrases of `KV.CLUSTER STATUS`, which programs match, and how an operator reads them.
+const PLAIN_PHRASES: [(&str, &str); 3] = [
+    ("is out of reach: what it is to hold waits for it", "is unreachable; its new vnodes wait"),
+    ("is no member any more", "is no longer a member"),
+    (
+        "decides nothing yet, for it may have forgotten something",
+        "does not vote until it has resynced the metadata",
+    ),
+];
+
 /// The text for an operator, followed by a progress bar if a change is running.
 fn with_bar(text: &str) -> String {
     let reword = |line: &str| match parse_progress(line) {
         Some(("back", done, all)) => format!("rolling back: {done} of {all} vnodes moved"),
         Some((_, done, all)) => format!("rebalancing: {done} of {all} vnodes moved"),
-        None => line.to_owned(),
+        None => PLAIN_PHRASES
+            .iter()
+            .fold(line.to_owned(), |line, (sent, plain)| line.replace(sent, plain)),
     };
     text.lines().map(reword).chain(bar(text)).collect::<Vec<_>>().join("\n")
 }
@@ -242,6 +254,7 @@ mod tests {
         assert_eq!(with_bar(text), format!("{shown}\n{bar}"));
         let back = with_bar("change back, 1 of 2 vnodes are there");
         assert!(back.starts_with("rolling back: 1 of 2 vnodes moved\n["), "{back}");
+        assert_eq!(with_bar("n2 is no member any more"), "n2 is no longer a member");
         assert_eq!(with_bar("epoch 7\nchange none"), "epoch 7\nchange none");
         assert_eq!(
             [epoch(text), epoch("change started at epoch 12; and so on"), epoch("")],

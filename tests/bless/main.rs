@@ -16,7 +16,7 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 
 use client::{Client, Value};
-use transcript::{Oracle, Transcript, Way};
+use transcript::{NodeChoice, Oracle, Transcript};
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
@@ -36,15 +36,15 @@ fn main() -> ExitCode {
             continue;
         }
         let address = match transcript.oracle {
-            Oracle::Nobody => continue,
+            Oracle::Unverified => continue,
             Oracle::Redis => plain,
             Oracle::RedisCluster => cluster,
         };
         count += 1;
         prepare(&transcript, address);
         if is_writing {
-            transcript.rewrite(&[address], Way::Stay(0)).expect("the file can be written");
-        } else if let Err(difference) = transcript.replay(&[address], Way::Stay(0)) {
+            transcript.rewrite(&[address], NodeChoice::Fixed(0)).expect("the file can be written");
+        } else if let Err(difference) = transcript.replay(&[address], NodeChoice::Fixed(0)) {
             differences += 1;
             eprint!("{difference}");
         }

@@ -262,8 +262,7 @@ impl Node {
                 && node != self.cluster.id()
                 && self.cluster.reachability(node) == Reachability::Down
             {
-                lines
-                    .push(format!("{node} is unreachable; the vnodes that move to it are waiting"));
+                lines.push(format!("{node} is out of reach: what it is to hold waits for it"));
             }
         }
         lines.extend(self.layout_lines(view));
@@ -271,15 +270,17 @@ impl Node {
             lines.extend(self.disk_stall_lines());
         }
         if self.cluster.config_check.is_removed() {
-            lines.push(format!("{} is no longer a member", self.cluster.id()));
+            lines.push(format!("{} is no member any more", self.cluster.id()));
         } else if view.has_amnesia {
             let awaited = format_nodes(view.awaited.iter().copied());
             let waits = match awaited.is_empty() {
                 true => String::new(),
-                false => format!("; it waits for {awaited}"),
+                false => format!(": it waits for {awaited}"),
             };
             let me = self.cluster.id();
-            lines.push(format!("{me} does not vote until it has resynced the metadata{waits}"));
+            lines.push(format!(
+                "{me} decides nothing yet, for it may have forgotten something{waits}"
+            ));
         }
         lines
     }

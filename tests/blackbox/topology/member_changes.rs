@@ -141,7 +141,7 @@ fn node_joins_automatically_and_another_is_removed() {
         if !status.success() && output.contains(text) { Ok(()) } else { Err(output) }
     });
     assert!(cluster.tool(2, &["status"]).1.contains(text));
-    await_status(cluster, 2, |line| line == "n2 is no longer a member");
+    await_status(cluster, 2, |line| line == "n2 is no member any more");
     let reply = cluster.client(2).run("KV.CLUSTER COMMIT WEIGHT n1 2").expect("an answer");
     assert!(matches!(&reply, Value::Error(why) if why.contains(text)), "{reply:?}");
     write_keys(cluster, 1, round);
@@ -380,7 +380,7 @@ fn leaving_node_leaves_no_write_uncertain() {
         let lines = status(cluster, 4)?;
         lines
             .iter()
-            .any(|line| line == "n4 is no longer a member")
+            .any(|line| line == "n4 is no member any more")
             .then_some(())
             .ok_or(lines.join(", "))
     });

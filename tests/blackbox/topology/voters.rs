@@ -25,7 +25,7 @@ pub(crate) fn await_group(cluster: &Cluster, nodes: usize) {
         await_status(cluster, node, |line| line.starts_with("leader n") && line != "leader none");
         until("it takes part", WITHIN, || {
             let lines = status(cluster, node)?;
-            let is_new = lines.iter().any(|line| line.contains("does not vote until"));
+            let is_new = lines.iter().any(|line| line.contains("decides nothing yet"));
             if is_new { Err(format!("{lines:?}")) } else { Ok(()) }
         });
     }
@@ -175,7 +175,7 @@ fn await_voting(cluster: &Cluster, node: usize) {
     until("it votes", WITHIN, || {
         let lines = status(cluster, node)?;
         let is_led = lines.iter().any(|line| line.starts_with("leader ") && line != "leader none");
-        let is_amnesiac = lines.iter().any(|line| line.contains("does not vote until"));
+        let is_amnesiac = lines.iter().any(|line| line.contains("decides nothing yet"));
         if is_led && !is_amnesiac { Ok(()) } else { Err(format!("n{node}: {lines:?}")) }
     });
 }
