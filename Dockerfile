@@ -17,9 +17,6 @@ RUN apt-get update \
 WORKDIR /src
 COPY . .
 
-# Keep symbols for backtraces. Line tables would double the size of the image.
-ENV CARGO_PROFILE_RELEASE_STRIP=debuginfo
-
 # Cache the registry and the compiled crates between builds, outside the image.
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/src/target \
