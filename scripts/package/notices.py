@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Prints the licences of the crates linked into the binary, for one target: notices.py TARGET
+"""Prints the licences of what is built into the program, for one target: notices.py TARGET
 
 The crates' own texts are printed, each once. Kvorum's is the Apache License, so its copies are left out.
 """
@@ -14,7 +14,7 @@ APACHE = "Apache License\n"
 
 
 def built_in(metadata):
-    """The ids of all of Kvorum's runtime dependencies."""
+    """The ids of all crates that Kvorum needs when it runs."""
     nodes = {node["id"]: node for node in metadata["resolve"]["nodes"]}
     found, left = set(), [metadata["resolve"]["root"]]
     while left:
@@ -27,7 +27,7 @@ def built_in(metadata):
 
 
 def texts(folder):
-    """The licence texts in a crate's directory. jemalloc's are one level deeper."""
+    """What a crate's folder says of licences; jemalloc's are one folder further down."""
     names = ("LICEN[CS]E*", "COPYING*", "COPYRIGHT*", "NOTICE*", "*/COPYING*")
     files = sorted({path for name in names for path in folder.glob(name) if path.is_file()})
     found = [path.read_text(encoding="utf-8", errors="replace").strip() for path in files]
