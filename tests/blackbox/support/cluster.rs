@@ -6,7 +6,7 @@
 //! `KVORUM_BIN` selects another binary to test instead of the one that cargo just built.
 
 use std::fs::{self, File, OpenOptions};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Mutex;
@@ -14,6 +14,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
+use socket2::{Domain, Socket, Type};
 use tempfile::TempDir;
 
 use super::client::{Client, Value};
@@ -699,11 +700,17 @@ pub(crate) fn free_ports(count: usize) -> Vec<u16> {
     if *next == 0 {
         *next = std::process::id().wrapping_mul(7_919);
     }
-    let mut held = Vec::new();
-    while held.len() < count {
+    let mut ports = Vec::new();
+    while ports.len() < count {
         *next = next.wrapping_add(1);
         let port = 11_000 + (*next % 20_000) as u16;
-        held.extend(TcpListener::bind(local(port)));
+        // The probe must not listen: a process that another test is spawning holds a copy of it
+        // until exec, and a listening copy would keep the port taken.
+        let probe = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
+        probe.set_reuse_address(true).expect("a socket option");
+        if probe.bind(&local(port).into()).is_ok() {
+            ports.push(port);
+        }
     }
-    held.iter().map(|held| held.local_addr().expect("it is bound").port()).collect()
+    ports
 }
