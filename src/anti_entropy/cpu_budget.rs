@@ -28,6 +28,8 @@ pub struct CpuBudget {
     processors: u64,
     /// When the work done so far has been paid for.
     resume_at: u64,
+    /// What the last division by `processors` left over, so that short pieces are charged in full.
+    remainder: u64,
     /// The last value seen of the client activity counter.
     served: u64,
     served_at: u64,
@@ -36,12 +38,21 @@ pub struct CpuBudget {
 impl CpuBudget {
     /// A budget for a machine with this many processors.
     pub const fn new(processors: usize) -> CpuBudget {
-        CpuBudget { processors: processors as u64, resume_at: 0, served: 0, served_at: 0 }
+        CpuBudget {
+            processors: processors as u64,
+            resume_at: 0,
+            remainder: 0,
+            served: 0,
+            served_at: 0,
+        }
     }
 
     /// Charges a piece of work that lasted `duration_us` and ended at `now`.
     pub fn on_work(&mut self, now: u64, duration_us: u64) {
-        let pause = (duration_us * CPU_SHARE_DIVISOR / self.processors.max(1)).min(PAUSE_MAX_US);
+        let (cost, processors) =
+            (duration_us * CPU_SHARE_DIVISOR + self.remainder, self.processors.max(1));
+        let pause = (cost / processors).min(PAUSE_MAX_US);
+        self.remainder = cost % processors;
         self.resume_at = self.resume_at.max(now.saturating_sub(duration_us)) + pause;
     }
 
@@ -98,6 +109,12 @@ mod tests {
             prop_assert!(worked <= share + PAUSE_MIN_US * processors as u64 / CPU_SHARE_DIVISOR + 5_000);
             prop_assert!(worked >= share.min(1_000_000) * 9 / 10 - 5_000);
         }
+    }
+
+    #[test]
+    fn short_pieces_are_charged_in_full() {
+        let (worked, share) = (work(13, &[1], true), 1_000_000 * 13 / CPU_SHARE_DIVISOR);
+        assert!(worked.abs_diff(share) < 5_000, "{worked} of {share}");
     }
 
     #[test]
