@@ -11,7 +11,7 @@
 //!               link up   ┌────────────┐  backlog replayed  ┌──────────┐
 //!          ┌─────────────►│ CatchingUp ├───────────────────►│ CaughtUp │ pending exchanges
 //!  ┌───────┴──────┐       └─────┬──────┘ (after a gap, all  └────┬─────┘ run; after a gap
-//!  │ Disconnected │             │         vnodes are pending)    │       the peer is told
+//!  │ Disconnected │             │         vnodes are pending)    │       the peer is notified
 //!  └───────┬──────┘◄────────────┴────────── link lost ───────────┘       when they are done
 //!          └──► DeclaredDead: its last writes may have reached only third replicas,
 //!                             so exchanges with those become pending
