@@ -19,6 +19,7 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent))
 
 from jobs.growth import GrowingCluster  # noqa: E402
 from jobs.install import CACHE, Missing, command_of  # noqa: E402
+from jobs.leader_faults import FAULTS, JOB_SECONDS, LeaderFaultCluster  # noqa: E402
 from jobs.servers import Kvorum, Redis, Servers  # noqa: E402
 from jobs.table import JOBS, Job  # noqa: E402
 
@@ -27,7 +28,7 @@ KILL_SECONDS = 8.0
 ALIVE, DEAD = 1.5, 1.0
 LONGEST = 90.0
 
-LEVELS = {"eventual": [], "quorum": ["--r", "2", "--w", "2"]}
+LEVELS = {"eventual": [], "quorum": ["--r", "2", "--w", "2"], "linear": ["--level", "linear"]}
 
 
 def main() -> int:
@@ -46,7 +47,10 @@ def main() -> int:
         if options.port and not options.flush and under_test.holds_keys():
             sys.exit(f"jobs.sh: the server on port {options.port} holds keys: --flush removes them")
         if not chosen:
-            chosen = [job for job in JOBS if job.endures or not options.kill]
+            has_faults = options.kill or options.leader
+            chosen = [job for job in JOBS if job.endures or not has_faults]
+            if (has_faults or options.grow) and options.level != "linear":
+                chosen = [job for job in chosen if not job.is_strict]
             unknown = [job for job in chosen if not all(map(under_test.knows, job.needs))]
             chosen = [job for job in chosen if job not in unknown]
         count = len(under_test.ports)
@@ -86,6 +90,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--level", choices=LEVELS, default="eventual")
     parser.add_argument("--grow", action="store_true")
     parser.add_argument("--kill", action="store_true")
+    parser.add_argument("--leader", choices=FAULTS)
     parser.add_argument("--redis", action="store_true")
     parser.add_argument("--port", type=int)
     parser.add_argument("--other-port", type=int)
@@ -103,6 +108,10 @@ def arguments() -> argparse.Namespace:
         parser.error("--grow and --level need a Kvorum cluster of their own")
     if options.grow and (options.kill or options.node not in ("1", "forwarding")):
         parser.error("--grow goes with --node 1 or forwarding, and not with --kill")
+    if options.leader and (options.port or options.redis or options.grow or options.kill):
+        parser.error("--leader does not go with --port, --redis, --grow or --kill")
+    if options.leader and (options.nodes != 3 or options.node != "1"):
+        parser.error("--leader starts three nodes, and chooses the one that jobs talk to")
     if options.node == "forwarding" and (options.redis or options.nodes < 2):
         parser.error("--node forwarding needs a Kvorum cluster of two nodes or more")
     if options.node not in ("all", "forwarding", *map(str, range(1, options.nodes + 1))):
@@ -115,12 +124,18 @@ def servers(options: argparse.Namespace) -> Servers:
         return Servers([options.port, *filter(None, [options.other_port])])
     if options.redis:
         return Redis()
+    if options.leader:
+        logs = CACHE / "logs" / f"leader-{options.leader}-nodes"
+        return LeaderFaultCluster(options.kvorum, LEVELS[options.level], options.leader, logs)
     # With --grow each job gets a cluster of its own, and this one only says what it knows.
     return Kvorum(options.kvorum, 1 if options.grow else options.nodes, LEVELS[options.level])
 
 
 def ports_of(under_test: Servers, node: str) -> tuple[int, int]:
     """The ports for a job and for its workers."""
+    if isinstance(under_test, LeaderFaultCluster):
+        spared = under_test.spared_port()
+        return spared, spared
     if node == "forwarding":
         return under_test.forwarding_ports()
     ports = under_test.ports
@@ -151,14 +166,20 @@ def run(
     """Runs a job in a process group of its own, and prints its line."""
     under_test.empty()
     variables = {**os.environ, "JOB_OTHER_PORT": str(ports[1])}
+    variables["JOB_ALL_PORTS"] = " ".join(map(str, under_test.ports))
     if options.tags:
         variables["JOB_TAGS"] = "1"
+    faults = contextlib.nullcontext()
     if options.kill:
         variables["JOB_SECONDS"] = str(KILL_SECONDS)
+        faults = killing(under_test)
+    if options.leader:
+        variables["JOB_SECONDS"] = str(JOB_SECONDS)
+        faults = under_test.injecting_faults(spared=ports[0])
     path = CACHE / "logs" / f"{job.name}.log"
     path.parent.mkdir(parents=True, exist_ok=True)
     began = time.monotonic()
-    with path.open("w") as log, killing(under_test) if options.kill else contextlib.nullcontext():
+    with path.open("w") as log, faults:
         process = subprocess.Popen(
             [word.format(port=ports[0]) for word in command],
             env=variables,
@@ -179,6 +200,11 @@ def run(
     took = time.monotonic() - began
     words = path.read_text(errors="replace").strip().splitlines() or ["it said nothing"]
     told = f"  {how}: {words[-1][:300]}" if how else ""
+    if options.leader:
+        phase = f"{options.leader} x{under_test.fault_count}"
+        if under_test.failure:
+            how = under_test.failure
+            told += f"  {how}"
     during = f"  {phase}" if phase else ""
     print(f"{'FAIL ' if how else 'ok   '} {job.name:26}{took:5.1f} s{during}{told}", flush=True)
     return not how

@@ -7,11 +7,15 @@
 #   --nodes N         against `kvorum dev` with so many nodes (default 3)
 #   --node K          the node that jobs talk to (default 1); their workers talk to the next one.
 #                     `all`: everything once with each. `forwarding`: nodes that do not coordinate
-#   --level LEVEL     eventual (R=1 W=2, the default) or quorum (R=2 W=2)
+#   --level LEVEL     eventual (R=1 W=2, the default), quorum (R=2 W=2) or linear (Raft)
 #   --grow            each job runs over and over while a cluster of its own grows from 1 node to 3 and
 #                     to 5, and while its killed coordinator is replaced
 #   --kill            kills node 1 with SIGKILL during each job and starts it again, over and over:
 #                     locks and queues, which go on when a connection is lost
+#   --leader FAULT    the same jobs, through a follower, while the leader of three nodes fails over and
+#                     over. kill: SIGKILL and a restart. cut: TCP relays hold back its peer traffic,
+#                     while clients still reach it. pause: SIGSTOP and SIGCONT. Below level linear,
+#                     the coordinator takes the leader's place
 #   --redis           against a redis-server of its own: is the job itself right?
 #   --port P          against whatever serves at 127.0.0.1:P; it is emptied before each job, so one that
 #                     holds keys is refused without --flush

@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from .servers import Servers, ask, await_reply, free_port, info_number
+from .servers import Servers, ask, await_reply, free_port, info_number, leadership
 
 CHANGE_SECONDS_MAX = 180.0
 
@@ -89,8 +89,8 @@ class GrowingCluster(Servers):
         self.await_members(self.ports + new)
 
     def kill_coordinator(self) -> str:
-        """Kills the node that coordinates most, and returns its name once the others serve."""
-        port = max(self.ports, key=lambda port: info_number(port, "vnodes_coordinated"))
+        """Kills the leader or main coordinator, and returns its name once the others serve."""
+        port = max(self.ports, key=leadership)
         self.processes[port].kill()
         self.processes[port].wait()
         self.ports = [other for other in self.ports if other != port]

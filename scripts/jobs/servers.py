@@ -33,6 +33,19 @@ def info_number(port: int, field: str) -> int:
     return int(found[1])
 
 
+def linear_group(port: int) -> dict[str, str]:
+    """The fields of the first Raft group in INFO; empty if the node has none."""
+    found = re.search(r"\nlinear_group0:(\S+)", ask(port, "INFO", "linear"))
+    return dict(field.split("=", 1) for field in found[1].split(",")) if found else {}
+
+
+def leadership(port: int) -> int:
+    """A node's claim to lead, 0 for none: its term, or the number of vnodes that it coordinates."""
+    if group := linear_group(port):
+        return int(group["term"]) if group["role"] == "leader" else 0
+    return info_number(port, "vnodes_coordinated")
+
+
 def await_reply(port: int, is_right: re.Pattern[str], *command: str) -> None:
     end = time.monotonic() + READY_WITHIN
     while time.monotonic() < end:
@@ -69,7 +82,7 @@ class Servers:
     def empty(self) -> None:
         end = time.monotonic() + READY_WITHIN
         # It is no part of a job, and may be repeated while members change.
-        passing = ("-TRYAGAIN", "-NOQUORUM", "-UNCERTAIN")
+        passing = ("-TRYAGAIN", "-NOQUORUM", "-UNCERTAIN", "-CLUSTERDOWN")
         while (reply := ask(self.ports[0], "FLUSHALL")).startswith(passing):
             if time.monotonic() > end:
                 break
@@ -80,7 +93,7 @@ class Servers:
 
     def forwarding_ports(self) -> tuple[int, int]:
         """The two nodes that coordinate least, the newest first; one twice if there are few."""
-        ports = sorted(self.ports[::-1], key=lambda port: info_number(port, "vnodes_coordinated"))
+        ports = sorted(self.ports[::-1], key=leadership)
         return ports[0], ports[1 if len(ports) > 2 else 0]
 
     def holds_keys(self) -> bool:

@@ -19,6 +19,8 @@ class Job:
     needs: tuple[str, ...] = ()
     # Whether it goes on while nodes are killed. Others are done at their first lost connection.
     endures: bool = False
+    # Whether only level `linear` promises its checks while nodes fail or change.
+    is_strict: bool = False
     # For what cannot live with the others' libraries.
     requirements: str = "requirements.txt"
 
@@ -37,6 +39,7 @@ JOBS = (
     Job("redis-py-groups", "python/by_hand.py groups", needs=(GROUPS,)),
     Job("redis-py-lock", "python/locks.py redis-py", endures=True),
     Job("python-redis-lock", "python/locks.py python-redis-lock", endures=True),
+    Job("redis-py-exclusion", "python/exclusion.py", endures=True, is_strict=True),
     Job("limits", "python/limits_job.py"),
     Job("flask-starlette-sessions", "python/web_sessions.py"),
     Job("django-cache", "python/django_cache.py builtin"),
