@@ -246,8 +246,13 @@ impl MetaGroup {
     }
 
     /// A member has reconnected; messages in flight to it may be lost.
-    pub fn on_connected(&mut self, node: NodeId, now: MonotonicMs) {
+    pub fn on_connected(&mut self, node: NodeId, now: MonotonicMs, out: &mut Ready) {
         self.raft.reset_progress(node, now);
+        // A new cluster needs the report of every member. Until it has them, the failure of one
+        // member blocks all topology changes, so do not wait for the next heartbeat.
+        if self.amnesia.has_amnesia() {
+            out.messages.push((node, MetaMessage::Recovery(self.recovery_status())));
+        }
     }
 
     /// Sets whether this member holds data that other members still lack.

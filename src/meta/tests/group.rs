@@ -794,3 +794,18 @@ fn abandon_wins_when_abandoned_members_return() {
     assert_eq!(members, [(alone, 3)]);
     assert!([leader, other].iter().all(|at| scenario.world.nodes[at].has_left));
 }
+
+/// Otherwise a member that fails within a heartbeat of the first start blocks all changes.
+#[test]
+fn new_cluster_forms_as_soon_as_its_members_are_linked() {
+    let persisted = PersistentState::initial(&initial_document(3));
+    let start = |id| MetaGroup::new(NodeId(id), persisted.clone(), TIMING, 1, MonotonicMs(0));
+    let mut first = start(1).unwrap();
+    for id in [2, 3] {
+        assert!(first.has_amnesia());
+        let mut out = Ready::default();
+        start(id).unwrap().on_connected(NodeId(1), MonotonicMs(0), &mut out);
+        out.messages.into_iter().for_each(|(_, message)| deliver(id, message, &mut first, 0));
+    }
+    assert!(!first.has_amnesia());
+}

@@ -345,7 +345,7 @@ impl Node {
                         },
                         Some(MetaEvent::Linked(peer)) => {
                             self.report_layout(peer);
-                            group.on_connected(peer, now);
+                            group.on_connected(peer, now, &mut out);
                         }
                         Some(MetaEvent::Proposal(_, sender)) if self.is_leader_unlinked(&group) => {
                             let _ = sender.send(Err(LEADER_UNLINKED.to_owned()));

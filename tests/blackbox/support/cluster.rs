@@ -159,6 +159,7 @@ impl Cluster {
             match cluster.await_ready() {
                 Ok(()) => {
                     cluster.await_settled();
+                    cluster.await_metadata_voters();
                     return cluster;
                 }
                 Err(what) if attempt < STARTS_MAX && what.contains("exited") => {
@@ -310,6 +311,22 @@ impl Cluster {
                 match words.windows(2).filter(is_eligible).count() {
                     count if count == self.options.nodes => Ok(()),
                     count => Err(format!("n{node} sees {count} quorum-eligible nodes")),
+                }
+            });
+        }
+    }
+
+    /// Waits until every node takes part in the metadata group. Until then a new cluster cannot
+    /// tell a failed member from the only one that still has its state.
+    fn await_metadata_voters(&self) {
+        for node in 1..=self.options.nodes {
+            until("the metadata group has formed", READY_WITHIN, || {
+                let status = self.client(node).run("KV.CLUSTER STATUS");
+                let lines = status.map_err(|error| error.to_string())?.lines();
+                let has = |text: &str| lines.iter().any(|line| line.contains(text));
+                match has("voters ") && !has("decides nothing yet") {
+                    true => Ok(()),
+                    false => Err(format!("n{node}: {lines:?}")),
                 }
             });
         }
