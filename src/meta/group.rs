@@ -98,6 +98,8 @@ pub struct MetaGroup {
     declared_dead: BTreeSet<NodeId>,
     transfers: VnodeTransfers,
     has_pending_sync: bool,
+    /// Whether a group of level `linear` does not have its planned voters yet.
+    has_moving_groups: bool,
     contracts: ContractReport,
     layout: LayoutFacts,
     reports: MigrationReports,
@@ -168,6 +170,7 @@ impl MetaGroup {
             document,
             transfers: VnodeTransfers::default(),
             has_pending_sync: true,
+            has_moving_groups: false,
             contracts: ContractReport::default(),
             layout: LayoutFacts::default(),
             reports: MigrationReports::new(),
@@ -258,6 +261,24 @@ impl MetaGroup {
     /// Sets whether this member holds data that other members still lack.
     pub fn on_pending_sync(&mut self, has_pending_sync: bool) {
         self.has_pending_sync = has_pending_sync;
+    }
+
+    /// Sets whether a group of level `linear` is still moving to the replicas that the document
+    /// plans for it. A change does not end before, or the group could lose voters that it needs.
+    pub fn on_moving_groups(&mut self, has_moving_groups: bool) {
+        self.has_moving_groups = has_moving_groups;
+    }
+
+    /// Hands leadership to another voter, if this member leads and one is up to date.
+    pub fn resign(&mut self, now: MonotonicMs, out: &mut Ready) {
+        let mut voters = self.members().voters.iter().copied();
+        if let Some(next) =
+            voters.find(|node| *node != self.me && self.raft.is_caught_up(*node, now))
+        {
+            self.drive_raft(now, out, |raft, now, effects| {
+                _ = raft.transfer_leadership(next, now, effects);
+            });
+        }
     }
 
     /// Sets this member's contract report.
@@ -553,6 +574,7 @@ impl MetaGroup {
     ) {
         let (mut effects, was_leader) = (Vec::new(), self.is_leader());
         what(&mut self.raft, now, &mut effects);
+        self.raft.flush(now, &mut effects);
         for effect in effects {
             match effect {
                 Effect::SaveHardState(_) | Effect::Append(..) | Effect::Compact(_) => {
@@ -566,7 +588,7 @@ impl MetaGroup {
                     if !self.amnesia.can_acknowledge() => {}
                 Effect::Send(to, message) => out.messages.push((to, MetaMessage::Raft(message))),
                 Effect::Apply(index, entry) => self.apply(index, &entry, out),
-                Effect::ReadReady(_) | Effect::ReadAborted(_) => {}
+                Effect::ReadReady(_) | Effect::ReadAborted(_) | Effect::ReadStored(..) => {}
             }
         }
         if was_leader != self.is_leader() {
@@ -745,6 +767,9 @@ impl MetaGroup {
             is_lost
                 .then(|| base.next_version(base.change.clone(), base.placements()).ok())
                 .flatten()
+        });
+        let next = next.filter(|next| {
+            next.change.is_some() || base.change.is_none() || !self.has_moving_groups
         });
         // Leaving members go silent after the last step, so they must not be voters by then.
         let last = next.as_ref().filter(|next| next.change.is_none());

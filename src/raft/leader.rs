@@ -2,12 +2,13 @@
 //! leadership transfer.
 //!
 //! ```text
-//!  proposal ─► appended ─► sent to all ─► on a majority ─► committed ─► commit broadcast
+//!  proposals ─► appended ─► flush: sent to all ─► durable on a majority ─► committed
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use crate::base::id::NodeId;
 use crate::base::time::MonotonicMs;
@@ -15,7 +16,7 @@ use crate::base::time::MonotonicMs;
 use super::log::{EntryPayload, LogEntry, LogId, LogIndex};
 use super::message::RaftRpc;
 use super::progress::FollowerProgress;
-use super::state_machine::{Effect, ProposalError, Raft, RaftRole, RaftRule};
+use super::state_machine::{Effect, LogStorage, ProposalError, Raft, RaftRole, RaftRule};
 
 /// Approximate maximum size of the entries in one message, in bytes.
 const APPEND_SIZE: usize = if cfg!(test) { 20 } else { 1 << 20 };
@@ -40,6 +41,8 @@ pub(super) struct LeaderState {
     first_index: LogIndex,
     /// Number of heartbeat rounds sent.
     round: u64,
+    /// The next flush sends to every follower, even if there are no entries for it.
+    must_broadcast: bool,
     reads: VecDeque<PendingRead>,
     /// The target and deadline of a leadership transfer.
     pub(super) transfer_target: Option<(NodeId, MonotonicMs)>,
@@ -48,7 +51,14 @@ pub(super) struct LeaderState {
 impl LeaderState {
     pub(super) fn new(first_index: LogIndex) -> LeaderState {
         let (followers, reads) = (BTreeMap::new(), VecDeque::new());
-        LeaderState { followers, first_index, round: 0, reads, transfer_target: None }
+        LeaderState {
+            followers,
+            first_index,
+            round: 0,
+            must_broadcast: false,
+            reads,
+            transfer_target: None,
+        }
     }
 
     /// Fails the pending reads when the leader steps down.
@@ -58,7 +68,7 @@ impl LeaderState {
 }
 
 impl Raft {
-    /// Appends and replicates an entry of the current term.
+    /// Appends an entry of the current term.
     pub(super) fn append_own(
         &mut self,
         payload: EntryPayload,
@@ -66,9 +76,11 @@ impl Raft {
         out: &mut Vec<Effect>,
     ) -> LogId {
         let entry = LogEntry { term: self.hard_state.term, payload };
+        let is_plain = matches!(entry.payload, EntryPayload::Command(_));
         self.append(self.log.last().index, vec![entry], out);
-        self.sync_followers(now);
-        self.send_to_all(now, out);
+        if !is_plain {
+            self.sync_followers(now);
+        }
         self.advance_commit(now, out);
         self.log.last()
     }
@@ -94,6 +106,30 @@ impl Raft {
         }
     }
 
+    /// Sets whether the responses of `node` count towards commits and reads. It receives entries
+    /// either way.
+    pub fn set_counted(&mut self, node: NodeId, is_counted: bool) {
+        if let RaftRole::Leader(leader) = &mut self.role
+            && let Some(follower) = leader.followers.get_mut(&node)
+        {
+            follower.is_counted = is_counted;
+        }
+    }
+
+    /// Whether a transfer of leadership is in progress, during which nothing can be proposed.
+    pub fn is_transferring(&self) -> bool {
+        matches!(&self.role, RaftRole::Leader(leader) if leader.transfer_target.is_some())
+    }
+
+    /// As leader, what is known of each follower.
+    pub fn followers(&self) -> impl Iterator<Item = (NodeId, &FollowerProgress)> {
+        let followers = match &self.role {
+            RaftRole::Leader(leader) => Some(&leader.followers),
+            _ => None,
+        };
+        followers.into_iter().flatten().map(|(node, follower)| (*node, follower))
+    }
+
     /// Whether this member leads, and `node` is responsive and has acknowledged every committed
     /// entry. Only such a member is fit to be promoted (Ongaro's dissertation, 4.2.1).
     pub fn is_caught_up(&self, node: NodeId, now: MonotonicMs) -> bool {
@@ -105,62 +141,82 @@ impl Raft {
         node == self.me || leader.followers.get(&node).is_some_and(is_current)
     }
 
-    fn follower_ids(&self) -> Vec<NodeId> {
-        match &self.role {
-            RaftRole::Leader(leader) => leader.followers.keys().copied().collect(),
-            _ => Vec::new(),
+    /// Starts a heartbeat round. The responses confirm leadership.
+    pub(super) fn schedule_heartbeat(&mut self) {
+        if let RaftRole::Leader(leader) = &mut self.role {
+            (leader.round, leader.must_broadcast) = (leader.round + 1, true);
         }
     }
 
     /// Sends new entries to every follower, subject to flow control.
-    fn send_to_all(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) {
-        for node in self.follower_ids() {
-            self.send(node, false, now, out);
-        }
-    }
-
-    /// Sends a heartbeat with the commit index to all followers. Their responses confirm
-    /// leadership.
-    pub(super) fn broadcast_heartbeat(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) {
-        if let RaftRole::Leader(leader) = &mut self.role {
-            leader.round += 1;
-            leader.followers.values_mut().for_each(FollowerProgress::on_heartbeat);
-        }
-        for node in self.follower_ids() {
-            self.send(node, true, now, out);
-        }
-    }
-
-    /// Sends the next entries or a snapshot. Sends an empty append only if `force` is set.
-    fn send(&mut self, to: NodeId, force: bool, now: MonotonicMs, out: &mut Vec<Effect>) {
-        let (log, committed) = (&self.log, self.committed);
+    pub(super) fn flush_as_leader(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) {
         let RaftRole::Leader(leader) = &mut self.role else { return };
-        let (round, timeout_ms) = (leader.round, self.timing.election_timeout_ms);
-        let Some(follower) = leader.followers.get_mut(&to) else { return };
-        let at = LogIndex(follower.next.0 - 1);
-        let body = match log.term_at(at) {
+        // One round is in flight at a time, and the next serves all reads that arrive meanwhile.
+        if leader.reads.front().is_some_and(|read| read.round > leader.round) {
+            (leader.round, leader.must_broadcast) = (leader.round + 1, true);
+        }
+        let must_broadcast = std::mem::take(&mut leader.must_broadcast);
+        let followers: SmallVec<[NodeId; 8]> = leader.followers.keys().copied().collect();
+        for node in followers {
+            let mut force = must_broadcast;
+            while self.send(node, std::mem::take(&mut force), now, out) {}
+        }
+    }
+
+    /// Sends the next entries or a snapshot, and returns whether more may follow. Sends an empty
+    /// append only if `force` is set.
+    fn send(&mut self, to: NodeId, force: bool, now: MonotonicMs, out: &mut Vec<Effect>) -> bool {
+        let (log, committed) = (&self.log, self.committed);
+        let RaftRole::Leader(leader) = &mut self.role else { return false };
+        let Some(follower) = leader.followers.get_mut(&to) else { return false };
+        let (at, round) = (LogIndex(follower.next.0 - 1), leader.round);
+        let deadline = MonotonicMs(now.0 + SNAPSHOT_TIMEOUTS * self.timing.election_timeout_ms);
+        let (body, has_entries) = match log.term_at(at) {
             Some(term) => {
                 let entries = match follower.can_send() {
                     true => log.entries_after(at, APPEND_SIZE),
                     false => Vec::new(),
                 };
-                if entries.is_empty() && !force {
-                    return;
+                let has_entries = !entries.is_empty();
+                if !has_entries && !force {
+                    return false;
                 }
-                follower.on_sent(entries.len());
-                RaftRpc::Append { prev: LogId { term, index: at }, entries, committed, round }
+                follower.on_sent(&entries);
+                let prev = LogId { term, index: at };
+                (RaftRpc::Append { prev, entries, committed, round }, has_entries)
             }
-            None if follower.is_installing(now) => return,
+            None if follower.is_catching_up(now) => return false,
+            None if self.storage == LogStorage::Wal => {
+                follower.on_stored_sent(at.next(), deadline);
+                out.push(Effect::ReadStored(to, at));
+                return false;
+            }
             None => {
                 let snapshot = log.snapshot().clone();
-                follower.on_snapshot_sent(
-                    snapshot.last.index,
-                    MonotonicMs(now.0 + SNAPSHOT_TIMEOUTS * timeout_ms),
-                );
-                RaftRpc::InstallSnapshot { snapshot, round }
+                follower.on_snapshot_sent(snapshot.last.index, deadline);
+                (RaftRpc::InstallSnapshot { snapshot, round }, false)
             }
         };
         self.send_body(to, body, out);
+        has_entries
+    }
+
+    /// Sends the entries after `prev` that [`Effect::ReadStored`] asked for in the current term.
+    pub fn on_stored(
+        &mut self,
+        to: NodeId,
+        prev: LogId,
+        entries: Vec<LogEntry>,
+        now: MonotonicMs,
+        out: &mut Vec<Effect>,
+    ) {
+        let RaftRole::Leader(leader) = &mut self.role else { return };
+        let is_next = |follower: &&mut FollowerProgress| follower.next == prev.index.next();
+        let Some(follower) = leader.followers.get_mut(&to).filter(is_next) else { return };
+        let deadline = MonotonicMs(now.0 + SNAPSHOT_TIMEOUTS * self.timing.election_timeout_ms);
+        follower.on_stored_sent(LogIndex(prev.index.0 + entries.len() as u64), deadline);
+        let (committed, round) = (self.committed, leader.round);
+        self.send_body(to, RaftRpc::Append { prev, entries, committed, round }, out);
     }
 
     pub(super) fn on_append_accepted(
@@ -183,7 +239,6 @@ impl Raft {
         if can_take_over {
             self.send_body(from, RaftRpc::TimeoutNow, out);
         }
-        self.send(from, false, now, out);
     }
 
     pub(super) fn on_append_rejected(
@@ -198,21 +253,18 @@ impl Raft {
         let RaftRole::Leader(leader) = &mut self.role else { return };
         let Some(follower) = leader.followers.get_mut(&from) else { return };
         follower.on_response(round, now);
-        let is_new = follower.on_rejected(at, hint, now);
+        follower.on_rejected(at, hint, now);
         self.complete_reads(out);
-        if is_new {
-            self.send(from, true, now, out);
-        }
     }
 
     /// Commits the entries that a majority has persisted.
-    fn advance_commit(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) {
+    pub(super) fn advance_commit(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) {
         let RaftRole::Leader(leader) = &self.role else { return };
         let (members, config_index) = self.log.members();
         let matched = |node| match leader.followers.get(&node) {
-            Some(follower) => follower.matched,
-            None if node == self.me => self.log.last().index,
-            None => LogIndex(0),
+            Some(follower) if follower.is_counted => follower.matched,
+            None if node == self.me => self.durable,
+            _ => LogIndex(0),
         };
         let reached = match self.is_enabled(RaftRule::JointQuorum) {
             true => members.quorum_value(matched),
@@ -227,26 +279,25 @@ impl Raft {
         self.commit(reached, out);
         let is_config_committed = config_index <= self.committed;
         self.complete_reads(out);
-        self.broadcast_commit(now, out);
+        if let RaftRole::Leader(leader) = &mut self.role {
+            leader.must_broadcast |= self.storage == LogStorage::Snapshots;
+        }
         if is_config_committed {
             self.on_config_committed(now, out);
         }
     }
 
-    /// Sends the commit index at once instead of with the next heartbeat.
-    fn broadcast_commit(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) {
-        for node in self.follower_ids() {
-            self.send(node, true, now, out);
-        }
-    }
-
     /// Runs when the newest configuration is committed.
     fn on_config_committed(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) {
-        let members = self.members().clone();
+        let members = self.members();
         if members.is_joint() {
             self.append_own(EntryPayload::Members(members.leave_joint()), now, out);
         } else if !members.is_voter(self.me) {
-            // The leader is no longer a voter, so it steps down.
+            // The leader is no longer a voter. It names a successor, so that no timeout is needed.
+            let voters = self.followers().filter(|(node, _)| members.is_voter(*node));
+            let successor = voters.max_by_key(|(_, follower)| follower.matched).map(|best| best.0);
+            self.flush_as_leader(now, out);
+            successor.into_iter().for_each(|node| self.send_body(node, RaftRpc::TimeoutNow, out));
             self.become_follower(None, now, out);
         }
     }
@@ -258,7 +309,8 @@ impl Raft {
         let RaftRole::Leader(leader) = &mut self.role else { return };
         while let Some(read) = leader.reads.front() {
             let follows = |node| {
-                let round = leader.followers.get(&node).map_or(0, |follower| follower.round);
+                let follower = leader.followers.get(&node).filter(|follower| follower.is_counted);
+                let round = follower.map_or(0, |follower| follower.round);
                 node == me || round >= read.round
             };
             if begins && committed < leader.first_index || asks && !members.is_majority(follows) {
@@ -301,17 +353,10 @@ impl Raft {
     ///
     /// # Errors
     /// See [`ProposalError`].
-    #[cfg_attr(not(test), expect(dead_code, reason = "the metadata group reads locally"))]
-    pub fn read(
-        &mut self,
-        read_id: u64,
-        now: MonotonicMs,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), ProposalError> {
+    pub fn read(&mut self, read_id: u64, out: &mut Vec<Effect>) -> Result<(), ProposalError> {
         let leader = self.leader_state()?;
         let round = leader.round + 1;
         leader.reads.push_back(PendingRead { read_id, round });
-        self.broadcast_heartbeat(now, out);
         self.complete_reads(out);
         Ok(())
     }
@@ -343,7 +388,6 @@ impl Raft {
     ///
     /// # Errors
     /// See [`ProposalError`].
-    #[cfg_attr(not(test), expect(dead_code, reason = "the metadata leader only steps down"))]
     pub fn transfer_leadership(
         &mut self,
         target: NodeId,

@@ -51,6 +51,28 @@ pub enum EntryPayload {
     Members(RaftConfig),
     /// An opaque command for the application.
     Command(Bytes),
+    /// Both: see [`RaftLog::attach`].
+    MembersAndCommand(RaftConfig, Bytes),
+}
+
+impl EntryPayload {
+    /// The new configuration, if there is one.
+    pub fn members(&self) -> Option<&RaftConfig> {
+        match self {
+            EntryPayload::Members(config) | EntryPayload::MembersAndCommand(config, _) => {
+                Some(config)
+            }
+            EntryPayload::Noop | EntryPayload::Command(_) => None,
+        }
+    }
+
+    /// The command; empty if there is none.
+    pub fn command(&self) -> &[u8] {
+        match self {
+            EntryPayload::Command(bytes) | EntryPayload::MembersAndCommand(_, bytes) => bytes,
+            EntryPayload::Noop | EntryPayload::Members(_) => &[],
+        }
+    }
 }
 
 /// A log entry.
@@ -64,9 +86,10 @@ pub struct LogEntry {
 
 impl LogEntry {
     /// Approximate size in bytes.
-    fn size(&self) -> usize {
+    pub fn size(&self) -> usize {
         match &self.payload {
             EntryPayload::Noop | EntryPayload::Members(_) => 64,
+            EntryPayload::MembersAndCommand(_, bytes) => 64 + bytes.len(),
             EntryPayload::Command(bytes) => 16 + bytes.len(),
         }
     }
@@ -149,19 +172,14 @@ impl RaftLog {
 
     /// The newest configuration and its index.
     pub fn members(&self) -> (&RaftConfig, LogIndex) {
-        let newest = self.members.last().and_then(|index| match &self.entry(*index)?.payload {
-            EntryPayload::Members(config) => Some((config, *index)),
-            _ => None,
-        });
+        let config_at = |index: &LogIndex| Some((self.entry(*index)?.payload.members()?, *index));
+        let newest = self.members.last().and_then(config_at);
         newest.unwrap_or((&self.snapshot.members, self.snapshot.last.index))
     }
 
     /// Whether `node` is a voter in the configuration at `index` or in any later one.
     pub fn is_voter_since(&self, index: LogIndex, node: NodeId) -> bool {
-        let config_at = |index: LogIndex| match &self.entry(index)?.payload {
-            EntryPayload::Members(config) => Some(config),
-            EntryPayload::Noop | EntryPayload::Command(_) => None,
-        };
+        let config_at = |index: LogIndex| self.entry(index)?.payload.members();
         let before = self.members.partition_point(|config_at| *config_at <= index);
         let at = before.checked_sub(1).and_then(|at| config_at(self.members[at]));
         let since = self.members[before..].iter().filter_map(|index| config_at(*index));
@@ -177,17 +195,28 @@ impl RaftLog {
             budget = budget.saturating_sub(entry.size());
             fits
         };
-        self.entries.iter().skip(from).take_while(fits).cloned().collect()
+        self.entries.range(from.min(self.entries.len())..).take_while(fits).cloned().collect()
     }
 
     /// Appends entries.
     pub fn append(&mut self, entries: impl IntoIterator<Item = LogEntry>) {
         for entry in entries {
-            if matches!(entry.payload, EntryPayload::Members(_)) {
+            if entry.payload.members().is_some() {
                 self.members.push(self.last().index.next());
             }
             self.entries.push_back(entry);
         }
+    }
+
+    /// Sets the command of the entry at `index`, whatever its kind.
+    pub fn attach(&mut self, index: LogIndex, command: Bytes) {
+        let Some(entry) = self.position(index).and_then(|at| self.entries.get_mut(at)) else {
+            return;
+        };
+        entry.payload = match entry.payload.members() {
+            Some(config) => EntryPayload::MembersAndCommand(config.clone(), command),
+            None => EntryPayload::Command(command),
+        };
     }
 
     /// Removes the entries after `index`.
@@ -203,10 +232,9 @@ impl RaftLog {
         let Some(term) = self.term_at(index) else { return false };
         let mut members = self.snapshot.members.clone();
         for _ in self.snapshot.last.index.0..index.0 {
-            if let Some(LogEntry { payload: EntryPayload::Members(newer), .. }) =
-                self.entries.pop_front()
-            {
-                members = newer;
+            let entry = self.entries.pop_front();
+            if let Some(newer) = entry.as_ref().and_then(|entry| entry.payload.members()) {
+                members.clone_from(newer);
             }
         }
         self.members.retain(|newer| *newer > index);

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  message: term v │ kind u8 │ the fields of that kind
-//!  entry:   term v │ 0   or   1 members   or   2 bytes
+//!  entry:   term v │ 0   or   1 members   or   2 bytes   or   3 members bytes
 //!  members: voters, outgoing, learners: each v × node u16
 //!  log id:  term v │ index v             (v = varint, bytes = varint length and bytes)
 //! ```
@@ -88,7 +88,8 @@ pub enum RaftRpc {
     StaleTerm,
 }
 
-fn put_log_id(out: &mut impl WireWrite, log_id: LogId) {
+/// Appends a log id.
+pub fn put_log_id(out: &mut impl WireWrite, log_id: LogId) {
     out.put_varint(log_id.term.0);
     out.put_varint(log_id.index.0);
 }
@@ -102,18 +103,27 @@ pub fn decode_number(at: &mut Cursor<'_>) -> Result<u64, WireError> {
     if number < 1 << 62 { Ok(number) } else { Err(WireError::Malformed("Raft term or index")) }
 }
 
-fn decode_log_id(at: &mut Cursor<'_>) -> Result<LogId, WireError> {
+/// Decodes a log id.
+///
+/// # Errors
+/// The input is malformed.
+pub fn decode_log_id(at: &mut Cursor<'_>) -> Result<LogId, WireError> {
     Ok(LogId { term: Term(decode_number(at)?), index: LogIndex(decode_number(at)?) })
 }
 
-fn put_members(out: &mut impl WireWrite, config: &RaftConfig) {
+/// Appends a configuration.
+pub fn put_members(out: &mut impl WireWrite, config: &RaftConfig) {
     for nodes in [&config.voters, &config.outgoing, &config.learners] {
         out.put_varint(nodes.len() as u64);
         nodes.iter().for_each(|node| out.put_u16(node.0));
     }
 }
 
-fn decode_members(at: &mut Cursor<'_>) -> Result<RaftConfig, WireError> {
+/// Decodes a configuration.
+///
+/// # Errors
+/// The input is malformed.
+pub fn decode_members(at: &mut Cursor<'_>) -> Result<RaftConfig, WireError> {
     let mut nodes = || {
         let count = at.varint()?;
         (0..count).map(|_| Ok(NodeId(at.u16()?))).collect::<Result<BTreeSet<NodeId>, WireError>>()
@@ -134,6 +144,11 @@ pub fn put_entry(out: &mut impl WireWrite, entry: &LogEntry) {
             out.put_u8(2);
             out.put_bytes(bytes);
         }
+        EntryPayload::MembersAndCommand(config, bytes) => {
+            out.put_u8(3);
+            put_members(out, config);
+            out.put_bytes(bytes);
+        }
     }
 }
 
@@ -147,6 +162,10 @@ pub fn decode_entry(at: &mut Cursor<'_>) -> Result<LogEntry, WireError> {
         0 => EntryPayload::Noop,
         1 => EntryPayload::Members(decode_members(at)?),
         2 => EntryPayload::Command(Bytes::copy_from_slice(at.bytes()?)),
+        3 => EntryPayload::MembersAndCommand(
+            decode_members(at)?,
+            Bytes::copy_from_slice(at.bytes()?),
+        ),
         _ => return Err(WireError::Malformed("Raft entry")),
     };
     Ok(LogEntry { term, payload })
@@ -298,7 +317,9 @@ mod tests {
         let payload = prop_oneof![
             Just(EntryPayload::Noop),
             configs().prop_map(EntryPayload::Members),
-            bytes().prop_map(EntryPayload::Command)
+            bytes().prop_map(EntryPayload::Command),
+            (configs(), bytes())
+                .prop_map(|(config, bytes)| EntryPayload::MembersAndCommand(config, bytes))
         ];
         (numbers(), payload).prop_map(|(term, payload)| LogEntry { term: Term(term), payload })
     }

@@ -9,7 +9,8 @@
 //! ```
 //!
 //! [`state_machine::Raft`] is sans-I/O: it takes time, messages and proposals, and returns effects.
-//! Log entries are opaque to it; they currently carry the topology document.
+//! Log entries are opaque to it. They carry the topology document in the metadata group, and WAL
+//! frames in a group of level `linear`.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -17,7 +18,7 @@
 //! | [`log`] | a snapshot and the entries after it |
 //! | [`message`] | messages and their wire format |
 //! | [`progress`] | the leader's replication state for each follower |
-//! | [`state_machine`] | the state machine; its leader half is in `leading` |
+//! | [`state_machine`] | the state machine; its leader half is in `leader` |
 
 pub mod config;
 mod leader;

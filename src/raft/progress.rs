@@ -3,35 +3,53 @@
 //! ```text
 //!  probing ──accepted──► streaming: entries are sent as they are appended
 //!     ▲ one message at a time │
-//!     └──────rejected─────────┘      behind the snapshot: that is sent first
+//!     └──────rejected─────────┘      behind the log in memory: catching up comes first
 //! ```
 //!
 //! Messages may be lost, duplicated or delayed, so a response may only raise the match index.
 
+use std::collections::VecDeque;
+
 use crate::base::time::MonotonicMs;
 
-use super::log::LogIndex;
+use super::log::{LogEntry, LogIndex};
 
-/// Maximum number of unacknowledged entries per follower.
+/// No further entries are sent to a follower while this many, or this many bytes, are
+/// unacknowledged.
 const IN_FLIGHT_MAX: u64 = 1_024;
+const IN_FLIGHT_SIZE_MAX: usize = 8 << 20;
+
+/// A snapshot, or entries read from disk, that the follower has not acknowledged yet.
+#[derive(Clone, Copy, Debug)]
+struct CatchUp {
+    last: LogIndex,
+    /// When it counts as lost.
+    deadline: MonotonicMs,
+    is_snapshot: bool,
+}
 
 /// What the leader knows of one follower's log.
 #[derive(Clone, Debug)]
-pub(super) struct FollowerProgress {
+pub struct FollowerProgress {
     /// The follower's log matches the leader's up to here.
-    pub(super) matched: LogIndex,
+    pub matched: LogIndex,
     /// The next index to send.
     pub(super) next: LogIndex,
     /// The point where the logs diverge is not known yet.
     is_probing: bool,
-    /// A probe or snapshot is unanswered; no entries are sent until the next heartbeat.
+    /// A probe or snapshot is unanswered. If it was lost, the response to a heartbeat takes its
+    /// place, so a silent follower gets no entries.
     is_paused: bool,
+    /// Whether its responses count towards a majority.
+    pub is_counted: bool,
     /// When the follower last responded.
-    pub(super) responded_at: MonotonicMs,
+    pub responded_at: MonotonicMs,
     /// The latest heartbeat round that it has responded to.
     pub(super) round: u64,
-    /// Until then it may be installing a snapshot.
-    snapshot_deadline: MonotonicMs,
+    /// The last index and the size of each unacknowledged message, and the sum of the sizes.
+    in_flight: VecDeque<(LogIndex, usize)>,
+    in_flight_size: usize,
+    catch_up: Option<CatchUp>,
 }
 
 impl FollowerProgress {
@@ -42,10 +60,13 @@ impl FollowerProgress {
             next: last.next(),
             is_probing: true,
             is_paused: false,
+            is_counted: true,
             // Give it a full timeout to respond.
             responded_at: now,
             round: 0,
-            snapshot_deadline: MonotonicMs(0),
+            in_flight: VecDeque::new(),
+            in_flight_size: 0,
+            catch_up: None,
         }
     }
 
@@ -57,50 +78,72 @@ impl FollowerProgress {
 
     pub(super) fn on_accepted(&mut self, index: LogIndex) {
         self.matched = self.matched.max(index);
+        while let Some(&(_, size)) = self.in_flight.front().filter(|sent| sent.0 <= index) {
+            self.in_flight_size -= size;
+            self.in_flight.pop_front();
+        }
+        self.catch_up.take_if(|sent| sent.last <= index || sent.deadline <= self.responded_at);
+        // An acknowledgement of less says nothing about the probe.
+        if self.catch_up.is_none() && index.next() >= self.next {
+            (self.is_probing, self.is_paused) = (false, false);
+        }
         self.next = self.next.max(self.matched.next());
-        (self.is_probing, self.is_paused, self.snapshot_deadline) = (false, false, MonotonicMs(0));
     }
 
-    /// Handles a mismatch at `at`; the logs may match up to `hint`. Returns `false` if the
-    /// rejection is stale.
-    pub(super) fn on_rejected(&mut self, at: LogIndex, hint: LogIndex, now: MonotonicMs) -> bool {
-        if at <= self.matched || now < self.snapshot_deadline {
-            return false;
+    /// Handles a mismatch at `at`; the logs may match up to `hint`. After one lost message all that
+    /// follow it are rejected, so only the rejection of the current probe counts.
+    pub(super) fn on_rejected(&mut self, at: LogIndex, hint: LogIndex, now: MonotonicMs) {
+        let is_installing =
+            self.catch_up.is_some_and(|sent| sent.is_snapshot && now < sent.deadline);
+        if at <= self.matched || self.is_probing && at.next() != self.next || is_installing {
+            return;
         }
         let hint = hint.min(LogIndex(at.0 - 1));
         self.next = hint.max(self.matched).next();
-        (self.is_probing, self.is_paused) = (true, false);
-        true
+        self.probe(None);
     }
 
-    /// Whether entries may be sent before the next heartbeat.
+    fn probe(&mut self, catch_up: Option<CatchUp>) {
+        (self.is_probing, self.is_paused, self.catch_up) = (true, catch_up.is_some(), catch_up);
+        self.in_flight.clear();
+        self.in_flight_size = 0;
+    }
+
+    /// Whether entries may be sent.
     pub(super) fn can_send(&self) -> bool {
-        let is_near = self.next.0 - self.matched.0 <= IN_FLIGHT_MAX;
-        !self.is_paused && (self.is_probing || is_near)
+        let has_room = self.next.0 - self.matched.0 <= IN_FLIGHT_MAX
+            && self.in_flight_size < IN_FLIGHT_SIZE_MAX;
+        !self.is_paused && (self.is_probing || has_room)
     }
 
-    /// Records that `count` entries were sent.
-    pub(super) fn on_sent(&mut self, count: usize) {
-        if self.is_probing {
-            self.is_paused = count > 0;
-        } else {
-            self.next.0 += count as u64;
+    /// Records that these entries were sent.
+    pub(super) fn on_sent(&mut self, entries: &[LogEntry]) {
+        if entries.is_empty() {
+            return;
         }
+        if self.is_probing {
+            self.is_paused = true;
+            return;
+        }
+        let size = entries.iter().map(LogEntry::size).sum();
+        self.next.0 += entries.len() as u64;
+        self.in_flight.push_back((LogIndex(self.next.0 - 1), size));
+        self.in_flight_size += size;
     }
 
-    /// Records that a snapshot up to `last` was sent, and waits for it until `until`.
-    pub(super) fn on_snapshot_sent(&mut self, last: LogIndex, until: MonotonicMs) {
-        (self.next, self.snapshot_deadline) = (last.next(), until);
-        (self.is_probing, self.is_paused) = (true, true);
+    /// Records that a snapshot up to `last` was sent, and waits for it until `deadline`.
+    pub(super) fn on_snapshot_sent(&mut self, last: LogIndex, deadline: MonotonicMs) {
+        self.next = last.next();
+        self.probe(Some(CatchUp { last, deadline, is_snapshot: true }));
     }
 
-    /// Whether the follower may still be installing a snapshot.
-    pub(super) fn is_installing(&self, now: MonotonicMs) -> bool {
-        now < self.snapshot_deadline
+    /// The same for stored entries up to `last`.
+    pub(super) fn on_stored_sent(&mut self, last: LogIndex, deadline: MonotonicMs) {
+        self.probe(Some(CatchUp { last, deadline, is_snapshot: false }));
     }
 
-    /// Allows an unanswered probe to be sent again.
-    pub(super) fn on_heartbeat(&mut self) {
-        self.is_paused = false;
+    /// Whether a snapshot or stored entries may still be on their way.
+    pub(super) fn is_catching_up(&self, now: MonotonicMs) -> bool {
+        self.catch_up.is_some_and(|sent| now < sent.deadline)
     }
 }

@@ -4,6 +4,9 @@
 //! is sent. If an effect fails, the driver skips all later ones and stops as if the power had
 //! failed. There is at most one leader per term, and every committed entry is in every later
 //! leader's log.
+//!
+//! Entries and their acknowledgements are sent only by [`Raft::flush`], which the driver calls
+//! after each batch of inputs. So many proposals or reads cost one message per follower.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -37,6 +40,29 @@ pub struct RaftTiming {
     pub election_timeout_ms: u64,
 }
 
+/// How the driver stores the log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum LogStorage {
+    /// An entry is durable before the next effect runs. A snapshot holds the application's state.
+    #[default]
+    Snapshots,
+    /// Entries become durable in the background ([`Raft::on_durable`]), also while they are sent.
+    /// They stay on disk after they have left memory ([`Effect::ReadStored`]). Followers apply an
+    /// entry when they append it, so they learn the commit index only with the next message.
+    Wal,
+}
+
+/// What a follower has to acknowledge to the leader of the current term.
+#[derive(Clone, Copy, Debug, Default)]
+struct PendingAck {
+    matched: LogIndex,
+    round: u64,
+    /// The index of the last acknowledgement.
+    sent: LogIndex,
+    /// The leader waits for a response even if nothing more is durable.
+    is_due: bool,
+}
+
 /// Work for the driver, to be done in order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Effect {
@@ -53,6 +79,9 @@ pub enum Effect {
         /// Whether the entries after the snapshot are discarded too.
         replaces_log: bool,
     },
+    /// A follower needs the entries after this index, which have left memory. Read some and call
+    /// [`Raft::on_stored`], or bring the follower up to date by other means.
+    ReadStored(NodeId, LogIndex),
     /// Send this message to a member.
     Send(NodeId, Message),
     /// Apply this committed entry.
@@ -114,12 +143,18 @@ pub struct Raft {
     rng: SplitMix64,
     pub(super) hard_state: HardState,
     pub(super) log: RaftLog,
+    pub(super) storage: LogStorage,
+    /// The local log is durable up to here.
+    pub(super) durable: LogIndex,
     pub(super) committed: LogIndex,
+    ack: PendingAck,
     pub(super) role: RaftRole,
     /// When the election or heartbeat timer fires.
     pub(super) timer_at: MonotonicMs,
     /// When the last message from a leader arrived.
     leader_seen_at: Option<MonotonicMs>,
+    /// Until then no leader is expected, so a failed pre-vote is soon repeated.
+    hurries_until: MonotonicMs,
     #[cfg(test)]
     pub(super) disabled_rule: Option<RaftRule>,
 }
@@ -139,7 +174,11 @@ impl Raft {
             timing,
             rng: SplitMix64::new(seed),
             hard_state,
+            storage: LogStorage::default(),
+            durable: log.last().index,
             committed: log.snapshot().last.index,
+            ack: PendingAck::default(),
+            hurries_until: MonotonicMs(0),
             log,
             role: RaftRole::Follower { leader: None },
             timer_at: now,
@@ -149,6 +188,12 @@ impl Raft {
         };
         raft.reset_election_timer(now);
         raft
+    }
+
+    /// Sets how the log is stored.
+    #[must_use]
+    pub fn with_storage(self, storage: LogStorage) -> Raft {
+        Raft { storage, ..self }
     }
 
     #[cfg(test)]
@@ -165,7 +210,6 @@ impl Raft {
     // ---- accessors ----
 
     /// The latest time at which `on_time` must be called.
-    #[cfg(test)]
     pub fn deadline(&self) -> MonotonicMs {
         self.timer_at
     }
@@ -214,12 +258,81 @@ impl Raft {
     /// Replaces the log by another member's; the caller must persist it. Only valid if this member
     /// has neither voted nor acknowledged entries since it started.
     pub fn replace_log(&mut self, log: RaftLog, now: MonotonicMs) {
+        (self.durable, self.ack) = (log.last().index, PendingAck::default());
         (self.committed, self.log) = (log.snapshot().last.index, log);
         self.role = RaftRole::Follower { leader: None };
         self.reset_election_timer(now);
     }
 
+    /// Becomes the only voter and the leader of `term`, without an election. Committed entries that
+    /// this member lacks are lost.
+    pub fn force_leadership(&mut self, term: Term, now: MonotonicMs, out: &mut Vec<Effect>) {
+        self.set_hard_state(HardState { term, voted_for: Some(self.me) }, out);
+        self.role = RaftRole::Leader(LeaderState::new(self.log.last().index.next()));
+        self.timer_at = now;
+        self.append_own(EntryPayload::Members(RaftConfig::of([self.me])), now, out);
+    }
+
+    // ---- storage ----
+
+    /// Sets the command of an own entry that has not been [flushed](Raft::flush) yet.
+    pub fn attach(&mut self, index: LogIndex, command: Bytes) {
+        self.log.attach(index, command);
+    }
+
+    /// Records that the local log is durable up to `index`.
+    pub fn on_durable(&mut self, index: LogIndex, now: MonotonicMs, out: &mut Vec<Effect>) {
+        self.durable = self.durable.max(index.min(self.log.last().index));
+        self.advance_commit(now, out);
+    }
+
+    /// Sends what the inputs since the last call have made due.
+    pub fn flush(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) {
+        match self.role {
+            RaftRole::Leader(_) => self.flush_as_leader(now, out),
+            RaftRole::Follower { leader: Some(leader) } => {
+                let index = self.ack.matched.min(self.durable);
+                if mem::take(&mut self.ack.is_due) || index > self.ack.sent {
+                    self.ack.sent = index;
+                    let round = self.ack.round;
+                    self.send_body(leader, RaftRpc::AppendAccepted { index, round }, out);
+                }
+            }
+            _ => {}
+        }
+    }
+
     // ---- timers ----
+
+    /// Records that `node` was alive at `at`, although its messages may be queued behind a large
+    /// one. This only postpones elections, so safety does not depend on it.
+    pub fn on_alive(&mut self, node: NodeId, at: MonotonicMs) {
+        match &mut self.role {
+            RaftRole::Leader(leader) => {
+                if let Some(follower) = leader.followers.get_mut(&node) {
+                    follower.responded_at = follower.responded_at.max(at);
+                }
+            }
+            RaftRole::Follower { leader: Some(leader) }
+                if *leader == node && self.leader_seen_at < Some(at) =>
+            {
+                self.leader_seen_at = Some(at);
+                self.reset_election_timer(at);
+            }
+            _ => {}
+        }
+    }
+
+    /// Campaigns soon, because the leader is known to be gone. The voters take turns, in the order
+    /// of their ids, so that they rarely split the vote.
+    pub fn hurry_election(&mut self, now: MonotonicMs) {
+        let RaftRole::Follower { leader: gone } = self.role else { return };
+        let voters = self.members().voters.iter();
+        let turn = voters.filter(|node| **node < self.me && Some(**node) != gone).count() as u64;
+        (self.role, self.leader_seen_at) = (RaftRole::Follower { leader: None }, None);
+        self.timer_at = MonotonicMs(now.0 + turn * self.timing.heartbeat_ms / 2);
+        self.hurries_until = MonotonicMs(now.0 + self.timing.election_timeout_ms);
+    }
 
     /// Restarts the election timer with a randomised timeout.
     pub(super) fn reset_election_timer(&mut self, now: MonotonicMs) {
@@ -239,7 +352,8 @@ impl Raft {
             leader.transfer_target = None;
         }
         let is_responsive = |node| {
-            let seen_at = leader.followers.get(&node).map(|other| other.responded_at);
+            let follower = leader.followers.get(&node).filter(|other| other.is_counted);
+            let seen_at = follower.map(|other| other.responded_at);
             node == self.me
                 || seen_at
                     .is_some_and(|seen_at| now.since(seen_at) < self.timing.election_timeout_ms)
@@ -250,7 +364,7 @@ impl Raft {
             return;
         }
         self.timer_at = MonotonicMs(now.0 + self.timing.heartbeat_ms);
-        self.broadcast_heartbeat(now, out);
+        self.schedule_heartbeat();
     }
 
     /// Advances the clock of a member that must not campaign: it only forgets the leader after the
@@ -269,6 +383,9 @@ impl Raft {
     }
 
     fn set_hard_state(&mut self, hard_state: HardState, out: &mut Vec<Effect>) {
+        if self.hard_state.term != hard_state.term {
+            self.ack = PendingAck::default();
+        }
         if self.hard_state != hard_state {
             self.hard_state = hard_state;
             out.push(Effect::SaveHardState(hard_state));
@@ -304,6 +421,10 @@ impl Raft {
         if !self.can_lead() {
             self.role = RaftRole::Follower { leader: None };
             return;
+        }
+        if now < self.hurries_until {
+            let pause_ms = self.timing.heartbeat_ms;
+            self.timer_at = MonotonicMs(now.0 + pause_ms + self.rng.next_u64() % pause_ms);
         }
         self.request_votes(is_pre_vote, false, now, out);
     }
@@ -347,6 +468,7 @@ impl Raft {
         let (is_pre_vote, members) = (*is_pre_vote, self.log.members().0);
         if self.has_quorum(members, |node| votes.get(&node) == Some(&true)) {
             if is_pre_vote {
+                self.reset_election_timer(now);
                 self.request_votes(false, false, now, out)
             } else {
                 self.become_leader(now, out)
@@ -476,14 +598,20 @@ impl Raft {
             }
             RaftRpc::Append { prev, entries, committed, round } => {
                 if self.accept_leader(from, now, out) {
-                    let body = self.accept_entries(prev, entries, committed, round, out);
-                    self.send_body(from, body, out);
+                    let last = self.log.last();
+                    match self.accept_entries(prev, entries, committed, out) {
+                        Ok(index) => self.queue_ack(index, round, self.log.last() == last),
+                        Err(hint) => {
+                            let body = RaftRpc::AppendRejected { at: prev.index, hint, round };
+                            self.send_body(from, body, out);
+                        }
+                    }
                 }
             }
             RaftRpc::InstallSnapshot { snapshot, round } => {
                 if self.accept_leader(from, now, out) {
                     let index = self.install(snapshot, out);
-                    self.send_body(from, RaftRpc::AppendAccepted { index, round }, out);
+                    self.queue_ack(index, round, true);
                 }
             }
             RaftRpc::AppendAccepted { index, round } => {
@@ -514,21 +642,28 @@ impl Raft {
         true
     }
 
-    /// Appends those of the leader's entries that are new, and returns the response.
+    /// New entries are acknowledged once they are durable; heartbeats and read rounds at once.
+    fn queue_ack(&mut self, matched: LogIndex, round: u64, is_due: bool) {
+        let ack = &mut self.ack;
+        ack.is_due |= is_due || round > ack.round;
+        (ack.matched, ack.round) = (ack.matched.max(matched), ack.round.max(round));
+    }
+
+    /// Appends those of the leader's entries that are new. Returns the index up to which the logs
+    /// then match, or else the last at which they may.
     fn accept_entries(
         &mut self,
         before: LogId,
         entries: Vec<LogEntry>,
         committed: LogIndex,
-        round: u64,
         out: &mut Vec<Effect>,
-    ) -> RaftRpc {
+    ) -> Result<LogIndex, LogIndex> {
         let at = before.index;
         // Committed entries are the same everywhere.
         if at > self.committed && self.log.term_at(at) != Some(before.term) {
             let last = self.log.last().index;
             let hint = if last < at { last } else { self.log.before_term_of(at) };
-            return RaftRpc::AppendRejected { at, hint: hint.max(self.committed), round };
+            return Err(hint.max(self.committed));
         }
         let index = LogIndex(at.0 + entries.len() as u64);
         let is_known = |(nth, entry): &(u64, &LogEntry)| {
@@ -541,7 +676,7 @@ impl Raft {
             self.append(LogIndex(at.0 + known as u64), new, out);
         }
         self.commit(committed.min(index), out);
-        RaftRpc::AppendAccepted { index, round }
+        Ok(index)
     }
 
     pub(super) fn append(
@@ -552,6 +687,10 @@ impl Raft {
     ) {
         self.log.truncate_after(after);
         self.log.append(entries.iter().cloned());
+        self.durable = match self.storage {
+            LogStorage::Snapshots => self.log.last().index,
+            LogStorage::Wal => self.durable.min(after),
+        };
         out.push(Effect::Append(after, entries));
     }
 
@@ -568,7 +707,7 @@ impl Raft {
         } else {
             self.log.compact(last.index, snapshot.state.clone());
         }
-        self.committed = last.index;
+        (self.committed, self.durable) = (last.index, self.log.last().index);
         out.push(Effect::Restore { snapshot, replaces_log });
         last.index
     }

@@ -186,6 +186,7 @@ impl Simulation {
         };
         let (mut out, before) = (Vec::new(), (raft.leader() == Some(at), raft.term()));
         what(raft, now, &mut out);
+        raft.flush(now, &mut out);
         let (leads, term) = (raft.leader() == Some(at), raft.term());
         if leads {
             self.check_leader(at, term, before != (true, term))?;
@@ -268,6 +269,7 @@ impl Simulation {
                     return Err(format!("{at} applied another entry at {index:?}"));
                 }
             }
+            Effect::ReadStored(..) => return Err(format!("{at} has a snapshot to send instead")),
             Effect::Send(to, message) => self.send(at, to, message),
             Effect::Apply(index, entry) => {
                 if index != node.applied.next() {
@@ -376,7 +378,7 @@ impl Simulation {
                 self.reads.insert(id, least);
                 let mut is_taken = false;
                 // It may be answered at once.
-                self.drive(at, |raft, now, out| is_taken = raft.read(id, now, out).is_ok())?;
+                self.drive(at, |raft, _, out| is_taken = raft.read(id, out).is_ok())?;
                 if !is_taken {
                     self.reads.remove(&id);
                 }
