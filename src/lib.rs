@@ -12,7 +12,7 @@
 //! | 8 | [`server`]: the client listener, sessions and their command handlers |
 //! | 7 | [`node`]: request execution, replication, repair and topology changes · `simulation`\*: whole clusters in one thread, for tests |
 //! | 6 | [`peer`]: the framed protocol and the links between nodes |
-//! | 5 | [`command`]\*: Redis commands · [`coordinator`]\*: routing and quorums · [`handoff`]\*: hinted handoff · [`storage`]: the write-ahead log and the store |
+//! | 5 | [`command`]\*: Redis commands · [`coordinator`]\*: routing and quorums · [`handoff`]\*: hinted handoff · [`linear`]\*: strong consistency · [`storage`]: the write-ahead log and the store |
 //! | 4 | [`value`]\*: the CRDTs |
 //! | 3 | [`config`]: settings · [`meta`]\*: the metadata Raft group · [`script`]\*: Lua |
 //! | 2 | [`anti_entropy`]\*: Merkle repair · [`causality`]\*: version vectors · [`membership`]\*: gossip · [`raft`]\* · [`resp`]\* · [`ring`]\*: consistent hashing |
@@ -37,6 +37,7 @@ pub(crate) mod value;
 pub mod command;
 pub(crate) mod coordinator;
 pub(crate) mod handoff;
+pub(crate) mod linear;
 pub mod storage;
 
 pub(crate) mod peer;

@@ -35,6 +35,7 @@ pub(crate) const MODULES: &[Module] = &[
     module(5, "command", SANS_IO),
     module(5, "coordinator", SANS_IO),
     module(5, "handoff", SANS_IO),
+    module(5, "linear", SANS_IO),
     module(5, "storage", DOES_IO),
     module(6, "peer", DOES_IO),
     module(7, "node", DOES_IO),

@@ -34,6 +34,7 @@ const SUBLAYERS: &[(&str, &[&str])] = &[
             "replication",
             "pubsub",
             "request",
+            "linear",
             "repair",
             "topology",
             PARENT,
