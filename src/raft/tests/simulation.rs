@@ -305,6 +305,11 @@ impl Simulation {
     fn send(&mut self, from: NodeId, to: NodeId, message: Message) {
         if let RaftRpc::RequestVote { .. } = message.body {
             self.campaigns.insert((from, message.term), self.now);
+            // A pause at the worst moment: the votes wait until the election is over.
+            if self.has_faults() && self.below(20) == 0 {
+                let until = (self.now + 3 * TIMING.election_timeout_ms).min(FAULTS_MS);
+                self.nodes.get_mut(&from).expect("a node").frozen_until = until;
+            }
         }
         let mut delay = self.between(1, 9);
         if self.has_faults() {
@@ -496,7 +501,7 @@ fn state_of(bytes: &Bytes) -> u64 {
 #[test]
 fn groups_agree_whatever_fails() {
     let (mut all, mut runs) = (RunStats::default(), 0);
-    run_seeds("raft::sim_tests::groups_agree_whatever_fails", 300, |seed| {
+    run_seeds("raft::tests::simulation::groups_agree_whatever_fails", 300, |seed| {
         let mut sim = Simulation::new(seed, Mutant::None);
         let ended = sim.run().map_err(|violation| format!("{violation}, at {} ms", sim.now));
         let seen = sim.stats;
