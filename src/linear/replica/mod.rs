@@ -156,6 +156,8 @@ pub struct Replica<T> {
     /// Set while this member is amnesiac.
     amnesia: Option<NonZeroU64>,
     is_set_aside: bool,
+    /// The offer of the copy that is being installed: its sender, term and last entry.
+    installing: Option<(NodeId, Term, LogId)>,
     last_seal: Seal,
     seals: SealTracker,
     /// Bytes of the entries in Raft's log.
@@ -196,6 +198,7 @@ impl<T> Replica<T> {
             amnesia: state.has_amnesia.then(|| NonZeroU64::MIN | rng.next_u64()),
             rng,
             is_set_aside: false,
+            installing: None,
             last_seal: Seal::default(),
             seals: SealTracker::default(),
             window_size: 0,
@@ -299,6 +302,18 @@ impl<T> Replica<T> {
     /// The current term.
     pub fn term(&self) -> Term {
         self.raft.term()
+    }
+
+    /// Whether the driver has yet to call [`Replica::on_loaded`].
+    #[cfg(test)]
+    pub(super) fn is_loading(&self) -> bool {
+        self.phase == LanePhase::Loading
+    }
+
+    /// The commit index.
+    #[cfg(test)]
+    pub(super) fn committed(&self) -> LogIndex {
+        self.raft.committed()
     }
 
     /// The lane will never be truncated before this position, so compaction may remove the segments
@@ -488,13 +503,17 @@ impl<T> Replica<T> {
     }
 
     fn on_copy_offer(&mut self, from: NodeId, term: Term, last: LogId, env: &mut Environment<'_>) {
-        // It counts as a heartbeat. If the entry is here, the response says so.
-        let body =
-            RaftRpc::Append { prev: last, entries: Vec::new(), committed: LogIndex(0), round: 0 };
-        self.on_raft_message(from, raft::Message { term, body }, None, env);
+        self.answer_offer(from, term, last, env);
         if self.needs_copy(from, term, last) {
             self.effects.push(Effect::FetchCopy(from, last));
         }
+    }
+
+    /// An offer counts as a heartbeat. If its last entry is here, the response says so.
+    fn answer_offer(&mut self, from: NodeId, term: Term, last: LogId, env: &mut Environment<'_>) {
+        let body =
+            RaftRpc::Append { prev: last, entries: Vec::new(), committed: LogIndex(0), round: 0 };
+        self.on_raft_message(from, raft::Message { term, body }, None, env);
     }
 
     fn needs_copy(&self, from: NodeId, term: Term, last: LogId) -> bool {
@@ -514,6 +533,7 @@ impl<T> Replica<T> {
     ) -> bool {
         let is_needed = self.needs_copy(from, term, last);
         if is_needed {
+            self.installing = Some((from, term, last));
             self.unload(Effect::InstallCopy, env);
         }
         is_needed
@@ -527,6 +547,12 @@ impl<T> Replica<T> {
         self.clock.record_wall(self.options.me, env.wall, now);
         self.announced.take_if(|(_, seen_at)| now.since(*seen_at) >= timing.election_timeout_ms);
         self.finish_quiescing(env);
+        // Otherwise the leader would offer a newer copy, and under load never get further.
+        if let Some((from, term, last)) =
+            self.installing.take_if(|_| self.phase == LanePhase::Ready)
+        {
+            self.answer_offer(from, term, last, env);
+        }
         if self.phase != LanePhase::Loading {
             match self.leadership.is_some() || self.can_campaign() {
                 true => self.drive(env, |raft, now, out| raft.on_time(now, out)),
