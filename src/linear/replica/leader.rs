@@ -393,11 +393,13 @@ impl<T> Replica<T> {
                 env.lane.start_commands(leadership.term);
                 Service::Serving
             }
+            // The commit of a joint configuration appends an entry, which the successor would lack.
             Service::Draining(_)
                 if !env.lane.has_parked_commands()
                     && env.lane.stop_commands()
                     && env.lane.open_size() == 0
-                    && leadership.held.is_empty() =>
+                    && leadership.held.is_empty()
+                    && self.raft.committed() == self.last_seal.id.index =>
             {
                 let Some(successor) = successor() else { return };
                 self.drive(env, |raft, now, out| _ = raft.transfer_leadership(successor, now, out));
