@@ -333,8 +333,14 @@ impl<T> Replica<T> {
         {
             return;
         }
-        let current = self.raft.members();
-        let has_come = |node: &&NodeId| current.is_voter(**node) || self.is_ready(**node, now);
+        let (current, changed_at) = self.raft.log().members();
+        // A learner without this configuration may be about to act on its earlier removal.
+        let is_informed = |node| {
+            self.raft.followers().any(|(id, follower)| id == node && follower.matched >= changed_at)
+        };
+        let has_come = |node: &&NodeId| {
+            current.is_voter(**node) || self.is_ready(**node, now) && is_informed(**node)
+        };
         let mut voters: BTreeSet<NodeId> = self.planned.iter().filter(has_come).copied().collect();
         match voters == self.planned {
             true => voters.extend([me]),
