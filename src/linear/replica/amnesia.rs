@@ -124,21 +124,29 @@ impl<T> Replica<T> {
 
     /// Starts the group if it has never run. All members must say so, not only the planned
     /// replicas: the group may still be on those of an earlier plan.
+    ///
+    /// The first lane needs every member to report the same plan. Later lanes take its voters, even
+    /// if the plan has changed since. Its owner never reports a newer plan, so no rival can start.
     pub(super) fn create_if_new(&mut self, env: &mut Environment<'_>) {
         let me = self.options.me;
-        if self.has_lane()
-            || !self.planned.contains(&me)
-            || self.status().phase != MemberPhase::Pristine
-        {
+        if self.has_lane() || self.status().phase != MemberPhase::Pristine {
             return;
         }
-        let agrees = |(_, status): &(NodeId, &ReplicaStatus)| {
-            status.phase == MemberPhase::Pristine && status.members.voters == self.planned
+        let statuses = self.fresh_statuses(env.now).map(|(_, status)| status);
+        let others: Vec<_> =
+            statuses.filter(|status| status.phase == MemberPhase::Pristine).collect();
+        let voters = match others.iter().find(|status| status.last.index > LogIndex(0)) {
+            Some(founder) => &founder.members.voters,
+            None if others.iter().all(|status| status.members.voters == self.planned) => {
+                &self.planned
+            }
+            None => return,
         };
-        if self.fresh_statuses(env.now).filter(agrees).count() + 1 == self.members.len() {
+        if others.len() + 1 == self.members.len() && voters.contains(&me) {
+            let members = RaftConfig::of(voters.iter().copied());
             // The others need this report too, and an election may come before the next one.
             self.broadcast_status(env);
-            self.create(RaftConfig::of(self.planned.iter().copied()), env);
+            self.create(members, env);
         }
     }
 
