@@ -185,7 +185,12 @@ impl Raft {
                 let prev = LogId { term, index: at };
                 (RaftRpc::Append { prev, entries, committed, round }, has_entries)
             }
-            None if follower.is_catching_up(now) => return false,
+            None if follower.is_catching_up(now) && !force => return false,
+            // A catch-up may take long, and both sides need heartbeats meanwhile.
+            None if follower.is_catching_up(now) => {
+                let (prev, entries) = (log.snapshot().last, Vec::new());
+                (RaftRpc::Append { prev, entries, committed, round }, false)
+            }
             None if self.storage == LogStorage::Wal => {
                 follower.on_stored_sent(at.next(), deadline);
                 out.push(Effect::ReadStored(to, at));
