@@ -378,12 +378,15 @@ impl<T> Replica<T> {
 
     fn on_status(&mut self, from: NodeId, status: ReplicaStatus, env: &mut Environment<'_>) {
         let announced = self.announced.and_then(|(node, _)| self.statuses.get(&node));
-        let newest = announced.map_or(Term(0), |(status, _)| status.term).max(self.raft.term());
-        if status.is_leader() && status.term >= newest {
+        let newest = announced.map_or(Term(0), |(status, _)| status.term);
+        // The leader never learns the term of a removed member, which may have campaigned in vain.
+        let is_deposed =
+            || status.term < self.term() && status.members.members().contains(&self.options.me);
+        if !status.is_leader() {
+            self.on_not_leading(from, env.now);
+        } else if status.term >= newest && !is_deposed() {
             self.announced = Some((from, env.now));
             self.leave_if_removed(&status, env);
-        } else if !status.is_leader() && status.term >= self.raft.term() {
-            self.on_not_leading(from, env.now);
         }
         self.statuses.insert(from, (status, env.now));
     }
