@@ -211,7 +211,8 @@ impl<T> Replica<T> {
 
     /// Starts a history after that of `newest`, with this member as the only voter.
     pub(super) fn force_recovery(&mut self, newest: Term, env: &mut Environment<'_>) {
-        if self.phase != LanePhase::Ready || self.leader().is_some() {
+        let is_stale = history_of(newest) < history_of(self.term());
+        if self.phase != LanePhase::Ready || self.leader().is_some() || is_stale {
             return;
         }
         let me = self.options.me;

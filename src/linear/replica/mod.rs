@@ -636,8 +636,12 @@ impl<T> Replica<T> {
         env: &mut Environment<'_>,
         input: impl FnOnce(&mut Raft, MonotonicMs, &mut Vec<RaftEffect>),
     ) {
-        let mut effects = Vec::new();
+        let (mut effects, term) = (Vec::new(), self.term());
         input(&mut self.raft, env.now, &mut effects);
+        if self.term() != term {
+            // The driver would take the offer for one of the new term.
+            self.effects.retain(|effect| !matches!(effect, Effect::FetchCopy(..)));
+        }
         let is_leader = self.raft.leader() == Some(self.options.me);
         if is_leader && self.leadership.is_none() {
             self.begin_leadership(env.now);
