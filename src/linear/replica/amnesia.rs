@@ -65,7 +65,10 @@ impl<T> Replica<T> {
     ) {
         let (rules, Some(leadership)) = (self.options.rules, &mut self.leadership) else { return };
         match amnesia {
-            None => _ = leadership.admissions.remove(&from),
+            // The response may be a late one from before the loss, so it counts only for itself.
+            None if leadership.admissions.remove(&from).is_some() => {
+                self.raft.reset_progress(from, now);
+            }
             Some(nonce)
                 if leadership.admissions.get(&from).is_none_or(|known| known.0 != nonce) =>
             {
@@ -77,7 +80,7 @@ impl<T> Replica<T> {
                 leadership.must_seal = true;
                 self.raft.reset_progress(from, now);
             }
-            Some(_) => {}
+            _ => {}
         }
         self.raft.set_counted(from, amnesia.is_none() || !rules.has(Rule::AmnesiacCounts));
     }
