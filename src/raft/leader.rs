@@ -19,7 +19,7 @@ use super::progress::FollowerProgress;
 use super::state_machine::{Effect, LogStorage, ProposalError, Raft, RaftRole, RaftRule};
 
 /// Approximate maximum size of the entries in one message, in bytes.
-const APPEND_SIZE: usize = if cfg!(test) { 20 } else { 1 << 20 };
+pub(super) const APPEND_SIZE: usize = 1 << 20;
 
 /// How many election timeouts a snapshot may take to arrive and be persisted.
 const SNAPSHOT_TIMEOUTS: u64 = 4;
@@ -174,7 +174,7 @@ impl Raft {
         let (body, has_entries) = match log.term_at(at) {
             Some(term) => {
                 let entries = match follower.can_send() {
-                    true => log.entries_after(at, APPEND_SIZE),
+                    true => log.entries_after(at, self.append_size),
                     false => Vec::new(),
                 };
                 let has_entries = !entries.is_empty();

@@ -18,7 +18,7 @@ use crate::base::rng::SplitMix64;
 use crate::base::time::MonotonicMs;
 
 use super::config::RaftConfig;
-use super::leader::LeaderState;
+use super::leader::{APPEND_SIZE, LeaderState};
 use super::log::{EntryPayload, LogEntry, LogId, LogIndex, RaftLog, RaftSnapshot, Term};
 use super::message::{Message, RaftRpc};
 
@@ -144,6 +144,8 @@ pub struct Raft {
     pub(super) hard_state: HardState,
     pub(super) log: RaftLog,
     pub(super) storage: LogStorage,
+    /// [`APPEND_SIZE`], or less in simulations, so that their few entries take many messages.
+    pub(super) append_size: usize,
     /// The local log is durable up to here.
     pub(super) durable: LogIndex,
     pub(super) committed: LogIndex,
@@ -175,6 +177,7 @@ impl Raft {
             rng: SplitMix64::new(seed),
             hard_state,
             storage: LogStorage::default(),
+            append_size: if cfg!(test) { 20 } else { APPEND_SIZE },
             durable: log.last().index,
             committed: log.snapshot().last.index,
             ack: PendingAck::default(),
