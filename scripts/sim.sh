@@ -10,11 +10,12 @@
 #     members    the group that decides on members and on who holds what
 #     moves      what moves from node to node while clients read and write
 #     consensus  the log that the group agrees on
+#     linear     one group of level linear, with its clients
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source scripts/stages.sh
 
-usage() { sed -n '2,12s/^# \{0,1\}//p' "$0"; }
+usage() { sed -n '2,13s/^# \{0,1\}//p' "$0"; }
 
 test=simulation::tests::seeds
 while [[ ${1-} == --* ]]; do
@@ -23,6 +24,7 @@ while [[ ${1-} == --* ]]; do
     --of:members) test=meta::tests::group::there_is_one_document_whatever_fails ;;
     --of:moves) test=meta::tests::migration::members_come_and_go_and_no_read_is_stale ;;
     --of:consensus) test=raft::tests::simulation::groups_agree_whatever_fails ;;
+    --of:linear) test=linear::tests::simulation::group_is_strictly_serializable_whatever_fails ;;
     --help:*) usage; exit ;;
     *) usage >&2; exit 2 ;;
   esac

@@ -28,3 +28,6 @@ pub mod lane;
 pub mod message;
 pub mod replica;
 pub mod rules;
+
+#[cfg(test)]
+mod tests;
