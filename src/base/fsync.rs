@@ -1,7 +1,7 @@
 //! The fsync policy, which decides when writes become durable: Redis's `appendfsync`.
 
 /// When the WAL is synced to disk.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub enum FsyncPolicy {
     /// Before a write is acknowledged.
     Always,

@@ -11,6 +11,7 @@ use crate::config::environment::{LOG_COLOR, STOP_WITH_STDIN};
 use crate::config::keywords::LogFormat;
 use crate::config::settings::Settings;
 use crate::meta::persistent_state::PersistentState;
+use crate::node::cluster::config_fingerprint::flags_of;
 use crate::node::common::options::Options;
 use crate::node::{self, Node};
 use crate::peer::keyring::Keyring;
@@ -165,6 +166,7 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
     let (node_state, log) = open_data_dir(settings, &secrets)?;
     let is_together_requested =
         settings.is_layout_given && settings.layout == layout::Layout::Together;
+    check_level(settings, &node_state)?;
     let topology = startup_topology(topology, is_together_requested, &node_state)?;
     warn_of_overridden_layout(settings, &topology);
     let moved_members = load_moved_addresses(settings, &topology, &node_state)?;
@@ -340,6 +342,22 @@ fn startup_topology(
     Ok(stored.with_addresses_of(first.members()))
 }
 
+/// Rejects a start that would hide the stored keys: those of level `linear` are in other files than
+/// the rest.
+fn check_level(settings: &Settings, node_state: &NodeState) -> io::Result<()> {
+    let group = node_state.raft_state()?.and_then(|bytes| PersistentState::decode(&bytes).ok());
+    let agreed = group.and_then(|group| group.document()).map(|document| document.topology);
+    let stored = node_state.topology()?.or(agreed).map(|topology| topology.contract());
+    match stored.filter(|stored| stored.linear_fsync() != settings.contract().linear_fsync()) {
+        None => Ok(()),
+        Some(stored) => Err(io::Error::other(format!(
+            "this cluster was created with {}, and level linear cannot be set or changed later; \
+             start with those flags, or use another --data-dir",
+            flags_of(&[stored])
+        ))),
+    }
+}
+
 /// Warns if `--layout` names another layout than the cluster has.
 fn warn_of_overridden_layout(settings: &Settings, topology: &Topology) {
     let is_large = topology.members_by_weight().len() > settings.n;
@@ -381,6 +399,12 @@ async fn start(node: &Arc<Node>, peers: TcpListener) -> io::Result<()> {
     let loading = node.clone();
     let losses = tokio::task::spawn_blocking(move || loading.engine.load());
     let losses = losses.await.map_err(io::Error::other)??;
+    // The first release stored no topology.
+    if node.cluster.is_default_linear() && node.engine.has_main_keys() {
+        return Err(io::Error::other(
+            "the data directory has keys of another level, which --level linear would hide",
+        ));
+    }
     node.start(peers, &losses).await
 }
 

@@ -6,6 +6,7 @@ use tracing_subscriber::filter::LevelFilter;
 use crate::base::events::EventClassSet;
 use crate::base::fsync::FsyncPolicy;
 use crate::base::limits::VNODES_MAX;
+use crate::ring::contract::ConsistencyLevel;
 use crate::ring::layout::Layout;
 use crate::ring::slot::is_vnode_count;
 
@@ -60,6 +61,16 @@ pub(super) fn event_classes(text: &str) -> Result<EventClassSet, InvalidValue> {
         InvalidValue::new(format!("must be letters of {LETTERS}"), in_redis)
     };
     EventClassSet::parse(text).ok_or_else(invalid)
+}
+
+pub(super) fn level(text: &str) -> Result<ConsistencyLevel, String> {
+    ConsistencyLevel::from_name(text.as_bytes())
+        .ok_or_else(|| "must be eventual, quorum or linear".to_owned())
+}
+
+pub(super) fn linear_fsync(text: &str) -> Result<FsyncPolicy, String> {
+    let policy = FsyncPolicy::from_name(text).filter(|policy| *policy != FsyncPolicy::No);
+    policy.ok_or_else(|| "must be always or everysec".to_owned())
 }
 
 pub(super) fn layout(text: &str) -> Result<Layout, String> {

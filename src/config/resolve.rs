@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use clap::ArgMatches;
 
 use crate::base::id::NodeId;
-use crate::ring::contract::{Contract, ContractError};
+use crate::ring::contract::{ConsistencyLevel, Contract, ContractError};
 use crate::ring::layout::Layout;
 use crate::ring::member::Member;
 use crate::ring::slot::vnode_count_for;
@@ -141,6 +141,11 @@ impl Settings {
 
     /// Resolves and validates N, R and W, and the second R and W.
     fn resolve_contract(&mut self, sources: &SettingSources) -> Result<(), ConfigError> {
+        if let Some(level) = self.level {
+            let (r, w) = level.quorums(self.n);
+            self.r = if sources.get("r").is_some() { self.r } else { r };
+            self.w = if self.w > 0 { self.w } else { w };
+        }
         if self.w == 0 {
             // If only N is given, choose a W that fits it.
             self.w = self.n.min(2);
@@ -151,15 +156,34 @@ impl Settings {
         {
             Contract::new(self.n, r, w).map_err(|why| contract_error(sources, why, names))?;
         }
-        Ok(())
+        self.check_level(sources)
+    }
+
+    /// Rejects settings that contradict `--level`.
+    fn check_level(&self, sources: &SettingSources) -> Result<(), ConfigError> {
+        let (Some(level), Some(given)) = (self.level, sources.get("level")) else { return Ok(()) };
+        let is_spread = sources.get("layout").is_some() && self.layout == Layout::Spread;
+        let has_majorities =
+            (self.r, self.w) == level.quorums(self.n) && self.contract_also().is_none();
+        let why = match level {
+            ConsistencyLevel::Linear if is_spread => "needs --layout together".to_owned(),
+            ConsistencyLevel::Linear if !has_majorities => {
+                "uses majorities of --n: leave out --r, --w, --r-also and --w-also".to_owned()
+            }
+            // A single replica is never stale.
+            _ if self.contract().level() == level || self.n == 1 => return Ok(()),
+            _ => format!("does not match {}", self.contract()),
+        };
+        Err(given.reject(why))
     }
 
     /// Defaults the layout to `together` if every node holds every key.
     fn resolve_layout(&mut self, sources: &SettingSources, founders: &[Member]) {
         let members = self.members.iter().chain(founders);
         let weighted_count = members.filter(|member| member.weight > 0).count();
-        self.is_layout_given = sources.get("layout").is_some();
-        if !self.is_layout_given && weighted_count <= self.n {
+        let is_linear = self.level == Some(ConsistencyLevel::Linear);
+        self.is_layout_given = sources.get("layout").is_some() || is_linear;
+        if is_linear || !self.is_layout_given && weighted_count <= self.n {
             self.layout = Layout::Together;
         }
         if sources.get("uncertain-closes").is_none() {

@@ -16,15 +16,15 @@ use crate::base::id::NodeId;
 use crate::base::limits::{
     CLIENTS_MAX, MEMORY_MAX, QUERY_BUFFER_MAX, REPLICAS_MAX, VALUE_SIZE_MAX,
 };
-use crate::ring::contract::Contract;
+use crate::ring::contract::{ConsistencyLevel, Contract};
 use crate::ring::layout::Layout;
 use crate::ring::member::{Address, Member};
 
 use super::descriptor::SettingDefault::{Described, Value};
 use super::descriptor::SettingDescriptor;
 use super::keywords::{
-    LogFormat, event_classes, fsync, layout, log_filter, log_format, only_noeviction, only_yes,
-    vnode_count,
+    LogFormat, event_classes, fsync, layout, level, linear_fsync, log_filter, log_format,
+    only_noeviction, only_yes, vnode_count,
 };
 use super::members::{join, member_text, members};
 use super::output_limit::OutputLimits;
@@ -75,6 +75,10 @@ pub struct Settings {
     pub layout: Layout,
     /// Whether the operator named the layout; otherwise it follows from the number of members.
     pub is_layout_given: bool,
+    /// The level of the default keyspace, if the operator named it.
+    pub(crate) level: Option<ConsistencyLevel>,
+    /// The fsync policy of that keyspace at level `linear`.
+    pub linear_fsync: FsyncPolicy,
     /// The replication factor; see [`Settings::contract`].
     pub n: usize,
     /// The read quorum.
@@ -158,7 +162,11 @@ impl Settings {
 
     /// N, R and W as configured; the topology caps them by the number of members.
     pub(crate) fn contract(&self) -> Contract {
-        Contract::new(self.n, self.r, self.w).expect("checked at the start")
+        let contract = match self.level {
+            Some(ConsistencyLevel::Linear) => Contract::linear(self.n, self.linear_fsync),
+            _ => Contract::new(self.n, self.r, self.w),
+        };
+        contract.expect("checked at the start")
     }
 
     /// The second contract during a change of R or W.
@@ -319,6 +327,17 @@ pub static SETTINGS: &[SettingDescriptor] = &[
         read: |to, text| set(&mut to.layout, layout(text)),
         print: |of| of.layout.name().to_owned(), ..CLUSTER },
 
+    SettingDescriptor { name: "level", value: "LEVEL", default: Described("follows from --r and --w"),
+        help: "eventual: every side of a network partition serves. quorum: no stale reads. \
+             linear: every command is strictly serializable, by Raft; it is chosen when a cluster \
+             is created",
+        read: |to, text| set(&mut to.level, level(text).map(Some)),
+        print: |of| of.level.map(|level| level.name().to_owned()).unwrap_or_default(), ..REPLICATION },
+    SettingDescriptor { name: "linear-fsync", value: "WHEN", default: Value("always"),
+        help: "With --level linear, always: a write is synced on a majority before it is \
+             acknowledged. everysec: faster, but the cluster stops if a majority loses power at once",
+        read: |to, text| set(&mut to.linear_fsync, linear_fsync(text)),
+        print: |of| of.linear_fsync.name().to_owned(), ..REPLICATION },
     SettingDescriptor { name: "n", value: "COUNT", default: Value("3"),
         help: "N, the replication factor: how many nodes hold a copy of a key (capped by the \
              number of nodes)",

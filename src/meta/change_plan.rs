@@ -33,6 +33,8 @@ pub enum TopologyOp {
 /// Why a change was rejected. Nothing was changed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PlanError {
+    /// The layout `spread` was requested at level `linear`.
+    SpreadLinear,
     /// The operations would change nothing.
     NoChange,
     /// The node is not a member.
@@ -50,6 +52,9 @@ pub enum PlanError {
 impl fmt::Display for PlanError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            PlanError::SpreadLinear => {
+                f.write_str("level linear needs the layout together, nothing was done")
+            }
             PlanError::NoChange => f.write_str("nothing would change"),
             PlanError::NotAMember(node) => write!(f, "{node} is not a member"),
             PlanError::AlreadyMember(node) => write!(f, "{node} is already a member"),

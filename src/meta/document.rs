@@ -16,6 +16,7 @@ use crate::base::id::{NodeId, VnodeId};
 use crate::base::limits::REPLICAS_MAX;
 use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::ring::contract::Contract;
+use crate::ring::keyspaces::{decode_contract, put_contract};
 use crate::ring::layout::{Layout, decode_layout, encode_layout};
 use crate::ring::member::Member;
 use crate::ring::planner::Assignment;
@@ -188,9 +189,7 @@ impl TopologyDocument {
         let layouts = layouts.filter(|layouts| *layouts != [None, None]);
         out.put_u8(if layouts.is_some() { FORMAT_WITH_LAYOUTS } else { FORMAT });
         self.topology.encode(out);
-        for part in [self.contract.n(), self.contract.r(), self.contract.w()] {
-            out.put_u8(part as u8);
-        }
+        put_contract(self.contract, out);
         match &self.change {
             None => out.put_u8(0),
             Some(change) => {
@@ -222,9 +221,7 @@ impl TopologyDocument {
             return Err(WireError::Malformed("format of a document"));
         }
         let topology = Topology::decode(&mut cursor)?;
-        let (n, r, w) = (cursor.u8()?, cursor.u8()?, cursor.u8()?);
-        let contract = Contract::new(n.into(), r.into(), w.into())
-            .map_err(|_| WireError::Malformed("contract"))?;
+        let contract = decode_contract(&mut cursor)?;
         let vnodes = topology.vnodes();
         let mut change = match cursor.u8()? {
             0 => None,

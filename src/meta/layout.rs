@@ -42,6 +42,9 @@ impl LayoutFacts {
         ops: &[TopologyOp],
     ) -> Result<TopologyChange, PlanError> {
         let change = plan(document, ops)?;
+        if document.contract.linear_fsync().is_some() && change.to.layout == Some(Layout::Spread) {
+            return Err(PlanError::SpreadLinear);
+        }
         let main = document.topology.main_vnodes();
         let is_requested = change.to.layout != document.topology.layout();
         let must_record = self.is_together && self.is_required && change.to.layout.is_none();

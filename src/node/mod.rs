@@ -17,6 +17,7 @@
 //!  replication  replication streams and pending RPCs
 //!  pubsub       subscriptions, client tracking and MONITOR
 //!  request      one command from its arrival to its reply
+//!  linear       the Raft groups of level `linear`
 //!  repair       anti-entropy, hinted handoff, tombstone GC, recovery
 //! ```
 //!
@@ -28,6 +29,7 @@ pub(crate) mod common;
 pub(crate) mod engine;
 mod gossip;
 mod gossip_hello;
+pub(crate) mod linear;
 mod peer_handler;
 pub(crate) mod pubsub;
 pub(crate) mod repair;
@@ -77,7 +79,7 @@ const TICK: Duration = Duration::from_millis(50);
 /// Ticks between two samples of the engine's statistics, which are not free to collect.
 const STATS_EVERY_TICKS: u32 = 10;
 
-/// One running node. Each of its six components uses only those declared before it.
+/// One running node. Each of its components uses only those declared before it.
 pub(crate) struct Node {
     metrics: Arc<Metrics>,
     meta: topology::meta_driver::MetaDriver,
@@ -94,6 +96,8 @@ pub(crate) struct Node {
     pub pubsub: Arc<PubSub>,
     /// Executes the requests of clients and peers.
     pub executor: Arc<Executor>,
+    /// The groups of level `linear`.
+    pub linear: Arc<linear::LinearService>,
     /// Anti-entropy, hinted handoff and recovery.
     pub repair: Arc<RepairService>,
 }
@@ -140,6 +144,8 @@ impl Node {
         let executor =
             Executor::new(&engine, &cluster, &replication, &pubsub, timeout_ms, &metrics);
         let repair = Arc::new(RepairService::new(&executor, &options));
+        let linear = Arc::new(linear::LinearService::new(&executor, options.clone()));
+        linear.prepare(&cluster.topology());
         let apply_lock = tokio::sync::Mutex::new(());
         let meta = topology::meta_driver::MetaDriver::new(
             options.contract,
@@ -156,6 +162,7 @@ impl Node {
             replication,
             pubsub,
             executor,
+            linear,
             repair,
         })
     }
@@ -192,9 +199,11 @@ impl Node {
             peer_addresses(&topology),
         );
         let options = peer::options::Options { keyring: self.cluster.keyring.clone(), ..options };
+        self.linear.apply_topology();
         let inbox = Arc::new(peer_handler::NodePeerHandler::new(self.clone()));
         self.replication.start(peer::link::PeerLinks::start(options, inbox, peer_listener)?);
         self.spawn_gossip();
+        self.linear.spawn_keepalives();
         self.repair.spawn_exchanges();
         let repair = self.repair.clone();
         tokio::spawn(async move { repair.handoff_loop().await });
@@ -224,6 +233,7 @@ impl Node {
     /// Hands coordination of this node's vnodes over to other replicas. Call before closing the
     /// listener.
     pub(crate) async fn leave(&self) {
+        tokio::join!(self.linear.leave(), self.resign_meta_leadership());
         self.executor.leave().await;
     }
 
@@ -231,6 +241,7 @@ impl Node {
     pub(crate) async fn shutdown(&self) {
         self.stop_applying_topologies().await;
         self.executor.release_blocked().await;
+        self.linear.shut_down().await;
         self.announce_shutdown();
         if let Some(replication) = self.replication.running() {
             replication.shutdown().await;
@@ -283,6 +294,7 @@ impl Node {
                 self.execute_cluster_command(request, out, place)
             }
             ExecKind::Admin(AdminCommand::Keyspace) => self.execute_keyspace(request, out, place),
+            ExecKind::Admin(AdminCommand::Linear) => self.execute_linear(request, out, place),
             ExecKind::Admin(what) => self.repair.execute(batch, request, what, out, place),
             _ => self.executor.execute(batch, request, out, place),
         };

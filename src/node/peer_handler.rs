@@ -162,6 +162,7 @@ impl PeerHandler for NodePeerHandler {
         let status = node.cluster.status_for(index, &node.engine);
         let _ = link.send(&Message::Status { body: &status.encode() });
         node.on_peer_epoch(index, handshake.epoch);
+        node.linear.on_link_up(peer);
         node.on_meta_link_up(index, handshake.epoch > Epoch(0));
         node.repair.on_gc_link_up(index, handshake.capabilities.has(Capability::GcWatermarks));
         node.pubsub.link_up(index, handshake.capabilities.has(Capability::PubSub));
@@ -190,7 +191,7 @@ impl PeerHandler for NodePeerHandler {
         node.check_fenced();
         let mut batch = node.executor.batch();
         node.executor.begin(&mut batch);
-        node.executor.blocked.drop_blocked_of_peer(index);
+        node.executor.drop_blocked_of_peer(index);
         node.executor.on_stream_lost(&mut batch, index);
         node.executor.on_operations_link_lost(&mut batch, index);
         node.executor.on_stepped_back(&mut batch, index);
@@ -327,6 +328,7 @@ impl Node {
         if let Some(links) = self.replication.running() {
             links.set_boot(boot);
         }
+        self.linear.on_data_loss();
         self.repair.begin_recovery(&DataLoss::everything());
         self.cluster.peers().for_each(|peer| self.replication.close_link(peer));
         Ok(())
@@ -437,7 +439,7 @@ impl Node {
                 self.executor.inflight.on_forward_reply(batch, id, status, reply);
             }
             Message::FwdCancel { id, reason } => {
-                self.executor.blocked.on_forward_end(batch, peer, id, reason)
+                self.executor.on_forward_end(batch, peer, id, reason)
             }
             Message::Check { id, vnode, flags, digest, key } => {
                 self.answer_check(batch, peer, id, vnode, flags, digest, key);
@@ -497,6 +499,9 @@ impl Node {
             }
             Message::SubscriptionsAck { upto } => self.pubsub.on_subscriptions_ack(peer, upto),
             Message::Topology { body } => self.on_topology_message(peer, body),
+            Message::Linear { body } => {
+                self.linear.on_message(self.cluster.routes.node(peer), body)
+            }
             Message::Meta { body } => self.on_meta_message(peer, body),
             Message::Publish { kind, channel, text } => {
                 let by = self.executor.inflight.client_of_forward(batch, text);

@@ -69,6 +69,7 @@ mod kind {
     pub(super) const PUBLISH: u8 = 26;
     pub(super) const TOPOLOGY: u8 = 27;
     pub(super) const META: u8 = 28;
+    pub(super) const LINEAR: u8 = 29;
 }
 
 /// How the receiver of a forwarded request routes it.
@@ -404,6 +405,12 @@ pub enum Message<'a> {
         /// The encoded message.
         body: &'a [u8],
     },
+    /// A message, or part of one, for a group of level `linear`. Sent only while such a group
+    /// exists, so all members support it.
+    Linear {
+        /// The group's number, the message's kind and its content.
+        body: &'a [u8],
+    },
 }
 
 /// A frame's header, assembled on the stack so that a frame takes two copies.
@@ -554,6 +561,7 @@ impl<'a> Message<'a> {
                 header_with_u64(kind::SUBSCRIPTIONS_ACK, upto).finish(&[], out)
             }
             Message::Topology { body } => MessageHeader::new(kind::TOPOLOGY).finish(body, out),
+            Message::Linear { body } => MessageHeader::new(kind::LINEAR).finish(body, out),
             Message::Meta { body } => MessageHeader::new(kind::META).finish(body, out),
             Message::Publish { kind, channel, text } => {
                 let start = out.len();
@@ -643,6 +651,7 @@ impl<'a> Message<'a> {
             }
             kind::SUBSCRIPTIONS_ACK => Message::SubscriptionsAck { upto: read_final_u64(cursor)? },
             kind::TOPOLOGY => Message::Topology { body: cursor.rest() },
+            kind::LINEAR => Message::Linear { body: cursor.rest() },
             kind::META => Message::Meta { body: cursor.rest() },
             kind::PUBLISH => {
                 let (kind, name_size) = (cursor.u8()?, cursor.u32()? as usize);

@@ -6,6 +6,7 @@
 
 use std::fmt;
 
+use crate::base::fsync::FsyncPolicy;
 use crate::base::limits::REPLICAS_MAX;
 
 /// The consistency that a keyspace guarantees.
@@ -15,6 +16,8 @@ pub(crate) enum ConsistencyLevel {
     Eventual,
     /// R + W > N: no stale reads; a side without a quorum returns errors.
     Quorum,
+    /// Consensus: every command is strictly serializable; a side without a majority returns errors.
+    Linear,
 }
 
 impl ConsistencyLevel {
@@ -23,6 +26,22 @@ impl ConsistencyLevel {
         match self {
             ConsistencyLevel::Eventual => "eventual",
             ConsistencyLevel::Quorum => "quorum",
+            ConsistencyLevel::Linear => "linear",
+        }
+    }
+
+    /// The level with this name, in any letter case.
+    pub(crate) fn from_name(name: &[u8]) -> Option<ConsistencyLevel> {
+        let all = [ConsistencyLevel::Eventual, ConsistencyLevel::Quorum, ConsistencyLevel::Linear];
+        all.into_iter().find(|level| name.eq_ignore_ascii_case(level.name().as_bytes()))
+    }
+
+    /// Its usual R and W for `n` replicas.
+    pub(crate) fn quorums(self, n: usize) -> (usize, usize) {
+        match self {
+            ConsistencyLevel::Eventual => (1, n.saturating_sub(1).clamp(1, 2)),
+            ConsistencyLevel::Quorum => (n - n / 2, n / 2 + 1),
+            ConsistencyLevel::Linear => (n / 2 + 1, n / 2 + 1),
         }
     }
 }
@@ -39,7 +58,14 @@ pub struct Contract {
     n: u8,
     r: u8,
     w: u8,
+    /// At level `linear`, when a replica's copy counts. R and W are then majorities.
+    linear: Option<FsyncPolicy>,
 }
+
+/// The bits of an encoded R that stand for level `linear`, and for its fsync policy `everysec`.
+/// Earlier releases reject such an R.
+const LINEAR_BIT: u8 = 0x80;
+const EVERYSEC_BIT: u8 = 0x40;
 
 /// Why N, R and W do not form a valid contract. Nothing was changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -93,7 +119,7 @@ impl std::error::Error for ContractError {}
 impl Default for Contract {
     /// N = 3, R = 1, W = 2: a write survives the loss of a node, a read costs no round trip.
     fn default() -> Contract {
-        Contract { n: 3, r: 1, w: 2 }
+        Contract { n: 3, r: 1, w: 2, linear: None }
     }
 }
 
@@ -109,7 +135,39 @@ impl Contract {
         if w == 0 || w > n {
             return Err(ContractError::W { w, n });
         }
-        Ok(Contract { n: n as u8, r: r as u8, w: w as u8 })
+        Ok(Contract { n: n as u8, r: r as u8, w: w as u8, linear: None })
+    }
+
+    /// Creates a contract of level `linear`. Any policy but `always` stands for `everysec`.
+    pub(crate) fn linear(n: usize, fsync: FsyncPolicy) -> Result<Contract, ContractError> {
+        let (r, w) = ConsistencyLevel::Linear.quorums(n);
+        let fsync = if fsync == FsyncPolicy::Always { fsync } else { FsyncPolicy::Everysec };
+        Ok(Contract { linear: Some(fsync), ..Contract::new(n, r, w)? })
+    }
+
+    /// The fsync policy, if the level is `linear`.
+    pub(crate) const fn linear_fsync(self) -> Option<FsyncPolicy> {
+        self.linear
+    }
+
+    /// N, R and W as they are stored and sent.
+    pub(crate) fn to_bytes(self) -> [u8; 3] {
+        let level = match self.linear {
+            None => 0,
+            Some(FsyncPolicy::Always) => LINEAR_BIT,
+            Some(_) => LINEAR_BIT | EVERYSEC_BIT,
+        };
+        [self.n, self.r | level, self.w]
+    }
+
+    /// The inverse of [`Contract::to_bytes`].
+    pub(crate) fn from_bytes(bytes @ [n, r, w]: [u8; 3]) -> Option<Contract> {
+        let contract = match (r & LINEAR_BIT, r & EVERYSEC_BIT) {
+            (0, _) => Contract::new(n.into(), r.into(), w.into()),
+            (_, 0) => Contract::linear(n.into(), FsyncPolicy::Always),
+            _ => Contract::linear(n.into(), FsyncPolicy::Everysec),
+        };
+        contract.ok().filter(|contract| contract.to_bytes() == bytes)
     }
 
     /// The replication factor.
@@ -129,7 +187,13 @@ impl Contract {
 
     /// The level that follows from the numbers.
     pub(crate) const fn level(self) -> ConsistencyLevel {
-        if self.r + self.w > self.n { ConsistencyLevel::Quorum } else { ConsistencyLevel::Eventual }
+        if self.linear.is_some() {
+            ConsistencyLevel::Linear
+        } else if self.r + self.w > self.n {
+            ConsistencyLevel::Quorum
+        } else {
+            ConsistencyLevel::Eventual
+        }
     }
 
     /// The effective contract on `nodes` nodes: N, R and W are at most that number. An `eventual`
@@ -138,17 +202,18 @@ impl Contract {
     #[must_use]
     pub(crate) fn capped(self, nodes: usize) -> Contract {
         let n = self.n.min(u8::try_from(nodes.max(1)).unwrap_or(u8::MAX));
-        let (mut r, mut w) = (self.r.min(n), self.w.min(n));
+        let most = if self.linear.is_some() { majority(n) } else { n };
+        let (mut r, mut w) = (self.r.min(most), self.w.min(most));
         if self.level() == ConsistencyLevel::Eventual {
             w = w.min(n.saturating_sub(r)).max(1);
             r = r.min(n.saturating_sub(w)).max(1);
         }
-        Contract { n, r, w }
+        Contract { n, r, w, ..self }
     }
 
-    /// Whether this is level `quorum` with R and W of no more than a majority each.
+    /// Whether R and W overlap and are no more than a majority each.
     pub(crate) fn is_majority(self) -> bool {
-        self.level() == ConsistencyLevel::Quorum && self.r.max(self.w) <= majority(self.n)
+        self.level() != ConsistencyLevel::Eventual && self.r.max(self.w) <= majority(self.n)
     }
 
     /// A keyspace's effective contract on `nodes` nodes: [capped](Contract::capped), with
@@ -156,9 +221,9 @@ impl Contract {
     /// still be down.
     #[must_use]
     pub(crate) fn scaled(self, nodes: usize) -> Contract {
-        let Contract { n, r, w } = self.capped(nodes);
+        let Contract { n, r, w, linear } = self.capped(nodes);
         let most = if self.is_majority() { majority(n) } else { n };
-        Contract { n, r: r.min(most), w: w.min(most) }
+        Contract { n, r: r.min(most), w: w.min(most), linear }
     }
 }
 

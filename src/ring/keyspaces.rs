@@ -167,7 +167,10 @@ impl Keyspaces {
     ) -> Result<Keyspaces, KeyspaceError> {
         self.check_new(prefix)?;
         let ring = self.ring_of(prefix);
-        if contract.n() != ring.map_or(default.n(), KeyspaceRing::n) {
+        let enclosing = self.of(prefix).map_or(Some(default), |keyspace| keyspace.contract);
+        let is_linear =
+            [Some(contract), enclosing].iter().flatten().any(|one| one.linear_fsync().is_some());
+        if contract.n() != ring.map_or(default.n(), KeyspaceRing::n) || is_linear {
             // The requester has not yet seen a change of the enclosing keyspace.
             return Err(KeyspaceError::Unsettled);
         }
@@ -329,9 +332,7 @@ fn decode_keyspace(cursor: &mut Cursor<'_>) -> Result<Keyspace, WireError> {
 
 /// Appends a contract.
 pub fn put_contract(contract: Contract, out: &mut impl WireWrite) {
-    for part in [contract.n(), contract.r(), contract.w()] {
-        out.put_u8(part as u8);
-    }
+    out.put(&contract.to_bytes());
 }
 
 /// Decodes a contract.
@@ -339,8 +340,8 @@ pub fn put_contract(contract: Contract, out: &mut impl WireWrite) {
 /// # Errors
 /// The input is malformed.
 pub fn decode_contract(cursor: &mut Cursor<'_>) -> Result<Contract, WireError> {
-    let (n, r, w) = (cursor.u8()?, cursor.u8()?, cursor.u8()?);
-    Contract::new(n.into(), r.into(), w.into()).map_err(|_| WireError::Malformed("contract"))
+    Contract::from_bytes([cursor.u8()?, cursor.u8()?, cursor.u8()?])
+        .ok_or(WireError::Malformed("contract"))
 }
 
 #[cfg(test)]

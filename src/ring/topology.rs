@@ -16,6 +16,7 @@
 //!  keyspace rings │ format 3 only, written if there are such rings or a prefix move
 //! ```
 
+pub(crate) mod groups;
 pub(crate) mod main_ring;
 mod rings;
 
@@ -29,7 +30,7 @@ use crate::base::wire::{Cursor, WireError, WireWrite};
 
 use super::contract::Contract;
 use super::keyspace_ring::KeyspaceRing;
-use super::keyspaces::Keyspaces;
+use super::keyspaces::{Keyspaces, decode_contract, put_contract};
 use super::layout::{Layout, decode_layout, encode_layout};
 use super::member::{Endpoints, Member};
 use super::planner::{Assignment, plan};
@@ -428,9 +429,7 @@ impl Topology {
         out.put_bytes(self.cluster.as_bytes());
         out.put_u64(self.id.0);
         out.put_u64(self.epoch.0);
-        for part in [self.contract.n(), self.contract.r(), self.contract.w()] {
-            out.put_u8(part as u8);
-        }
+        put_contract(self.contract, out);
         out.put_varint(self.members.len() as u64);
         self.members.iter().for_each(|member| encode_member(member, out));
         out.put_u16(self.main_vnodes());
@@ -457,9 +456,7 @@ impl Topology {
         }
         let cluster = decode_text(cursor)?;
         let (id, epoch) = (ClusterId(cursor.u64()?), Epoch(cursor.u64()?));
-        let (n, r, w) = (cursor.u8()?, cursor.u8()?, cursor.u8()?);
-        let contract = Contract::new(n.into(), r.into(), w.into())
-            .map_err(|_| WireError::Malformed("contract"))?;
+        let contract = decode_contract(cursor)?;
         let count = cursor.varint()?;
         if count > MEMBERS_MAX as u64 {
             return Err(WireError::Malformed("member count"));

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use crate::base::fsync::FsyncPolicy;
 use crate::command::spec::common_args::{BY_SUBCOMMAND, CONSTANT};
 use crate::command::spec::docs::{Arg, CommandGroup};
 use crate::command::spec::flags::{AclCategory, Flag};
@@ -46,7 +47,11 @@ pub const SPEC: Spec = Spec::new("kv.keyspace", -2, ExecKind::Session(SessionCom
             PREFIX,
             Arg::oneof(
                 "level",
-                &[Arg::pure_token("eventual", "EVENTUAL"), Arg::pure_token("quorum", "QUORUM")],
+                &[
+                    Arg::pure_token("eventual", "EVENTUAL"),
+                    Arg::pure_token("quorum", "QUORUM"),
+                    Arg::pure_token("linear", "LINEAR"),
+                ],
             )
             .token("LEVEL")
             .optional(),
@@ -58,6 +63,12 @@ pub const SPEC: Spec = Spec::new("kv.keyspace", -2, ExecKind::Session(SessionCom
                 &[Arg::pure_token("spread", "SPREAD"), Arg::pure_token("together", "TOGETHER")],
             )
             .token("LAYOUT")
+            .optional(),
+            Arg::oneof(
+                "fsync",
+                &[Arg::pure_token("always", "ALWAYS"), Arg::pure_token("everysec", "EVERYSEC")],
+            )
+            .token("FSYNC")
             .optional(),
         ]),
         keyspace_spec(
@@ -97,6 +108,10 @@ pub enum KeyspaceOptionError {
     LevelMismatch(Contract),
     /// Unknown layout.
     UnknownLayout,
+    /// FSYNC is neither `always` nor `everysec`, or the level is not `linear`.
+    InvalidFsync,
+    /// This option does not apply at level `linear`.
+    NotForLinear(&'static str),
 }
 
 impl fmt::Display for KeyspaceOptionError {
@@ -104,14 +119,23 @@ impl fmt::Display for KeyspaceOptionError {
         match self {
             KeyspaceOptionError::Syntax => f.write_str("syntax error"),
             KeyspaceOptionError::NotANumber(name) => write!(f, "{name} must be a number of copies"),
-            KeyspaceOptionError::UnknownLevel => f.write_str("LEVEL must be eventual or quorum"),
+            KeyspaceOptionError::UnknownLevel => {
+                f.write_str("LEVEL must be eventual, quorum or linear")
+            }
             KeyspaceOptionError::MissingQuorum => {
-                f.write_str("expected LEVEL eventual, LEVEL quorum, or both R and W")
+                f.write_str("expected LEVEL eventual, quorum or linear, or both R and W")
             }
             KeyspaceOptionError::InvalidContract(why) => why.fmt(f),
             KeyspaceOptionError::LevelMismatch(contract) => {
                 write!(f, "{contract} does not match the requested LEVEL")
             }
+            KeyspaceOptionError::InvalidFsync => {
+                f.write_str("FSYNC must be always or everysec, and needs LEVEL linear")
+            }
+            KeyspaceOptionError::NotForLinear(option) => write!(
+                f,
+                "LEVEL linear takes no {option}: it has one leader, and uses majorities of N"
+            ),
             KeyspaceOptionError::UnknownLayout => f.write_str("LAYOUT must be together or spread"),
         }
     }
@@ -132,25 +156,46 @@ pub fn parse_contract(
     current: Contract,
 ) -> Result<(Contract, Option<Layout>), KeyspaceOptionError> {
     let (mut level, mut n, mut r, mut w, mut layout) = (None, current.n(), None, None, None);
+    let mut fsync = None;
     for option in options.chunks(2) {
         let [name, value] = *option else { return Err(KeyspaceOptionError::Syntax) };
         match name {
             _ if is_keyword(name, "n") => n = parse_count(value, "N")?,
             _ if is_keyword(name, "r") => r = Some(parse_count(value, "R")?),
             _ if is_keyword(name, "w") => w = Some(parse_count(value, "W")?),
-            _ if is_keyword(name, "level") && is_keyword(value, "eventual") => {
-                level = Some(ConsistencyLevel::Eventual)
+            _ if is_keyword(name, "level") => {
+                level = Some(
+                    ConsistencyLevel::from_name(value).ok_or(KeyspaceOptionError::UnknownLevel)?,
+                );
             }
-            _ if is_keyword(name, "level") && is_keyword(value, "quorum") => {
-                level = Some(ConsistencyLevel::Quorum)
+            _ if is_keyword(name, "fsync") && is_keyword(value, "always") => {
+                fsync = Some(FsyncPolicy::Always)
             }
-            _ if is_keyword(name, "level") => return Err(KeyspaceOptionError::UnknownLevel),
+            _ if is_keyword(name, "fsync") && is_keyword(value, "everysec") => {
+                fsync = Some(FsyncPolicy::Everysec)
+            }
+            _ if is_keyword(name, "fsync") => return Err(KeyspaceOptionError::InvalidFsync),
             _ if is_keyword(name, "layout") => {
                 let named = std::str::from_utf8(value).ok().and_then(Layout::from_name);
                 layout = Some(named.ok_or(KeyspaceOptionError::UnknownLayout)?);
             }
             _ => return Err(KeyspaceOptionError::Syntax),
         }
+    }
+    let inherited = current.linear_fsync().filter(|_| (level, r, w) == (None, None, None));
+    if level == Some(ConsistencyLevel::Linear) || inherited.is_some() {
+        let contract = Contract::linear(n, fsync.or(inherited).unwrap_or(FsyncPolicy::Always));
+        return match (r.or(w), layout) {
+            (Some(_), _) => Err(KeyspaceOptionError::NotForLinear("R or W")),
+            (_, Some(Layout::Spread)) => Err(KeyspaceOptionError::NotForLinear("LAYOUT spread")),
+            _ => Ok((
+                contract.map_err(KeyspaceOptionError::InvalidContract)?,
+                Some(Layout::Together),
+            )),
+        };
+    }
+    if fsync.is_some() {
+        return Err(KeyspaceOptionError::InvalidFsync);
     }
     if (level, r, w) == (None, None, None) {
         if n != current.n() {
@@ -164,11 +209,11 @@ pub fn parse_contract(
         (_, Some(r), Some(w)) => (r, w),
         (None, ..) => return Err(KeyspaceOptionError::MissingQuorum),
         // Read and write quorums must overlap: R + W > N.
-        (Some(ConsistencyLevel::Quorum), None, None) => (n - n / 2, n / 2 + 1),
+        (Some(level), None, None) => level.quorums(n),
         (Some(ConsistencyLevel::Quorum), Some(r), None) => (r, (n + 1).saturating_sub(r).max(1)),
         (Some(ConsistencyLevel::Quorum), None, Some(w)) => ((n + 1).saturating_sub(w).max(1), w),
         (Some(_), Some(r), None) => (r, n.saturating_sub(r).clamp(1, 2)),
-        (Some(_), None, w) => (1, w.unwrap_or(n.saturating_sub(1).clamp(1, 2))),
+        (Some(_), None, Some(w)) => (1, w),
     };
     let contract = Contract::new(n, r, w).map_err(KeyspaceOptionError::InvalidContract)?;
     match level {
@@ -230,11 +275,19 @@ mod tests {
     #[test]
     fn errors_list_valid_options() {
         for (words, expected) in [
-            ("", "expected LEVEL eventual, LEVEL quorum, or both R and W"),
-            ("R 2", "expected LEVEL eventual, LEVEL quorum, or both R and W"),
+            ("", "expected LEVEL eventual, quorum or linear, or both R and W"),
+            ("R 2", "expected LEVEL eventual, quorum or linear, or both R and W"),
             ("LEVEL", "syntax error"),
             ("LEVELS quorum", "syntax error"),
-            ("LEVEL linear", "LEVEL must be eventual or quorum"),
+            ("LEVEL strong", "LEVEL must be eventual, quorum or linear"),
+            (
+                "LEVEL quorum FSYNC always",
+                "FSYNC must be always or everysec, and needs LEVEL linear",
+            ),
+            (
+                "LEVEL linear W 2",
+                "LEVEL linear takes no R or W: it has one leader, and uses majorities of N",
+            ),
             ("R two W 1", "R must be a number of copies"),
             ("R 1 W -1", "W must be a number of copies"),
             ("R 4 W 1", "r = 4 is more than n = 3: a read cannot ask more copies than there are"),

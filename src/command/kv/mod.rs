@@ -1,5 +1,6 @@
 //! Kvorum-specific commands (`KV.*`).
 
 pub mod keyspace;
+pub mod linear;
 pub mod siblings;
 pub mod specs;

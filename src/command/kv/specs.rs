@@ -7,7 +7,7 @@ use crate::command::spec::handler::{AdminCommand, Kv, SessionCommand};
 use crate::command::spec::keyspec::KeySpec;
 use crate::command::spec::{ExecKind, Spec};
 
-use super::{keyspace, siblings};
+use super::{keyspace, linear, siblings};
 
 use Flag::{Admin, Blind, Denyoom, Fast, Loading, NoAuth, Noscript, Readonly, Stale, Write};
 
@@ -159,6 +159,7 @@ pub const SPECS: &[Spec] = &[
             Arg::pure_token("known", "KNOWN").optional(),
         ]),
     keyspace::SPEC,
+    linear::SPEC,
     Spec::new("kv.quorum", -1, ExecKind::Session(SessionCommand::Kv(Kv::Quorum)))
         .flags(&[Noscript, Loading, Stale, Fast], &[AclCategory::Connection])
         .docs(

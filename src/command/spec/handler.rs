@@ -133,7 +133,7 @@ command_names! {
 }
 command_names! {
     /// Cluster administration commands: topology, keyspaces and repair.
-    AdminCommand { Cluster Divergence GiveUp Join Keyspace Repair }
+    AdminCommand { Cluster Divergence GiveUp Join Keyspace Linear Repair }
 }
 command_names! {
     /// Internal requests that a node sends to all peers, each of which answers for itself.

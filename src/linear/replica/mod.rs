@@ -322,6 +322,11 @@ impl<T> Replica<T> {
         self.seals.stable()
     }
 
+    /// The end of the last seal.
+    pub fn sealed_position(&self) -> LanePosition {
+        self.seals.end()
+    }
+
     /// The position that must become durable next, and the end of the last seal.
     pub fn unsynced(&self) -> Option<(LanePosition, LanePosition)> {
         Some((self.seals.next_unsynced()?, self.seals.end()))
@@ -470,6 +475,12 @@ impl<T> Replica<T> {
         self.restart_raft(RaftLog::default(), env.now);
         (self.phase, self.seals) = (LanePhase::Loading, SealTracker::default());
         self.effects.push(effect);
+    }
+
+    /// The member stops for good. The next flush releases all batches that are still held.
+    pub fn shut_down(&mut self, env: &mut Environment<'_>) {
+        self.unload(Effect::Reload(Keep::All), env);
+        self.released.extend(self.orphans.drain(..).map(|batch| (batch.output, Outcome::Unknown)));
     }
 
     /// The lane is written up to `written`, and durable up to `synced`.

@@ -70,6 +70,11 @@ impl Cluster {
         self.active_contracts.contracts.strictest_at(vnode)
     }
 
+    /// Whether the default keyspace is of level `linear`.
+    pub fn is_default_linear(&self) -> bool {
+        self.active_contracts.configured[0].linear_fsync().is_some()
+    }
+
     /// The mapping of keys to rings.
     #[inline]
     pub fn key_placement(&self) -> &KeyPlacement {

@@ -21,6 +21,8 @@ pub(in crate::node) enum Capability {
     PubSub = 6,
     /// Stepping back for a returning coordinator ([`crate::coordinator::handover`]).
     Handover = 7,
+    /// Groups of level `linear`.
+    Linear = 8,
 }
 
 /// A set of up to 64 capabilities. Bits that this release does not know have no effect.
@@ -38,6 +40,7 @@ impl Capabilities {
         Capability::FlushMarkers,
         Capability::PubSub,
         Capability::Handover,
+        Capability::Linear,
     ]);
 
     /// What is assumed of a peer until its first handshake.

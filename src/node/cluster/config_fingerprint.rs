@@ -83,8 +83,7 @@ impl ConfigFingerprint {
         out.put_u8(self.contracts[0].n() as u8);
         out.put_u8(self.contracts.len() as u8);
         for contract in &self.contracts {
-            out.put_u8(contract.r() as u8);
-            out.put_u8(contract.w() as u8);
+            out.put(&contract.to_bytes()[1..]);
         }
         out.put_u64(self.nonce);
         out.put_u8(self.secret_tags.len() as u8);
@@ -106,11 +105,11 @@ impl ConfigFingerprint {
             _ => Err(WireError::Malformed("configuration fingerprint")),
         };
         let (vnodes, members_hash, zones) = (at.u16()?, at.u64()?, at.u64()?);
-        let n = usize::from(at.u8()?);
+        let n = at.u8()?;
         let contracts = (0..count(at)?)
             .map(|_| {
-                let (r, w) = (at.u8()?, at.u8()?);
-                Contract::new(n, r.into(), w.into()).map_err(|_| WireError::Malformed("contract"))
+                Contract::from_bytes([n, at.u8()?, at.u8()?])
+                    .ok_or(WireError::Malformed("contract"))
             })
             .collect::<Result<_, _>>()?;
         let nonce = at.u64()?;
@@ -199,7 +198,11 @@ impl ConfigFingerprint {
         }
         if !self.contracts.iter().any(|contract| theirs.contracts.contains(contract)) {
             let (one, other) = (flags_of(&self.contracts), flags_of(&theirs.contracts));
-            let how = "; to change R or W of a running cluster, give both (--r-also, --w-also)";
+            let mut all = self.contracts.iter().chain(&theirs.contracts);
+            let how = match all.any(|contract| contract.linear_fsync().is_some()) {
+                true => "",
+                false => "; to change R or W of a running cluster, give both (--r-also, --w-also)",
+            };
             return Some(describe_mismatch(me, one, peer, other) + how);
         }
         None
@@ -235,8 +238,12 @@ fn describe_mismatch(me: NodeId, one: String, peer: NodeId, other: String) -> St
     format!("{me} was started with {one}, {peer} with {other}")
 }
 
-fn flags_of(contracts: &[Contract]) -> String {
-    let flags = |contract: &Contract| format!("--r {} --w {}", contract.r(), contract.w());
+/// The flags that configure these contracts.
+pub(crate) fn flags_of(contracts: &[Contract]) -> String {
+    let flags = |contract: &Contract| match contract.linear_fsync() {
+        Some(fsync) => format!("--level linear --linear-fsync {}", fsync.name()),
+        None => format!("--r {} --w {}", contract.r(), contract.w()),
+    };
     contracts.iter().map(flags).collect::<Vec<_>>().join(" and also ")
 }
 

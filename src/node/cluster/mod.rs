@@ -9,7 +9,7 @@ pub mod advertised_address;
 pub mod apply_topology;
 pub(super) mod capabilities;
 pub(super) mod config_check;
-pub(super) mod config_fingerprint;
+pub(crate) mod config_fingerprint;
 pub(super) mod epoch_fence;
 pub(super) mod handover;
 pub(super) mod handshake;
@@ -19,7 +19,7 @@ pub(super) mod unsettled;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 
@@ -30,6 +30,7 @@ use crate::coordinator::routing_table::RoutingTable;
 use crate::metrics::counters::Metrics;
 use crate::node::common::clock;
 use crate::node::common::options::Options;
+use crate::node::engine::Engine;
 use crate::peer::keyring::Keyring;
 use crate::peer::options::ClusterSecret;
 use crate::ring::database::{name_of, vnode_of_key};
@@ -57,6 +58,8 @@ pub struct Cluster {
     /// When a newer topology was last requested from a peer.
     topology_requested_at: AtomicU64,
     pub(super) routes: RoutingTable,
+    /// How often a group of level `linear` has changed its leader.
+    pub(super) leader_changes: AtomicU64,
     active_contracts: ActiveContracts,
     /// Whether this node allows a single coordinator for all vnodes.
     pub(super) allows_together: bool,
@@ -118,7 +121,18 @@ impl Cluster {
             routes,
             topology: RwLock::new(topology),
             topology_requested_at: AtomicU64::new(0),
+            leader_changes: AtomicU64::new(0),
         }
+    }
+
+    /// Creates the view by which a `linear` group's leader runs commands. Its only member is
+    /// always up, because Raft decides when the leader may serve.
+    pub(super) fn of_group(options: &Options, engine: &Engine, metrics: &Arc<Metrics>) -> Cluster {
+        let cluster = Cluster::new(options, &engine.node_state, metrics);
+        cluster.routes.set_reachability(cluster.routes.me(), Reachability::Up);
+        cluster.unsettled.clear();
+        cluster.mark_only_replicas(engine);
+        cluster
     }
 
     /// This node's id.
@@ -154,7 +168,9 @@ impl Cluster {
     /// A number that changes whenever placement, coordinators, reachability or addresses may have
     /// changed.
     pub fn version(&self) -> u64 {
-        self.routes.version() + self.address_changes.count()
+        self.routes.version()
+            + self.address_changes.count()
+            + self.leader_changes.load(Ordering::Acquire)
     }
 
     /// The layout in effect: one coordinator for all vnodes, or spread over the members.

@@ -26,6 +26,7 @@ use crate::value::record::encode_txn;
 use super::blocked_clients::BlockedClients;
 use super::command_trace::SlowCommand;
 use super::grace_period::{GraceGuard, GracePeriods};
+use super::held_output::{GatePermit, HeldOutput};
 use super::hit_stats::HitStats;
 use super::keyspace_events::KeyspaceEvents;
 use super::publish_batch::{PendingMessage, PublishBatch};
@@ -256,6 +257,9 @@ pub struct Batch {
     pub has_run: bool,
     /// What must be in the WAL before the batch's output is sent.
     pub(in crate::node) commit: CommitPoint,
+    /// The output of its commands in each `linear` group, and which of them is running one now.
+    pub(in crate::node) held: Vec<(GatePermit, HeldOutput)>,
+    pub(in crate::node) holding: Option<usize>,
     pub(in crate::node) hit_stats: HitStats,
     /// Changed keys on which clients are blocked.
     pub(in crate::node) ready_keys: VecDeque<Vec<u8>>,
@@ -286,6 +290,8 @@ impl Batch {
             is_deferred: false,
             has_run: false,
             commit: CommitPoint::default(),
+            held: Vec::new(),
+            holding: None,
             hit_stats: HitStats::default(),
             ready_keys: VecDeque::new(),
             ready_operations: VecDeque::new(),
@@ -309,13 +315,24 @@ impl Batch {
         self.outgoing.to(peer)
     }
 
-    /// Delivers `reply` to its destination.
+    /// Passes the output of commands in `linear` groups to the groups' drivers.
+    #[inline]
+    pub(in crate::node) fn submit_held(&mut self) {
+        while let Some((permit, output)) = self.held.pop() {
+            permit.submit(output);
+        }
+    }
+
+    /// Delivers `reply` to its destination, or holds it while a group's command runs.
     pub(in crate::node) fn complete(
         &mut self,
         reply_to: ReplyTo,
         status: FwdStatus,
         reply: ReplyBytes,
     ) {
+        if let Some(at) = self.holding.filter(|_| !matches!(reply_to, ReplyTo::Blocked { .. })) {
+            return self.held[at].1.push(reply_to, status, reply);
+        }
         match reply_to {
             ReplyTo::Session { replies, position } => self.replies.fill(replies, position, reply),
             ReplyTo::WriteGroup { replies, position, count } => match status {

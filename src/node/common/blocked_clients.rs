@@ -12,6 +12,7 @@ use crate::coordinator::blocked_queue::{
     BlockedQueue, RemovedWaiter, RequeueOutcome, UnblockReason, WaiterId,
 };
 use crate::peer::message::FwdStatus;
+use crate::ring::topology::groups::GroupId;
 
 use super::OwnedRequest;
 use super::batch::{Batch, ReplyTo};
@@ -23,6 +24,8 @@ use super::slab::SlabKey;
 pub(in crate::node) enum BlockedAt {
     /// In this node's queues.
     Local(WaiterId),
+    /// In the queues of a `linear` group that this node leads.
+    Group(GroupId, WaiterId),
     /// On the node to which it was forwarded.
     Remote(SlabKey),
     /// In the handover queue, until its key has a coordinator.
@@ -42,6 +45,8 @@ pub(in crate::node) struct BlockedClient {
 /// The requests blocked on this node.
 #[derive(Debug, Default)]
 pub(in crate::node) struct BlockedClients {
+    /// The `linear` group whose keys they wait for, if any.
+    group: Option<GroupId>,
     count: AtomicUsize,
     pub(in crate::node) table: Mutex<BlockedTable>,
     /// Whether there are ready keys that no batch has taken yet.
@@ -60,6 +65,10 @@ pub(in crate::node) struct BlockedTable {
 }
 
 impl BlockedClients {
+    pub(in crate::node) fn of_group(group: GroupId) -> BlockedClients {
+        BlockedClients { group: Some(group), ..BlockedClients::default() }
+    }
+
     /// Whether any request is blocked. A writer checks this while it holds the vnode's lock, or
     /// later.
     pub(in crate::node) fn any(&self) -> bool {
@@ -92,7 +101,8 @@ impl BlockedClients {
         if let Some(from) = from {
             table.forwarded.insert(from, id);
         }
-        let ending = at_session.and_then(|replies| replies.block_at(BlockedAt::Local(id)));
+        let location = self.group.map_or(BlockedAt::Local(id), |group| BlockedAt::Group(group, id));
+        let ending = at_session.and_then(|replies| replies.block_at(location));
         self.count.store(table.waits.len(), Ordering::Relaxed);
         (id, ending)
     }

@@ -5,6 +5,7 @@ use crate::base::time::{MonotonicMs, UnixMs};
 use crate::command::spec::flags::Flag;
 use crate::coordinator::blocked_queue::UnblockReason;
 use crate::coordinator::quorum::Quorum;
+use crate::node::common::held_output::LeaderForward;
 use crate::peer::message::ForwardOptions;
 
 use super::batch::ReplyTo;
@@ -21,6 +22,8 @@ pub(in crate::node) struct ForwardedRequest {
     pub(in crate::node) remote_block: Option<Box<RemoteBlock>>,
     /// Set if another replica could run it too.
     pub(in crate::node) retry: Option<ReadRetry>,
+    /// Set if it was sent to the leader of a `linear` group.
+    pub(in crate::node) leader: Option<LeaderForward>,
 }
 
 impl ForwardedRequest {

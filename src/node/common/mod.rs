@@ -9,6 +9,7 @@ pub(super) mod expired_events;
 pub(super) mod forwarded_request;
 pub mod function_cache;
 pub(super) mod grace_period;
+pub(super) mod held_output;
 pub(super) mod hit_stats;
 pub(super) mod keyspace_events;
 pub mod options;

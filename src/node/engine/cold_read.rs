@@ -22,7 +22,8 @@ impl Engine {
     /// Records that everything written or read in `vnode` so far must be committed to the WAL
     /// before the batch is sent.
     pub(in crate::node) fn require_commit(&self, batch: &mut Batch, vnode: VnodeId) {
-        if let Some(log) = &self.log {
+        // The output of a group's commands waits for consensus instead.
+        if let Some(log) = self.log.as_ref().filter(|_| batch.holding.is_none()) {
             log.extend_commit(vnode, &mut batch.commit);
         }
     }

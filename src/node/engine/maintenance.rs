@@ -93,8 +93,11 @@ impl Engine {
     pub(in crate::node) async fn lazy_free_loop(&self) {
         loop {
             tokio::time::sleep(FREE_EVERY).await;
-            while self.store.free_batch() {
-                tokio::task::yield_now().await;
+            let groups = self.attached();
+            for store in groups.iter().map(|group| &group.store).chain([&self.store]) {
+                while store.free_batch() {
+                    tokio::task::yield_now().await;
+                }
             }
         }
     }
@@ -182,7 +185,7 @@ impl Engine {
         Ok(true)
     }
 
-    fn begin_compaction(&self) -> io::Result<()> {
+    pub(super) fn begin_compaction(&self) -> io::Result<()> {
         let Some(log) = &self.log else { return Ok(()) };
         let (shared, size) = (self.maintenance.compaction.clone(), self.segment_size);
         let compactor = Compactor::new(log.clone(), self.store.clone(), shared, size);
@@ -197,7 +200,10 @@ impl Engine {
         self.update_peak();
         if self.has_memory_limit() {
             self.store.update_growth_reserve(clock::now());
-            self.store.record_resident(resident_bytes());
+            self.attached()
+                .iter()
+                .for_each(|group| group.store.update_growth_reserve(clock::now()));
+            self.share_memory();
         }
     }
 
@@ -209,6 +215,7 @@ impl Engine {
         self.metrics.log_bytes_moved.add(growth(&reported.moved, status.moved));
         self.metrics.cooled.add(growth(&reported.spilled, self.store.spilled_count()));
         self.metrics.warmed.add(growth(&reported.loaded, self.store.loaded_count()));
+        self.attached().iter().for_each(|group| group.update_maintenance_metrics());
         self.metrics.damaged_vnodes.set(self.vnodes_damaged() as u64);
     }
 

@@ -6,6 +6,7 @@
 //!  a write    ──► write_error                 BGSAVE, BGREWRITEAOF ──► jobs ──► blocking thread
 //! ```
 
+mod attached;
 mod cold_read;
 pub(super) mod data_loss;
 pub mod jobs;
@@ -152,6 +153,8 @@ pub struct Engine {
     progress: RecoveryProgress,
     pub(super) loading: AtomicBool,
     maintenance: Maintenance,
+    /// The engines of the `linear` groups that have a replica on this node.
+    attached: parking_lot::RwLock<Vec<Arc<Engine>>>,
 }
 
 impl Engine {
@@ -183,6 +186,7 @@ impl Engine {
             budget: AtomicU64::new(0),
             progress: RecoveryProgress::default(),
             maintenance: Maintenance::default(),
+            attached: Default::default(),
         }
     }
 
@@ -265,6 +269,7 @@ impl Engine {
         self.budget.store(bytes, Ordering::Relaxed);
         self.store.set_budget(bytes);
         self.maintenance.compaction().set_key_files(bytes > 0);
+        self.attached().iter().for_each(|group| group.set_maxmemory(bytes));
         if !self.is_loading() {
             self.store.spill_if_needed(now());
         }
@@ -335,6 +340,12 @@ impl Engine {
 impl Engine {
     pub(super) fn actor(&self) -> Actor {
         Actor(self.actor.load(Ordering::Acquire))
+    }
+
+    /// Whether the store has a key of the main ring.
+    pub fn has_main_keys(&self) -> bool {
+        let main = self.log.as_ref().map_or(0, |log| log.layout().vnodes);
+        (0..main).any(|vnode| self.store.counts(VnodeId(vnode)).live > 0)
     }
 
     /// The boot number of this node's incarnation.

@@ -138,9 +138,10 @@ impl RepairService {
         match what {
             AdminCommand::GiveUp => self.execute_give_up(batch, request, out, reply_to),
             // These are not per-vnode commands: `node::topology::commands` runs them.
-            AdminCommand::Cluster | AdminCommand::Join | AdminCommand::Keyspace => {
-                reply_error(out, "ERR this command cannot run here")
-            }
+            AdminCommand::Cluster
+            | AdminCommand::Join
+            | AdminCommand::Keyspace
+            | AdminCommand::Linear => reply_error(out, "ERR this command cannot run here"),
             AdminCommand::Repair | AdminCommand::Divergence => {
                 self.execute_repair(batch, request, what, out, reply_to)
             }

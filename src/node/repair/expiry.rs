@@ -22,14 +22,12 @@ use tokio::time::sleep;
 use crate::base::id::VnodeId;
 use crate::base::limits::VNODES_MAX;
 use crate::base::time::UnixMs;
-use crate::node::common::ColdKeys;
 use crate::node::common::batch::Batch;
 use crate::node::common::keyspace_events::KeyspaceEvents;
 use crate::node::request::Executor;
 use crate::storage::store::expire::ExpireOutcome;
 use crate::storage::store::vnode_write::VnodeWrite;
 use crate::value::entry::Entry;
-use crate::value::mutation::Mutation;
 use crate::value::view::KeyReader;
 
 /// Interval between sweeps of all vnodes.
@@ -221,34 +219,5 @@ impl Executor {
     /// Loads the cold values that collecting `keys` needs.
     fn load_expired(&self, batch: &mut Batch, vnode: VnodeId, keys: &[Vec<u8>]) {
         self.load_matching(batch, vnode, keys, |locked, key| locked.needs_load_to_expire(key));
-    }
-
-    /// Loads the cold values that deleting `keys` needs.
-    pub(in crate::node) fn load_for_delete(
-        &self,
-        batch: &mut Batch,
-        vnode: VnodeId,
-        keys: &[Vec<u8>],
-    ) {
-        self.load_matching(batch, vnode, keys, |locked, key| {
-            locked.needs_load(key, &Mutation::Delete)
-        });
-    }
-
-    /// Loads those of `keys` for which `needs_value` is true. An unreadable value stays on disk,
-    /// and the operation on it is skipped.
-    fn load_matching(
-        &self,
-        batch: &mut Batch,
-        vnode: VnodeId,
-        keys: &[Vec<u8>],
-        needs_value: fn(&VnodeWrite<'_>, &[u8]) -> bool,
-    ) {
-        let _ = self.engine.run_loading_blocking(batch, |batch| {
-            let cold: ColdKeys = self.engine.store.write(vnode, batch.now, |locked| {
-                keys.iter().filter(|key| needs_value(locked, key)).cloned().collect()
-            });
-            if cold.is_empty() { Ok(()) } else { Err(cold) }
-        });
     }
 }

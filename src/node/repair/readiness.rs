@@ -51,6 +51,9 @@ impl RepairService {
             let others = join_node_names(&self.cluster.differing_peers().into_iter().collect());
             return Some(format!("was started with other settings than {others}: see its log"));
         }
+        if self.cluster.is_default_linear() {
+            return self.executor.groups.unready_reason();
+        }
         let damaged = self.engine.vnodes_damaged();
         if damaged > 0 {
             return Some(format!(

@@ -181,6 +181,13 @@ impl Replication {
         self.cluster.peers().all(known)
     }
 
+    /// A member that is not known to support level `linear`, if there is one.
+    pub(super) fn member_without_linear(&self) -> Option<NodeId> {
+        let lacks_it =
+            |peer: &MemberIndex| !self.peers[usize::from(*peer)].supports(Capability::Linear);
+        self.cluster.peers().find(lacks_it).map(|peer| self.cluster.routes.node(peer))
+    }
+
     /// Whether `peer` is unlinked and declared dead.
     pub(super) fn is_dead_and_unlinked(&self, peer: MemberIndex) -> bool {
         self.cluster.has_declared_dead(peer) && !self.is_linked(peer)

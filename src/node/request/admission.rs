@@ -59,6 +59,10 @@ impl Executor {
         if self.cluster.has_moving_key(request) {
             return Err(Rejection::Routing(AdmissionError::PrefixMoving));
         }
+        // Only a group's own executor runs its commands.
+        if self.groups.contains(vnode) {
+            return Err(Rejection::Routing(AdmissionError::CoordinatorChanging));
+        }
         let mut last = vnode;
         let is_damaged = |vnode| {
             last = vnode;
@@ -102,10 +106,15 @@ impl Executor {
             && !request.spec.flags.has(Flag::Blocking)
             && !self.must_queue(request)
             && !self.handover.has_queued_requests(vnode)
-            && !self.replication.must_throttle_write(request, vnode);
+            && !self.must_throttle_write(request, vnode);
         let plan = runs_now.then(|| self.admit(request, vnode, now).ok())??;
         let is_direct = plan.fallbacks.is_empty() && !plan.needs_quorum_round(request.writes());
         is_direct.then_some(plan.effective.w)
+    }
+
+    /// Whether a write must wait for the replication streams. A group does not use them.
+    pub(super) fn must_throttle_write(&self, request: &Request<'_>, vnode: VnodeId) -> bool {
+        self.scope.is_none() && self.replication.must_throttle_write(request, vnode)
     }
 
     /// Whether a write can run and be answered at once, with no client blocked on a key.

@@ -117,6 +117,10 @@ impl Executor {
     /// Serves the clients blocked on changed keys. Runs after every command, so that its client's
     /// next command sees their effects.
     pub(in crate::node) fn serve_blocked_clients(&self, batch: &mut Batch) {
+        // A group's clients are served only behind its gate.
+        if self.scope.is_some() && batch.holding.is_none() {
+            return;
+        }
         if self.blocked.is_due.load(Ordering::Relaxed)
             && self.blocked.is_due.swap(false, Ordering::AcqRel)
         {
@@ -163,8 +167,12 @@ impl Executor {
     /// The number of requests blocked here, from any node's clients, and of the keys that they wait
     /// on.
     pub fn blocked_counts(&self) -> (usize, usize) {
-        let table = self.blocked.table.lock();
-        (table.waits.len(), table.waits.key_count())
+        let groups = self.groups.all();
+        let tables = groups.iter().map(|group| &group.blocked).chain([&self.blocked]);
+        tables.fold((0, 0), |(requests, keys), blocked| {
+            let table = blocked.table.lock();
+            (requests + table.waits.len(), keys + table.waits.key_count())
+        })
     }
 
     /// Ends a connection's blocking command; returns `false` if it has none. The reply is delivered
@@ -177,6 +185,11 @@ impl Executor {
             BlockedAt::Local(id) => {
                 if let Some((reply_to, reply)) = self.blocked.end(id, ending) {
                     batch.complete(reply_to, FwdStatus::Ok, reply);
+                }
+            }
+            BlockedAt::Group(group, id) => {
+                if let Some(group) = self.groups.by_id(group) {
+                    self.unblock_in_group(&mut batch, &group, id, ending);
                 }
             }
             BlockedAt::Remote(key) => {
@@ -272,7 +285,9 @@ impl Inflight {
             drop(forwards);
             let message = Message::FwdCancel { id: key.number(), reason: ending.code() };
             batch.to(peer).send(&message);
-        } else if let Some(forward) = forwards.remove(key) {
+        } else if forward.leader.is_none()
+            && let Some(forward) = forwards.remove(key)
+        {
             drop(forwards);
             reply_unblocked_remote(
                 batch,
@@ -291,7 +306,8 @@ impl Inflight {
             Message::FwdCancel { id: key.number(), reason: UnblockReason::Disconnected.code() };
         batch.to(forward.peer).send(&known);
         let Some(remote) = &mut forward.remote_block else { return };
-        match remote.ending {
+        // Only a leader that has looked at a group's keys may answer nil.
+        match remote.ending.filter(|_| forward.leader.is_none()) {
             None => {
                 remote.unserved = Some(RerouteTime::Soon);
                 forward.deadline = FOREVER;
@@ -311,12 +327,14 @@ impl Inflight {
     }
 
     /// Requeues the requests that were blocked on a lost `peer` for the next coordinator, as a
-    /// client would retry after a broken connection.
+    /// client would retry after a broken connection. At level `linear` that could pop twice.
     pub(super) fn requeue_remote_blocks(&self, peer: MemberIndex) {
         let mut forwards = self.forwards.lock();
         let waits = |forward: &ForwardedRequest| {
             let remote = forward.remote_block.as_ref();
-            forward.is_at(peer) && remote.is_some_and(|remote| remote.ending.is_none())
+            forward.is_at(peer)
+                && forward.leader.is_none()
+                && remote.is_some_and(|remote| remote.ending.is_none())
         };
         for key in forwards.keys_where(waits) {
             if let Some(forward) = forwards.find(key)

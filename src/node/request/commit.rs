@@ -26,7 +26,8 @@ impl Executor {
     /// connections should be closed.
     pub async fn commit_batch(&self, batch: &mut Batch) -> Result<(), LogError> {
         self.serve_blocked_clients(batch);
-        if let Some(log) = &self.engine.log {
+        batch.submit_held();
+        if let Some(log) = self.engine.log.as_ref().filter(|_| self.scope.is_none()) {
             self.engine.store.spill_if_needed(batch.now);
             if !log.is_committed(&batch.commit)
                 && let Err(why) = log.wait_committed(&batch.commit).await
@@ -42,7 +43,8 @@ impl Executor {
     /// The same on a blocking thread.
     pub(super) fn commit_batch_blocking(&self, batch: &mut Batch) -> Result<(), LogError> {
         self.serve_blocked_clients(batch);
-        if let Some(log) = &self.engine.log {
+        batch.submit_held();
+        if let Some(log) = self.engine.log.as_ref().filter(|_| self.scope.is_none()) {
             self.engine.store.spill_if_needed(batch.now);
             if let Err(why) = log.wait_committed_blocking(&batch.commit) {
                 return Err(self.on_commit_failed(batch, why));

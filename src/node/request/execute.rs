@@ -42,6 +42,15 @@ impl Executor {
         if self.cluster.has_moving_key(request) {
             return self.reject(out, AdmissionError::PrefixMoving);
         }
+        if self.groups.is_any() {
+            match self.group_for(request) {
+                Ok(Some(group)) => {
+                    return self.execute_in_group(batch, &group, request, out, reply_to);
+                }
+                Ok(None) => {}
+                Err(why) => return reply_error(out, why),
+            }
+        }
         match request.spec.run {
             ExecKind::Slot(_) => match self.single_vnode(request) {
                 // The command may access any key if one node has them all.

@@ -21,6 +21,7 @@ use crate::node::common::batch::{Batch, CommandRecords, ReplyTo};
 use crate::node::common::reply_queue::ReplyBytes;
 use crate::node::common::scatter_gather::{MergeRule, ScatterGather};
 use crate::node::common::{DONE, Request, RequestOutcome, reply_error};
+use crate::node::request::run_detached;
 use crate::resp::reply::Reply;
 use crate::ring::database::Database;
 use crate::storage::store::vnode_write::VnodeWrite;
@@ -62,7 +63,8 @@ impl Executor {
             FanOutCommand::Flush | FanOutCommand::FlushDb => MergeRule::Merge(ReplyMerge::Ok),
         };
         let mut parts: Vec<(MemberIndex, Vec<VnodeId>)> = Vec::new();
-        for vnode in self.cluster.used_vnodes() {
+        let groups = self.groups.all();
+        for vnode in self.cluster.used_vnodes().filter(|vnode| !self.groups.contains(*vnode)) {
             let Some(peer) = self.serving_node(vnode, request.writes()) else {
                 let text = "CLUSTERDOWN some vnodes have no reachable replica, nothing was done";
                 return self.cluster_down(out, text);
@@ -73,13 +75,23 @@ impl Executor {
             }
         }
         let me = self.cluster.routes.me();
-        if let [(peer, vnodes)] = &parts[..]
+        if let ([], [group]) = (&parts[..], &groups[..]) {
+            return self.execute_in_group(batch, group, request, out, reply_to);
+        }
+        if let ([(peer, vnodes)], []) = (&parts[..], &groups[..])
             && *peer == me
         {
             return self.run_vnode_part(batch, request, kind, vnodes, out, reply_to);
         }
         let (protocol, writes) = (request.protocol, request.writes());
-        let gather = Arc::new(ScatterGather::new(rule, protocol, writes, parts.len(), reply_to()));
+        let count = parts.len() + groups.len();
+        let gather = Arc::new(ScatterGather::new(rule, protocol, writes, count, reply_to()));
+        for (index, group) in (parts.len()..).zip(&groups) {
+            let reply_to = ReplyTo::Part { gather: gather.clone(), index };
+            run_detached(batch, protocol, reply_to, |batch, out, take| {
+                self.execute_in_group(batch, group, request, out, take)
+            });
+        }
         for (index, (peer, vnodes)) in parts.iter().enumerate() {
             let mut part = Reply::new(protocol);
             let reply_to = || ReplyTo::Part { gather: gather.clone(), index };
@@ -281,8 +293,12 @@ impl Executor {
         if !scan::is_valid_cursor(scan.cursor, vnodes) {
             return reply_error(out, "ERR invalid cursor");
         }
+        if let Some(group) = self.groups.of_vnode(scan.cursor.vnode) {
+            return self.execute_in_group(batch, &group, request, out, reply_to);
+        }
         let me = self.cluster.routes.me();
         let rest = (scan.cursor.vnode.0..vnodes).map(VnodeId);
+        let rest = rest.take_while(|vnode| !self.groups.contains(*vnode));
         let here: Vec<VnodeId> =
             rest.take_while(|&vnode| self.serving_node(vnode, false) == Some(me)).collect();
         if !here.is_empty() {

@@ -24,6 +24,7 @@ use crate::coordinator::quorum::QuorumOverride;
 use crate::node::common::batch::{Batch, ReplyTo};
 use crate::node::common::blocked_clients::{BlockedAt, session_of};
 use crate::node::common::forwarded_request::{ForwardedRequest, RemoteBlock};
+use crate::node::common::held_output::LeaderForward;
 use crate::node::common::reply_queue::ReplyBytes;
 use crate::node::common::script_cache::PeerLookup;
 use crate::node::common::{DONE, Request, RequestOutcome, VnodeRequest, reply_error};
@@ -72,6 +73,35 @@ type AdminHandler<'h> = &'h dyn Fn(
     &mut Reply,
     ReplyTo,
 ) -> RequestOutcome;
+
+/// What happens to a forwarded request if its node is lost.
+enum Failover {
+    None,
+    /// A read may run on another replica of this vnode.
+    Replica(VnodeId),
+    /// A read may run on the next leader of its group.
+    Leader(LeaderForward),
+}
+
+/// Calls `act` with the part of a fan-out request that covers `vnodes`. They follow as an extra
+/// argument: a u16 each, then one byte for the database unless that is 0.
+fn with_vnode_list<T>(
+    request: &Request<'_>,
+    vnodes: &[VnodeId],
+    act: impl FnOnce(&Request<'_>, ForwardMode) -> T,
+) -> T {
+    let mut list = Vec::new();
+    vnodes.iter().for_each(|vnode| list.put_u16(vnode.0));
+    if request.database != Database::FIRST {
+        list.put_u8(request.database.0);
+    }
+    let mut args: SmallVec<[&[u8]; 8]> = SmallVec::from_slice(request.args);
+    args.push(&list);
+    act(
+        &Request { args: &args, ..*request },
+        ForwardMode { is_fan_out: true, ..ForwardMode::WHOLE },
+    )
+}
 
 /// Encodes a request as RESP.
 fn encode_request(args: &[&[u8]], out: &mut bytes::BytesMut) {
@@ -162,6 +192,38 @@ impl Executor {
         mode: ForwardMode,
         reply_to: ReplyTo,
     ) -> RequestOutcome {
+        let failover = failover_vnode.map_or(Failover::None, Failover::Replica);
+        self.send_forward(batch, request, failover, peer, mode, reply_to)
+    }
+
+    /// Forwards a request to the leader of the group whose first vnode is `home`.
+    pub(super) fn forward_to_leader(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        peer: MemberIndex,
+        home: VnodeId,
+        forward: LeaderForward,
+        reply_to: ReplyTo,
+    ) -> RequestOutcome {
+        let failover = Failover::Leader(forward);
+        match request.spec.run {
+            ExecKind::FanOut(_) => with_vnode_list(request, &[home], |request, mode| {
+                self.send_forward(batch, request, failover, peer, mode, reply_to)
+            }),
+            _ => self.send_forward(batch, request, failover, peer, ForwardMode::WHOLE, reply_to),
+        }
+    }
+
+    fn send_forward(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        failover: Failover,
+        peer: MemberIndex,
+        mode: ForwardMode,
+        reply_to: ReplyTo,
+    ) -> RequestOutcome {
         let writes = request.writes();
         let remote_block = RemoteBlock::of(request);
         batch.is_deferred |= reply_to.is_whole_request() && self.pubsub.is_peer_active(peer);
@@ -182,8 +244,11 @@ impl Executor {
             None if may_be_silent(request) => UnixMs(batch.now.0 + LONG_MS_MAX),
             None => UnixMs(batch.now.0 + u64::from(timeout_ms)),
         };
-        let retry =
-            failover_vnode.and_then(|vnode| self.read_retry_state(batch, request, vnode, mode));
+        let (retry, leader) = match failover {
+            Failover::None => (None, None),
+            Failover::Replica(vnode) => (self.read_retry_state(batch, request, vnode, mode), None),
+            Failover::Leader(forward) => (None, Some(forward)),
+        };
         let can_hedge = retry.as_ref().is_some_and(|retry| retry.quorum.is_strict());
         let id = {
             let mut forwards = self.inflight.forwards.lock();
@@ -201,6 +266,7 @@ impl Executor {
                 deadline,
                 remote_block,
                 retry,
+                leader,
             });
             if let Some(ending) = waiter.and_then(|replies| replies.block_at(BlockedAt::Remote(id)))
                 && let Some(forward) = forwards.find(id)
@@ -225,8 +291,7 @@ impl Executor {
         RequestOutcome::Pending
     }
 
-    /// Forwards the part of a fan-out request that covers `vnodes`. They follow as an extra
-    /// argument: a u16 each, then one byte for the database unless that is 0.
+    /// Forwards the part of a fan-out request that covers `vnodes`.
     pub(in crate::node) fn forward_vnode_part(
         &self,
         batch: &mut Batch,
@@ -235,16 +300,9 @@ impl Executor {
         vnodes: &[VnodeId],
         reply_to: impl FnOnce() -> ReplyTo,
     ) -> RequestOutcome {
-        let mut list = Vec::new();
-        vnodes.iter().for_each(|vnode| list.put_u16(vnode.0));
-        if request.database != Database::FIRST {
-            list.put_u8(request.database.0);
-        }
-        let mut args: SmallVec<[&[u8]; 8]> = SmallVec::from_slice(request.args);
-        args.push(&list);
-        let request = Request { args: &args, ..*request };
-        let mode = ForwardMode { is_fan_out: true, ..ForwardMode::WHOLE };
-        self.forward(batch, &request, None, peer, mode, reply_to())
+        with_vnode_list(request, vnodes, |request, mode| {
+            self.forward(batch, request, None, peer, mode, reply_to())
+        })
     }
 
     /// Sends all linked peers a [`PeerQuery`]. Returns `false` if there are none.
@@ -302,6 +360,12 @@ impl Executor {
         run_admin: AdminHandler<'_>,
     ) -> RequestOutcome {
         let mode = forward.options.mode;
+        if self.is_linear(request) && request.spec.accepts_arg_count(request.args.len()) {
+            let origin = RequestOrigin::Peer(forward.peer, forward.id);
+            let execute =
+                |batch: &mut Batch| self.execute(batch, request, out, || forward.reply_to());
+            return self.run_timed(batch, Some(&origin), request, execute);
+        }
         let of_first_key =
             || request.args.get(request.first_key()).map(|key| self.cluster.vnode_of(key));
         let vnode = match request.spec.run {
@@ -366,7 +430,11 @@ impl Executor {
             && vnodes
                 .iter()
                 .all(|&vnode| vnode.0 < routes.vnodes() && routes.is_serving(vnode, me));
+        let group = vnodes.first().and_then(|vnode| self.groups.of_vnode(*vnode));
         match request.spec.run {
+            ExecKind::FanOut(_) if let Some(group) = group => {
+                self.execute_in_group(batch, &group, &request, out, || forward.reply_to())
+            }
             // Giving up a member is meant for nodes that are not quorum-eligible.
             ExecKind::Admin(what) if can_serve || what == AdminCommand::GiveUp => {
                 run_admin(batch, &request, what, &vnodes, out, forward.reply_to())

@@ -15,6 +15,7 @@ use crate::metrics::counters::Metrics;
 use crate::node::common::batch::{AckWaiter, Batch, PendingWrite, ReplyTo};
 use crate::node::common::blocked_clients::session_of;
 use crate::node::common::forwarded_request::ForwardedRequest;
+use crate::node::common::held_output::{LeaderForward, WaitingRequest};
 use crate::node::common::reply_queue::{COORDINATOR_LOST_REPLY, ReplyBytes, ReplyQueue};
 use crate::node::common::slab::{Slab, SlabKey};
 use crate::node::replication::ack_waiters::{AckOutcomes, AckTarget};
@@ -38,7 +39,7 @@ pub(in crate::node) struct Inflight {
 
 type CompletedWrites = SmallVec<[(PendingWrite, TallyOutcome); 32]>;
 
-fn error_reply(text: &str) -> ReplyBytes {
+pub(super) fn error_reply(text: &str) -> ReplyBytes {
     let mut bytes = ReplyBytes::new();
     bytes.push(b'-');
     bytes.extend_from_slice(text.as_bytes());
@@ -109,10 +110,16 @@ impl Inflight {
     }
 
     /// Fails the selected forwarded requests, which will get no reply.
-    fn fail_forwards(&self, batch: &mut Batch, which: impl Fn(UnixMs, &ForwardedRequest) -> bool) {
+    pub(super) fn fail_forwards(
+        &self,
+        batch: &mut Batch,
+        which: impl Fn(UnixMs, &ForwardedRequest) -> bool,
+    ) {
         let now = batch.now;
         for forward in self.take_forwards(|forward| which(now, forward)) {
-            if forward.writes {
+            if let Some(LeaderForward { queue, since, read: Some(request) }) = forward.leader {
+                queue.push(WaitingRequest { request: *request, reply_to: forward.reply_to, since });
+            } else if forward.writes {
                 self.metrics.uncertain.bump();
                 batch.complete(
                     forward.reply_to,
@@ -195,6 +202,7 @@ impl Executor {
     /// Sends everything that the batch has collected, with at most one append per peer and one
     /// wake-up per connection.
     pub fn flush(&self, batch: &mut Batch) {
+        batch.submit_held();
         batch.hit_stats.flush_to(&self.metrics);
         self.pubsub.publish_pending(batch);
         self.hedge.track(batch);

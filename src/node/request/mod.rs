@@ -8,6 +8,7 @@ pub(crate) mod explain;
 pub(crate) mod fan_out;
 pub(crate) mod fast_path;
 pub(super) mod forward;
+pub(crate) mod group;
 mod handover_queue;
 mod inflight;
 mod invoke;
@@ -89,6 +90,10 @@ pub(crate) struct Executor {
     pub(in crate::node) expired_events: Arc<ExpiredEvents>,
     /// Tracks the batches whose writes may not be in the replication streams yet.
     pub(in crate::node) grace_periods: Arc<GracePeriods>,
+    /// The groups of level `linear`, each of which has an executor of its own.
+    pub(crate) groups: group::LinearGroups,
+    /// Set if this is such an executor.
+    pub(in crate::node) scope: Option<group::GroupScope>,
 }
 
 impl Executor {
@@ -101,7 +106,29 @@ impl Executor {
         request_timeout_ms: u32,
         metrics: &Arc<Metrics>,
     ) -> Arc<Executor> {
-        Arc::new_cyclic(|weak_self| Executor {
+        Arc::new_cyclic(|weak_self| {
+            Executor::build(
+                weak_self,
+                engine,
+                cluster,
+                replication,
+                pubsub,
+                request_timeout_ms,
+                metrics,
+            )
+        })
+    }
+
+    fn build(
+        weak_self: &Weak<Executor>,
+        engine: &Arc<Engine>,
+        cluster: &Arc<Cluster>,
+        replication: &Arc<Replication>,
+        pubsub: &Arc<PubSub>,
+        request_timeout_ms: u32,
+        metrics: &Arc<Metrics>,
+    ) -> Executor {
+        Executor {
             engine: engine.clone(),
             cluster: cluster.clone(),
             replication: replication.clone(),
@@ -120,7 +147,9 @@ impl Executor {
             exclusive_txn: Mutex::default(),
             expired_events: pubsub.expired_events.clone(),
             grace_periods: Arc::default(),
-        })
+            groups: group::LinearGroups::default(),
+            scope: None,
+        }
     }
 
     /// Creates a batch for a background task.
@@ -140,7 +169,7 @@ impl Executor {
         batch.grace_guard.enter();
         (batch.now, batch.monotonic) =
             (crate::node::common::clock::now(), self.cluster.monotonic_now());
-        if self.cluster.has_undetected_pause(batch.monotonic) {
+        if self.cluster.has_undetected_pause(batch.monotonic) && self.scope.is_none() {
             self.cluster.wait_for_pause_detection();
             (batch.now, batch.monotonic) =
                 (crate::node::common::clock::now(), self.cluster.monotonic_now());

@@ -32,7 +32,13 @@ use crate::node::common::{
 };
 use crate::node::pubsub::monitor::RequestOrigin;
 use crate::node::replication::backpressure::CapacityWait;
+use crate::node::request::group::gated::LEADER_CHANGED;
+use crate::node::request::inflight::error_reply;
+use crate::node::request::txn::is_single_read;
+use crate::peer::message::FwdStatus;
 use crate::resp::reply::Reply;
+use crate::storage::store::vnode_write::VnodeWrite;
+use crate::value::mutation::Mutation;
 
 use super::txn::busy_script::BusyStatus;
 use super::{Executor, run_detached};
@@ -137,10 +143,8 @@ impl Executor {
     ) -> RequestOutcome {
         let VnodeRequest { request, vnode } = task;
         let (requester, writes) = (batch.origin, request.writes());
-        let must_wait = || {
-            self.replication.must_throttle_write(request, vnode)
-                || self.should_offload(request, vnode)
-        };
+        let must_wait =
+            || self.must_throttle_write(request, vnode) || self.should_offload(request, vnode);
         let should_offload = || requester.is_some() && self.scripting.may_take_long(request);
         if self.must_queue(request) || writes && (must_wait() || should_offload()) {
             if let Some(script) =
@@ -164,6 +168,35 @@ impl Executor {
             Ok(outcome) => outcome,
             Err(cold) => self.park(batch, task, cold, reply_to()),
         }
+    }
+
+    /// Loads the cold values that deleting `keys` needs.
+    pub(in crate::node) fn load_for_delete(
+        &self,
+        batch: &mut Batch,
+        vnode: VnodeId,
+        keys: &[Vec<u8>],
+    ) {
+        self.load_matching(batch, vnode, keys, |locked, key| {
+            locked.needs_load(key, &Mutation::Delete)
+        });
+    }
+
+    /// Loads those of `keys` for which `needs_value` is true. An unreadable value stays on disk,
+    /// and the operation on it is skipped.
+    pub(in crate::node) fn load_matching(
+        &self,
+        batch: &mut Batch,
+        vnode: VnodeId,
+        keys: &[Vec<u8>],
+        needs_value: fn(&VnodeWrite<'_>, &[u8]) -> bool,
+    ) {
+        let _ = self.engine.run_loading_blocking(batch, |batch| {
+            let cold: ColdKeys = self.engine.store.write(vnode, batch.now, |locked| {
+                keys.iter().filter(|key| needs_value(locked, key)).cloned().collect()
+            });
+            if cold.is_empty() { Ok(()) } else { Err(cold) }
+        });
     }
 
     /// Whether the request must queue behind an earlier parked request for one of its keys, or
@@ -204,7 +237,7 @@ impl Executor {
             keys,
             cold_keys: Mutex::new(cold),
             capacity_wait: match request.writes() {
-                true => Some(CapacityWait::ReplicaAcks),
+                true => self.scope.is_none().then_some(CapacityWait::ReplicaAcks),
                 false => batch.origin.map(CapacityWait::ReplyDrain),
             },
             size: request.size(),
@@ -259,7 +292,7 @@ impl Executor {
             self.begin(&mut batch);
             let requester = parked.reply_to.lock().as_ref().and_then(ReplyTo::peer);
             self.replication.count_deferred(requester, true);
-            self.run_parked(&mut batch, &parked);
+            self.run_parked_in_scope(&mut batch, &parked);
             self.replication.count_deferred(requester, false);
             // The next request runs even if this one fails to commit.
             let _ = self.commit_batch_blocking(&mut batch);
@@ -269,6 +302,19 @@ impl Executor {
                     false => self.spawn_resume(next),
                 }
             }
+        }
+    }
+
+    /// Runs a parked request; that of a group only if this node still leads it.
+    fn run_parked_in_scope(&self, batch: &mut Batch, parked: &ParkedRequest) {
+        if self.scope.is_none() {
+            return self.run_parked(batch, parked);
+        }
+        let writes = parked.request.with(|request| request.writes() && !is_single_read(request));
+        if self.run_gated(batch, writes, |batch| self.run_parked(batch, parked)).is_none()
+            && let Some(reply_to) = parked.reply_to.lock().take()
+        {
+            batch.complete(reply_to, FwdStatus::NotRun, error_reply(LEADER_CHANGED));
         }
     }
 

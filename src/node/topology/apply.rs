@@ -230,7 +230,9 @@ impl Node {
         // A replica that joins a vnode must receive every write from the start.
         self.engine.vnodes().for_each(|vnode| self.engine.store.set_only_replica(vnode, false));
         let closes = topology.prefix_move().is_some_and(PrefixMove::is_closed);
+        self.linear.prepare(&topology);
         let must_wait = self.switch_routes(topology);
+        self.linear.apply_topology();
         if closes {
             self.invalidate_client_caches();
         }

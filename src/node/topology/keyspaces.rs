@@ -18,6 +18,7 @@ use crate::resp::reply::Reply;
 use crate::ring::contract::{ConsistencyLevel, Contract};
 use crate::ring::keyspace_ring::{KeyspaceRing, Ring};
 use crate::ring::layout::Layout;
+use crate::ring::prefix_move::MoveFailure;
 
 use super::commands::with_error_code;
 use crate::node::Node;
@@ -31,6 +32,8 @@ pub struct KeyspaceInfo {
     pub prefix: Vec<u8>,
     /// The quorum currently in effect.
     pub quorum: Quorum,
+    /// Whether it is a group of level `linear`.
+    pub is_linear: bool,
     /// How its coordinators are assigned.
     pub layout: Layout,
     /// `holds`; `settling` while an earlier contract also applies; `ending`; or `shifting` while
@@ -40,8 +43,8 @@ pub struct KeyspaceInfo {
 
 impl KeyspaceInfo {
     /// The consistency level that the quorum provides.
-    pub const fn level(&self) -> ConsistencyLevel {
-        if self.quorum.is_strict() { ConsistencyLevel::Quorum } else { ConsistencyLevel::Eventual }
+    pub fn level(&self) -> ConsistencyLevel {
+        if self.is_linear { ConsistencyLevel::Linear } else { self.quorum.level() }
     }
 }
 
@@ -76,6 +79,7 @@ impl Node {
         let info = |(prefix, state): (&[u8], _)| KeyspaceInfo {
             prefix: prefix.to_vec(),
             quorum: self.cluster.quorum_of(prefix),
+            is_linear: topology.is_linear(keyspaces.ring_of(prefix)),
             layout: self.layout_of(keyspaces.ring_of(prefix)),
             state,
         };
@@ -140,7 +144,9 @@ impl Node {
         let enclosing = enclosing.rev().find_map(|one| one.contract).unwrap_or(default);
         let (contract, layout) = parse_contract(options, enclosing)?;
         let ring = topology.keyspaces().ring_of(prefix);
+        // A group has one keyspace.
         let keeps_ring = contract.n() == enclosing.n()
+            && contract.linear_fsync().or(enclosing.linear_fsync()).is_none()
             && match layout {
                 None => true,
                 // The main ring is together only until the cluster grows.
@@ -160,6 +166,11 @@ impl Node {
             MetaRequest::Create(_, contract, _) => Some(contract),
             _ => None,
         };
+        if contract.is_some_and(|contract| contract.linear_fsync().is_some())
+            && let Some(node) = self.replication.member_without_linear()
+        {
+            return Err(MoveFailure::Unavailable(node).to_string());
+        }
         let epoch = self.propose(proposal).await?;
         let topology = self.wait_for_topology(epoch).await;
         let topology = topology

@@ -62,6 +62,8 @@ const NO_WAITER_ID: u64 = u64::MAX;
 
 enum MetaEvent {
     Linked(NodeId),
+    /// The node is shutting down, so another voter should lead.
+    Resign,
     Message(NodeId, Vec<u8>),
     Proposal(MetaRequest, oneshot::Sender<MetaResponse>),
     /// The topology of this epoch no longer lists this node.
@@ -205,6 +207,21 @@ impl Node {
         }
     }
 
+    /// Hands the leadership of the metadata group to another voter, and waits briefly for that.
+    pub(in crate::node) async fn resign_meta_leadership(&self) {
+        let leads = || {
+            let view = self.meta.view.lock();
+            view.as_ref()
+                .is_some_and(|view| view.leader == Some(self.cluster.id()) && view.voters.len() > 1)
+        };
+        if leads() && self.meta.events.try_send(MetaEvent::Resign).is_ok() {
+            let deadline = tokio::time::Instant::now() + 2 * TICK;
+            while leads() && tokio::time::Instant::now() < deadline {
+                tokio::time::sleep(TICK / 10).await;
+            }
+        }
+    }
+
     /// Handles a new link to `peer`. `supports_meta` is whether it supports the metadata group.
     pub(in crate::node) fn on_meta_link_up(&self, peer: MemberIndex, supports_meta: bool) {
         self.meta.supports_meta[usize::from(peer)].store(supports_meta, Ordering::Release);
@@ -343,6 +360,7 @@ impl Node {
                             Ok(message) => group.on_meta_message(from, message, now, &mut out),
                             Err(why) => debug!(%from, %why, "cannot decode a metadata group message"),
                         },
+                        Some(MetaEvent::Resign) => group.resign(now, &mut out),
                         Some(MetaEvent::Linked(peer)) => {
                             self.report_layout(peer);
                             group.on_connected(peer, now, &mut out);
@@ -422,6 +440,7 @@ impl Node {
         group.on_unreachable(unreachable.poll(self, now));
         let is_busy = self.poll_decommission(group.document());
         group.on_pending_sync(is_busy || self.has_unacknowledged_data());
+        group.on_moving_groups(self.linear.has_moving_groups(group.document()));
         group.on_contracts(self.poll_contract_change());
         for (vnode, from, epoch) in self.cluster.transferred_vnodes() {
             group.on_fetched(vnode, from, epoch);

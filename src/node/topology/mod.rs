@@ -5,6 +5,7 @@ pub(super) mod abandon;
 pub mod apply;
 pub mod commands;
 pub mod keyspaces;
+mod linear;
 pub mod meta_driver;
 pub mod prefix_move;
 pub mod progress;

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::base::id::VnodeId;
+use crate::base::time::UnixMs;
 use crate::meta::contract_change::PrefixCheck;
 use crate::node::common::clock;
 use crate::ring::contract::Contract;
@@ -86,9 +87,24 @@ impl Node {
                 && Database::of(stored) != Database::INTERNAL
                 && keyspaces.of(name).is_none_or(|one| one.prefix.len() <= prefix.len())
         };
-        topology.vnodes_in(keyspaces.ring_of(prefix)).any(|vnode| {
+        let vnodes = topology.vnodes_in(keyspaces.ring_of(prefix));
+        let group = self.executor.groups.of_vnode(VnodeId(vnodes.start));
+        let (executor, now) = match group.map(|group| (group.executor(), group.spec.id)) {
+            None => (self.executor.clone(), clock::now()),
+            // Only the group's own clock says what has expired.
+            Some((Some(executor), _)) => (executor, UnixMs(0)),
+            // A replica that is loading cannot tell.
+            Some((None, id)) => {
+                return self
+                    .linear
+                    .views()
+                    .iter()
+                    .any(|view| view.spec.id == id && view.role == "loading");
+            }
+        };
+        vnodes.into_iter().any(|vnode| {
             let mut is_any = false;
-            self.engine.store.read(VnodeId(vnode), clock::now(), |keys| {
+            executor.engine.store.read(VnodeId(vnode), now, |keys| {
                 keys.scan(0..1 << 16, |key, _| is_any |= is_match(key));
             });
             is_any

@@ -76,6 +76,7 @@ const SECTIONS: &[InfoSection] = &[
     ("Errorstats", write_errorstats),
     ("Latencystats", write_latencystats),
     ("Quorum", write_quorum),
+    ("Linear", write_linear),
     ("Peers", write_peers),
     ("Cluster", write_cluster),
     ("Keyspace", write_keyspace),
@@ -549,6 +550,14 @@ fn write_quorum(server: &Server, text: &mut InfoWriter) {
         node.repair.given_up().iter().map(ToString::to_string).collect();
     text.field("given_up", declared_dead.join(","));
     text.counters(server, MetricSection::Quorum);
+}
+
+fn write_linear(server: &Server, text: &mut InfoWriter) {
+    let groups = server.node.linear.views();
+    text.field("linear_groups", groups.len());
+    for (number, group) in groups.iter().enumerate() {
+        text.field(&format!("linear_group{number}"), group);
+    }
 }
 
 fn all_vnodes(server: &Server) -> impl Iterator<Item = VnodeId> + use<> {

@@ -299,15 +299,17 @@ impl Session {
     fn record_order(&mut self, server: &Server, request: &Request<'_>, routes_version: u64) {
         let Request { spec, args, slot, quorum_override: ordered, readonly, .. } = *request;
         let cluster = &server.node.cluster;
-        let asks_replicas =
-            cluster.quorum_for(request).is_strict() || ordered.r.is_some_and(|r| r > 1);
+        // A group's leader runs requests in the order of their arrival.
+        let is_linear = server.node.executor.is_linear(request);
+        let asks_replicas = !is_linear
+            && (cluster.quorum_for(request).is_strict() || ordered.r.is_some_and(|r| r > 1));
         // Of a command that is split by key, only some parts may have run.
         let is_whole = matches!(spec.run, ExecKind::Slot(_) | ExecKind::Atomic(_));
         if self.batch.has_run && is_whole && !asks_replicas {
             return;
         }
         // A later read runs on this replica under READONLY, or if it also names a `quorum` key.
-        let is_fifo = !asks_replicas && !readonly && !cluster.strictest().is_strict();
+        let is_fifo = is_linear || !asks_replicas && !readonly && !cluster.strictest().is_strict();
         let (has_override, executor_of) =
             (ordered != QuorumOverride::default(), executor_lookup(server));
         let ordered =

@@ -194,7 +194,7 @@ impl VnodeWrite<'_> {
         let generation = self.generation();
         let block = self.table.block_at(at).expect("the bucket is occupied");
         let mut bytes = 0;
-        let position = self.journal.append(FrameKind::State, |out| {
+        let position = self.journal.append_copy(FrameKind::State, |out| {
             let before = out.len();
             record_of(block, out);
             bytes = out.len() - before;

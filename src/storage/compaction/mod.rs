@@ -24,6 +24,7 @@
 //! Invariants:
 //! - A segment is removed only after all its live frames have been rewritten and synced, with no
 //!   failed fsync since the first of them.
+//! - In the log of a `linear` group, they must also precede a committed and durable seal.
 //! - Removals become durable in segment order.
 //! - A vnode's lock is held for at most 64 frames, 256 KiB or 0.5 ms (but at least one frame; large
 //!   values are moved off-lock, see `large`), and never while waiting for the disk.
@@ -520,7 +521,9 @@ impl Compactor {
     }
 
     fn report_disk_wait(&self, error: &dyn fmt::Display) {
-        self.report_error(format!("compaction failed, will retry: {error}"));
+        if !self.shared.is_stopped() {
+            self.report_error(format!("compaction failed, will retry: {error}"));
+        }
     }
 
     fn defer_rewrite(&mut self, error: &dyn fmt::Display, rewrite: LaneRewrite) -> CompactionStep {
@@ -616,6 +619,9 @@ impl Compactor {
 
     /// Durably removes a segment and its key file.
     fn remove(&self, lane: usize, segment: SegmentInfo) -> io::Result<()> {
+        if !self.log.wait_until_stable(|| self.shared.is_stopped()) {
+            return Err(io::ErrorKind::Interrupted.into());
+        }
         let SegmentInfo { number, len } = segment;
         let dir = self.log.dir().join(lane_dir(lane as u16));
         let disk = self.log.disk();

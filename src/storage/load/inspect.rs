@@ -26,6 +26,7 @@ use crate::storage::log::frame::{FrameKind, WalFrameHeader};
 use crate::storage::log::scan::{
     AffectedVnodes, FrameScanner, LaneIdentity, ScanItem, SegmentPrefix,
 };
+use crate::storage::log::segment::SEAL;
 use crate::storage::log::segment::{
     SEGMENT_HEADER_SIZE, SegmentHeader, SegmentHeaderError, is_end_mark, read_durable_mark,
     read_length_mark, read_txn_mark, segment_name, segment_number,
@@ -384,7 +385,8 @@ pub(super) fn check(kind: FrameKind, payload: &[u8]) -> Result<(), WireError> {
         FrameKind::Mark => {
             let number = read_durable_mark(payload).or_else(|| read_length_mark(payload));
             let number = number.or_else(|| read_txn_mark(payload));
-            malformed(number.is_some() || is_end_mark(payload), "marker")
+            let is_seal = payload.first() == Some(&SEAL);
+            malformed(number.is_some() || is_end_mark(payload) || is_seal, "marker")
         }
         FrameKind::Gone => malformed(payload.len() <= KEY_SIZE_MAX, "length of a key"),
         FrameKind::GcWatermark => malformed(payload.len() == size_of::<u64>(), "GC watermark"),

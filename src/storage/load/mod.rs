@@ -18,6 +18,7 @@
 //!
 //! Recovery changes nothing on disk except torn tails, so an interrupted one simply starts over.
 
+mod entries;
 pub mod inspect;
 pub mod key_file;
 mod rebuild;
@@ -246,6 +247,16 @@ pub fn recover(
     let useful = usize::try_from(bytes / BYTES_PER_THREAD_MIN).unwrap_or(usize::MAX);
     let threads = thread::available_parallelism().map_or(1, usize::from).min(useful);
     recover_with_threads(threads.max(1), log, store, last_shutdown, progress)
+}
+
+/// The first step of [`recover`] on a log of one lane: truncates a torn tail. Returns whether the
+/// segments are otherwise complete.
+///
+/// # Errors
+/// As [`recover`].
+pub fn remove_torn_tail(log: &Log, last_shutdown: LastShutdown) -> io::Result<bool> {
+    let reader = LaneReader { log, home: LaneIdentity { layout: log.layout(), lane: 0 } };
+    Ok(reader.plan_replay(last_shutdown)?.1.corruptions.is_empty())
 }
 
 /// [`recover`] with a given number of threads.

@@ -63,6 +63,16 @@ impl VnodeWrite<'_> {
         payload: &[u8],
     ) -> Result<(), WireError> {
         self.store.set_replaying(true);
+        self.apply_frame(kind, position, payload)
+    }
+
+    /// The same while the log is in use.
+    pub(super) fn apply_frame(
+        &mut self,
+        kind: FrameKind,
+        position: LogPosition,
+        payload: &[u8],
+    ) -> Result<(), WireError> {
         match kind {
             FrameKind::State => self.replay_state(position, payload),
             FrameKind::Join => self.replay_join(payload),
@@ -214,7 +224,7 @@ impl VnodeWrite<'_> {
         if !fits_frame(block) {
             return false;
         }
-        let moved = journal.append(FrameKind::State, |out| match block.encoding() {
+        let moved = journal.append_copy(FrameKind::State, |out| match block.encoding() {
             Encoding::Plain(plain) => encode_plain(out, key, &plain),
             Encoding::Entry(bytes) => encode_entry_bytes(out, key, bytes),
             Encoding::Large(entry) => encode_full_state(out, key, entry),

@@ -25,6 +25,20 @@ impl Log {
         position
     }
 
+    /// The same for the frame that `write` encodes and returns the size of, if it is no new change:
+    /// a copy of a live key, or a frame from a group's leader.
+    pub(in crate::storage) fn append_copy(
+        &self,
+        vnode: VnodeId,
+        write: impl FnOnce(&mut BytesMut) -> usize,
+    ) -> LogPosition {
+        let lane = self.lane_of(vnode);
+        let (next_size, mut buffer) = (lane.next_size(), lane.buffer.lock());
+        let position = buffer.append(next_size, write);
+        self.appended[vnode.index()].store(buffer.end(), Ordering::Release);
+        position
+    }
+
     /// Appends one frame per payload, taking the lane's lock once.
     pub(in crate::storage) fn append_each<'p>(
         &self,
@@ -50,6 +64,10 @@ impl Log {
         vnode: VnodeId,
         payload: &[u8],
     ) -> Option<PrewrittenFrame> {
+        // An entry needs the frame's bytes.
+        if self.has_entries() {
+            return None;
+        }
         let (disk, lane) = (&self.core.context.disk, self.lane_of(vnode));
         PrewrittenFrame::write(disk, &lane.dir, lane.next_size(), vnode, payload)
     }

@@ -50,6 +50,8 @@ pub(super) struct LaneBuffer {
     pub(super) previous_len: Option<u64>,
     /// Bytes appended since the lane started.
     pub(super) total: u64,
+    /// In the log of a group, the changes since the last seal: see [`super::entries`].
+    pub(super) open_entry: Option<BytesMut>,
 }
 
 impl LaneBuffer {
@@ -88,6 +90,14 @@ impl LaneBuffer {
         self.total += size as u64;
         let end = self.offset as usize + self.complete_len;
         LogPosition { segment: self.segment, offset: (end - size) as u32 }
+    }
+
+    /// Adds the last `size` bytes to the open entry, if the log has entries.
+    #[inline]
+    pub(super) fn record_change(&mut self, size: usize) {
+        if let Some(open) = &mut self.open_entry {
+            open.extend_from_slice(&self.bytes[self.complete_len - size..self.complete_len]);
+        }
     }
 
     /// Starts the next segment with a prewritten frame followed by `frames`, as one transaction.

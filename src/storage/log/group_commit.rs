@@ -77,7 +77,7 @@ impl Drop for LeaderGuard<'_> {
 
 /// Moves the task to the back of this thread's run queue. `tokio::task::yield_now` first polls the
 /// system for new events, which costs more than the larger groups save.
-async fn yield_to_queue() {
+pub async fn yield_to_queue() {
     let mut has_yielded = false;
     poll_fn(|context| {
         if has_yielded {

@@ -238,7 +238,7 @@ pub(super) struct Lane {
     pub(super) files: RwLock<BTreeMap<u32, OpenSegment>>,
     /// The directory has an entry that is not durable yet.
     pub(super) is_dir_dirty: AtomicBool,
-    buffer: Mutex<LaneBuffer>,
+    pub(super) buffer: Mutex<LaneBuffer>,
     writer: Mutex<LaneWriter>,
     next: Mutex<NextSegment>,
     /// Target size of the next segments.
@@ -336,7 +336,9 @@ impl Lane {
         let next_size = self.next_size();
         let mut buffer = self.buffer.lock();
         let place = buffer.append(next_size, |out| frame::append(out, kind, vnode, write));
-        (place, buffer.end())
+        let end = buffer.end();
+        buffer.record_change((end as u32 - place.offset) as usize);
+        (place, end)
     }
 
     /// Appends one frame per payload. Returns the end position of the last.
@@ -353,11 +355,12 @@ impl Lane {
                 out.extend_from_slice(payload);
                 frame::HEADER_SIZE + payload.len()
             });
+            buffer.record_change(frame::HEADER_SIZE + payload.len());
         }
         buffer.end()
     }
 
-    /// Appends already encoded frames. Returns the end position of the last.
+    /// Appends already encoded copies of live keys. Returns the end position of the last.
     pub(super) fn append_frames<'f>(&self, frames: impl Iterator<Item = &'f [u8]>) -> u64 {
         let mut buffer = self.buffer.lock();
         for frame in frames {
@@ -395,6 +398,7 @@ impl Lane {
             out.extend_from_slice(frames);
             head + frames.len()
         });
+        buffer.record_change(frames.len());
         (LogPosition { offset: place.offset + head as u32, ..place }, buffer.end())
     }
 

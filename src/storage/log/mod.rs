@@ -15,8 +15,9 @@ mod append;
 mod buffer;
 pub mod compaction_policy;
 pub mod disk;
+pub mod entries;
 pub mod frame;
-pub(super) mod group_commit;
+pub(crate) mod group_commit;
 pub(super) mod lane;
 pub mod position;
 pub mod prewrite;
@@ -156,6 +157,8 @@ pub struct Log {
     /// For each vnode, the end of its newest frame.
     appended: Box<[AtomicU64]>,
     groups: CommitGroups,
+    /// In the log of a group, the position before which it will never be truncated.
+    stable: AtomicU64,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -207,6 +210,7 @@ impl Log {
             core: Arc::new(core),
             appended: (0..vnode_capacity(vnodes)).map(|_| AtomicU64::new(0)).collect(),
             groups: CommitGroups::default(),
+            stable: AtomicU64::new(0),
             threads: Mutex::default(),
         };
         log.set_fsync(options.fsync);

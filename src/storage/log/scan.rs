@@ -160,6 +160,11 @@ impl<R: FnMut(u64, &mut [u8]) -> io::Result<usize>> FrameScanner<R> {
         }
     }
 
+    /// Skips to `offset`, at which a frame starts.
+    pub(in crate::storage) fn starting_at(self, offset: u64) -> FrameScanner<R> {
+        FrameScanner { at: offset.clamp(self.at, self.end), ..self }
+    }
+
     /// The offset up to which the segment has been scanned.
     pub(in crate::storage) fn position(&self) -> u64 {
         self.at

@@ -21,6 +21,7 @@
 //!   u8 2 · u64 n   the previous segment has n bytes; the first frame
 //!   u8 3 · u64 0   the log was closed here; the last frame
 //!   u8 4 · u64 n   the next n bytes are one transaction: all are replayed, or none
+//!   u8 5 · bytes   a seal: the end of a Raft entry, in the log of a `linear` group
 //! ```
 //!
 //! Integers are little-endian.
@@ -160,6 +161,7 @@ const DURABLE: u8 = 1;
 const LENGTH: u8 = 2;
 const END: u8 = 3;
 const TXN: u8 = 4;
+pub(in crate::storage) const SEAL: u8 = 5;
 
 /// The payload of a Mark: all earlier segments are durable, and this one below offset `durable`.
 pub fn durable_mark(durable: u64) -> [u8; MARK_SIZE] {

@@ -216,6 +216,11 @@ impl NodeState {
         self.seed
     }
 
+    /// The data directory.
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
     /// Persists the hash seed of the cluster that this new node joins. It takes effect at the next
     /// start.
     ///
@@ -497,7 +502,7 @@ pub(crate) fn write(dir: &Path, state: &NodeStateFile) -> io::Result<()> {
 }
 
 /// Atomically and durably replaces the file `name` in `dir`.
-fn replace(dir: &Path, name: &str, text: impl AsRef<[u8]>) -> io::Result<()> {
+pub(crate) fn replace(dir: &Path, name: &str, text: impl AsRef<[u8]>) -> io::Result<()> {
     let fresh = dir.join(format!("{name}.new"));
     let mut file = File::create(&fresh).map_err(|error| with_path(&fresh, &error))?;
     file.write_all(text.as_ref())?;
@@ -525,7 +530,7 @@ pub(crate) fn is_in_use(dir: &Path) -> bool {
 }
 
 /// The machine's boot id; empty if unavailable.
-fn machine_boot_id() -> String {
+pub(crate) fn machine_boot_id() -> String {
     fs::read_to_string(MACHINE_BOOT_ID_PATH).map(|id| id.trim().to_owned()).unwrap_or_default()
 }
 

@@ -15,6 +15,7 @@ use bytes::BytesMut;
 use crate::storage::log::frame::FrameKind;
 use crate::storage::log::position::LogPosition;
 use crate::value::entry::Entry;
+use crate::value::record::decode_key;
 
 use super::vnode_read::fits_frame;
 use super::vnode_write::VnodeWrite;
@@ -64,6 +65,19 @@ pub(super) fn capture_change(
 }
 
 impl VnodeWrite<'_> {
+    /// Captures the record of a Join frame that a group's leader has made.
+    pub(in crate::storage) fn capture_join(&mut self, record: &[u8]) {
+        if let (Some(_), Ok(key)) = (&self.vnode.concurrent_rewrite, decode_key(record)) {
+            let write = |out: &mut BytesMut| out.extend_from_slice(record);
+            capture_change(
+                &mut self.vnode.concurrent_rewrite,
+                self.store.seed().hash_key(key),
+                key,
+                write,
+            );
+        }
+    }
+
     /// Snapshots a large collection so that its State frame can be built off-lock. `None` if the
     /// key is not a hot large collection, or exceeds the maximum frame size.
     pub(in crate::storage) fn begin_off_lock_state(&mut self, key: &[u8]) -> Option<Entry> {
@@ -90,9 +104,9 @@ impl VnodeWrite<'_> {
         if block.is_cold() || block.position() != Some(captured.base) {
             return None;
         }
-        let position = journal.append_bytes(FrameKind::State, record);
+        let position = journal.append_copy(FrameKind::State, |out| out.extend_from_slice(record));
         for change in captured.records() {
-            journal.append_bytes(FrameKind::Join, change);
+            journal.append_copy(FrameKind::Join, |out| out.extend_from_slice(change));
         }
         match captured.ends.is_empty() {
             true => block.record_state_frame(position),

@@ -76,6 +76,7 @@ use crate::base::prefetch::prefetch;
 use crate::base::time::{Hlc, UnixMs};
 use crate::ring::database::Database;
 use crate::ring::slot::vnode_capacity;
+use crate::storage::log::frame;
 use crate::value::context_token::TokenSigner;
 use crate::value::plain_string::PlainString;
 use crate::value::record::plain_size;
@@ -485,8 +486,14 @@ impl Store {
         self.state(vnode).is_only_replica = is_only_replica;
     }
 
-    /// Raises `now` to the promised time, in case the clock has gone back.
-    fn clamp_now(&self, now: UnixMs) -> UnixMs {
+    /// Promises that no later access uses a time before `now`.
+    pub fn advance_time(&self, now: UnixMs) {
+        self.promised_ms.fetch_max(now.0, Ordering::Relaxed);
+    }
+
+    /// Raises `now` to the promised time, in case the clock has gone back. The caller holds the
+    /// vnode's lock, so that a key that an earlier holder has found expired stays expired.
+    pub fn clamp_now(&self, now: UnixMs) -> UnixMs {
         now.max(UnixMs(self.promised_ms.load(Ordering::Relaxed)))
     }
 
@@ -497,8 +504,8 @@ impl Store {
         now: UnixMs,
         read_fn: impl FnOnce(&VnodeRead<'_>) -> T,
     ) -> T {
-        let (missing, now) = (ColdMisses::default(), self.clamp_now(now));
         let locked = self.table_to_read(vnode);
+        let (missing, now) = (ColdMisses::default(), self.clamp_now(now));
         let tracks_access = self.sweep.has_budget();
         read_fn(&VnodeRead {
             table: locked.table(),
@@ -518,8 +525,8 @@ impl Store {
         now: UnixMs,
         act: impl FnOnce(&mut VnodeWrite<'_>) -> T,
     ) -> T {
-        let (missing, now) = (ColdMisses::default(), self.clamp_now(now));
         let mut locked = self.table_to_write(vnode);
+        let (missing, now) = (ColdMisses::default(), self.clamp_now(now));
         let mut state = self.state(vnode);
         let done = act(&mut VnodeWrite {
             table: locked.table_mut(),
@@ -729,6 +736,19 @@ impl<'a> VnodeLog<'a> {
             return staged.append(self.vnode, kind, write);
         }
         self.log().map_or(LogPosition::default(), |log| log.append(self.vnode, kind, write))
+    }
+
+    /// The same for a frame that repeats what the log already says, so that an older one is dead.
+    pub(super) fn append_copy(
+        self,
+        kind: FrameKind,
+        write: impl FnOnce(&mut BytesMut),
+    ) -> LogPosition {
+        let Some(log) = self.log().filter(|_| self.staged.is_none()) else {
+            return self.append(kind, write);
+        };
+        self.store.set_replaying(false);
+        log.append_copy(self.vnode, |out| frame::append(out, kind, self.vnode, write))
     }
 
     /// Appends a frame for each of these payloads.

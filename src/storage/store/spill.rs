@@ -131,6 +131,12 @@ impl Store {
         self.sweep.backoff_until.store(0, Ordering::Relaxed);
     }
 
+    /// Adjusts a budget that is shared with other stores.
+    pub fn resize_budget(&self, bytes: usize) {
+        self.sweep.had_budget.fetch_or(bytes > 0, Ordering::Relaxed);
+        self.sweep.budget.store(bytes, Ordering::Release);
+    }
+
     /// Whether slots hold generation tags. A memory budget takes over those bits permanently. Under
     /// a vnode's lock, the answer is reliable for that vnode's keys.
     pub(in crate::storage) fn tracks_generations(&self) -> bool {
@@ -420,7 +426,7 @@ pub(super) fn can_expire_partly(block: &Block) -> bool {
 
 /// Appends a State frame for a hot block, and stores its position in the block.
 fn append(block: &mut Block, journal: VnodeLog<'_>) {
-    let position = journal.append(FrameKind::State, |out| {
+    let position = journal.append_copy(FrameKind::State, |out| {
         record_of(block, out);
     });
     match block.encoding() {

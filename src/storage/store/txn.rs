@@ -100,13 +100,16 @@ struct PrewrittenState {
 struct LockedVnode<'a> {
     vnode: VnodeId,
     table: TableWriteGuard<'a>,
+    /// The time at which its keys are read.
+    now: UnixMs,
     /// Locked on demand, and released while a long transaction only computes.
     state: Option<MutexGuard<'a, VnodeState>>,
 }
 
 impl<'a> LockedVnode<'a> {
-    fn lock(store: &'a Store, vnode: VnodeId) -> LockedVnode<'a> {
-        LockedVnode { vnode, table: store.table_to_write(vnode), state: None }
+    fn lock(store: &'a Store, vnode: VnodeId, now: UnixMs) -> LockedVnode<'a> {
+        let table = store.table_to_write(vnode);
+        LockedVnode { vnode, table, now: store.clamp_now(now), state: None }
     }
 
     fn state(&mut self, store: &'a Store) -> &mut VnodeState {
@@ -152,11 +155,11 @@ impl Store {
         assert!(vnodes.is_sorted_by(|a, b| a < b), "locks are taken in order");
         act(&mut TxnGuard {
             store: self,
-            now: self.clamp_now(now),
+            now,
             tracks_access: self.sweep.has_budget(),
             missing: ColdMisses::default(),
             staged: self.log().map(|_| StagedFrames { prewritten, ..StagedFrames::default() }),
-            locked: vnodes.iter().map(|&vnode| LockedVnode::lock(self, vnode)).collect(),
+            locked: vnodes.iter().map(|&vnode| LockedVnode::lock(self, vnode, now)).collect(),
             sees_all: false,
             unlocked_reads: RefCell::default(),
         })
@@ -197,7 +200,7 @@ impl TxnGuard<'_> {
             journal: VnodeLog { store: self.store, vnode, staged: self.staged.as_ref() },
             tracks_access: self.tracks_access,
             missing: &self.missing,
-            now: self.now,
+            now: locked.now,
         })
     }
 
@@ -213,7 +216,7 @@ impl TxnGuard<'_> {
             table: locked.table.table(),
             seed: self.store.seed(),
             token_signer: self.store.token_signer(),
-            now: self.now,
+            now: locked.now,
             tracks_access: self.tracks_access,
             lfu: &self.store.sweep.lfu,
             missing: &self.missing,
@@ -248,7 +251,7 @@ impl TxnGuard<'_> {
     /// Locks one more vnode, out of order. Only safe where one transaction runs at a time, since
     /// two could deadlock.
     pub fn lock_additional(&mut self, vnode: VnodeId) {
-        self.locked.push(LockedVnode::lock(self.store, vnode));
+        self.locked.push(LockedVnode::lock(self.store, vnode, self.now));
     }
 
     /// Releases the vnodes' metadata locks until the next change, so that others can read key

@@ -20,19 +20,22 @@ const TOMBSTONE_SIZE: usize = 64;
 
 impl TxnExecutor<'_, '_> {
     /// Runs such a command. Its last argument is the number of the selected database.
+    /// `is_part`: it is the share of one `linear` group in a command that covers other keys too.
     pub(in crate::node::request) fn run_all_keys_command(
         &mut self,
         kind: FanOutCommand,
         args: &[&[u8]],
+        is_part: bool,
         out: &mut Reply,
     ) {
         let Some((&&[database], args)) = args.split_last() else {
             return out.error("ERR no database was chosen, nothing was done");
         };
         let database = Database(database);
-        let count = self.executor.cluster.routes.main_vnodes();
-        let vnodes: Vec<VnodeId> = (0..count).map(VnodeId).collect();
-        if let Err(why) = self.lock_all(&vnodes) {
+        let routes = &self.executor.cluster.routes;
+        let count = if is_part { routes.vnodes() } else { routes.main_vnodes() };
+        let vnodes: Vec<VnodeId> = self.executor.own_vnodes().map(VnodeId).collect();
+        if let Err(why) = self.lock_all(&vnodes, is_part) {
             return out.error(why);
         }
         match kind {
@@ -46,7 +49,8 @@ impl TxnExecutor<'_, '_> {
                     out.error("ERR invalid cursor")
                 }
                 Ok(scan) => {
-                    let rest = &vnodes[scan.cursor.vnode.index()..];
+                    let rest =
+                        &vnodes[vnodes.partition_point(|vnode| *vnode < scan.cursor.vnode)..];
                     scan::scan(self.txn, (database, &scan), rest, count, out);
                 }
                 Err(error) => out.error(error.to_string()),
@@ -59,8 +63,8 @@ impl TxnExecutor<'_, '_> {
         }
     }
 
-    fn lock_all(&mut self, vnodes: &[VnodeId]) -> Result<(), &'static str> {
-        if !self.owns_ring || !self.executor.is_together() {
+    fn lock_all(&mut self, vnodes: &[VnodeId], is_part: bool) -> Result<(), &'static str> {
+        if !self.owns_ring || !is_part && !self.executor.is_together() {
             return Err(
                 "ERR several nodes have the keys: a transaction or script cannot access all of \
                  them",

@@ -45,7 +45,8 @@ impl Scripting {
         let me = routes.me();
         let is_serving =
             routes.is_serving(vnode, me) && routes.reachability(me).is_quorum_eligible();
-        if !is_serving || self.cluster.unsettled.contains(vnode) {
+        let is_in_group = self.cluster.is_default_linear();
+        if is_in_group || !is_serving || self.cluster.unsettled.contains(vnode) {
             return LibraryVersion::Remote(batch.monotonic);
         }
         LibraryVersion::Local(
@@ -154,6 +155,21 @@ impl TxnExecutor<'_, '_> {
         Ok(self.executor.scripting.load_all(texts))
     }
 
+    /// Whether to run the library that the client's node has sent. If this transaction's group holds
+    /// the libraries, that node may have missed a change.
+    fn is_current_library(&mut self, text: &[u8]) -> bool {
+        let vnode = self.executor.engine.store.vnode_of(&LIBRARIES_KEY);
+        if !self.executor.scope.as_ref().is_some_and(|scope| scope.spec.vnodes.contains(&vnode.0)) {
+            return true;
+        }
+        if self.txn.read_vnode(vnode).is_none() {
+            self.txn.lock_additional(vnode);
+        }
+        let view = self.txn.load(&LIBRARIES_KEY).ok().and_then(|()| self.txn.view(&LIBRARIES_KEY));
+        let fields = view.as_ref().and_then(|view| view.collection(ValueKind::Hash).ok());
+        fields.iter().flat_map(|fields| fields.iter()).any(|field| *field.value == *text)
+    }
+
     /// Runs FUNCTION: `kv.function 1 key FUNCTION LOAD …`.
     pub(in crate::node::request) fn function(&mut self, args: &[&[u8]], out: &mut Reply) {
         let requested = args.get(3..).unwrap_or_default();
@@ -217,7 +233,7 @@ impl TxnExecutor<'_, '_> {
         else {
             return out.error("ERR malformed internal FCALL request, nothing was done");
         };
-        let library = match ScriptSha::parse(digest) {
+        let library = match ScriptSha::parse(digest).filter(|_| self.is_current_library(text)) {
             Some(digest) => self.executor.scripting.load_library(&digest, text),
             // The same transaction may have loaded it.
             None => self.libraries().and_then(|libraries| {

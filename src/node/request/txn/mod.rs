@@ -246,7 +246,7 @@ impl Executor {
         if !cold.is_empty() && what != AtomicCommand::Watch && !loads_on_demand(request) {
             return Err(cold);
         }
-        let home = vnodes.first().copied().unwrap_or(VnodeId(0));
+        let home = vnodes.first().copied().unwrap_or(VnodeId(self.own_vnodes().start));
         let (ring, owns_ring) =
             (self.cluster.key_placement().ring_at(home), self.cluster.is_together_at(home));
         let is_script =
@@ -302,8 +302,10 @@ impl Executor {
     /// Combines a transaction's writes to these vnodes into one change.
     pub(super) fn finish_txn(&self, batch: &mut Batch, vnodes: &[VnodeId], changed: &[Vec<u8>]) {
         // The transaction may have run for long, so the replicas' deadline starts now.
-        (batch.now, batch.monotonic) =
-            (batch.now.max(crate::node::common::clock::now()), self.cluster.monotonic_now());
+        if self.scope.is_none() {
+            (batch.now, batch.monotonic) =
+                (batch.now.max(crate::node::common::clock::now()), self.cluster.monotonic_now());
+        }
         batch.records.is_txn = true;
         if self.cluster.routes.members() > 1 {
             batch.records.combine();
@@ -314,7 +316,10 @@ impl Executor {
 }
 
 /// Calls `act` with the request wrapped in a one-command transaction.
-fn with_single_command_txn<T>(request: &Request<'_>, act: impl FnOnce(&Request<'_>) -> T) -> T {
+pub(super) fn with_single_command_txn<T>(
+    request: &Request<'_>,
+    act: impl FnOnce(&Request<'_>) -> T,
+) -> T {
     let (spec, args) = TxnBuilder::single(request.spec, request.args);
     let args: Vec<&[u8]> = args.iter().map(AsRef::as_ref).collect();
     act(&Request { spec, args: &args, slot: None, ..*request })
@@ -331,6 +336,18 @@ pub(super) fn loads_on_demand(request: &Request<'_>) -> bool {
     };
     matches!(request.spec.run, ExecKind::Atomic(AtomicCommand::One))
         && txn::TxnRequest::decode(request.args).is_some_and(|txn| txn.steps.iter().all(is_split))
+}
+
+/// Whether a request is a transaction of one command that only reads.
+pub(super) fn is_single_read(request: &Request<'_>) -> bool {
+    let is_read = |step: &TxnStep<'_>| match step {
+        TxnStep::Command(args) => {
+            lookup_internal(args).is_ok_and(|spec| !spec.flags.has(Flag::Write))
+        }
+        TxnStep::Replied(_) => true,
+    };
+    matches!(request.spec.run, ExecKind::Atomic(AtomicCommand::One))
+        && txn::TxnRequest::decode(request.args).is_some_and(|txn| txn.steps.iter().all(is_read))
 }
 
 /// Sorts and deduplicates vnodes into lock order.
@@ -364,17 +381,18 @@ impl TxnExecutor<'_, '_> {
             return out.null_array();
         }
         out.array(steps.len());
-        self.run_all(&steps, out);
+        self.run_all(&steps, false, out);
     }
 
     /// Runs one command and writes its reply.
     fn run_single(&mut self, args: &[&[u8]], out: &mut Reply) {
         if let Some(txn) = txn::TxnRequest::decode(args) {
-            self.run_all(&txn.steps, out);
+            self.run_all(&txn.steps, true, out);
         }
     }
 
-    fn run_all(&mut self, steps: &[TxnStep<'_>], out: &mut Reply) {
+    /// Runs commands in order. `is_alone`: they stand for one command outside a transaction.
+    fn run_all(&mut self, steps: &[TxnStep<'_>], is_alone: bool, out: &mut Reply) {
         for step in steps {
             match *step {
                 TxnStep::Replied(reply) => out.bytes.extend_from_slice(reply),
@@ -384,7 +402,9 @@ impl TxnExecutor<'_, '_> {
                         let begun = self.slowlog_threshold.map(|_| Instant::now());
                         match spec.run {
                             ExecKind::Atomic(what) => self.run_scripting_command(what, args, out),
-                            ExecKind::FanOut(whole) => self.run_all_keys_command(whole, args, out),
+                            ExecKind::FanOut(whole) => {
+                                self.run_all_keys_command(whole, args, is_alone, out)
+                            }
                             _ => self.run(spec, args, out),
                         }
                         if let Some(begun) = begun {

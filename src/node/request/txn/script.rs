@@ -73,7 +73,7 @@ pub struct Scripting {
     pub scripts: Arc<ScriptCache>,
     /// The function library cache for FCALL.
     pub(super) libraries: Arc<FunctionCache>,
-    pub(super) busy_scripts: BusyScripts,
+    pub(super) busy_scripts: Arc<BusyScripts>,
 }
 
 impl Scripting {
@@ -88,7 +88,21 @@ impl Scripting {
             request_timeout_ms,
             scripts: Arc::default(),
             libraries: Arc::default(),
-            busy_scripts: BusyScripts::default(),
+            busy_scripts: Arc::default(),
+        }
+    }
+
+    /// The same caches and running scripts, for the executor of a group.
+    pub(in crate::node::request) fn for_group(
+        &self,
+        engine: &Arc<Engine>,
+        cluster: &Arc<Cluster>,
+    ) -> Scripting {
+        Scripting {
+            scripts: self.scripts.clone(),
+            libraries: self.libraries.clone(),
+            busy_scripts: self.busy_scripts.clone(),
+            ..Scripting::new(engine, cluster, self.request_timeout_ms)
         }
     }
 
@@ -332,7 +346,7 @@ impl ScriptHost<'_, '_, '_> {
                 let database = [self.database.0];
                 let mut args: SmallVec<[&[u8]; 8]> = args.iter().copied().collect();
                 args.push(&database);
-                self.txn.run_all_keys_command(whole, &args, reply);
+                self.txn.run_all_keys_command(whole, &args, false, reply);
                 self.publish_locked_vnodes();
             }
             ExecKind::Session(SessionCommand::Pubsub(_)) => self.txn.run(spec, args, reply),
@@ -351,7 +365,11 @@ impl ScriptHost<'_, '_, '_> {
                 reply.ok();
             }
             ExecKind::Session(SessionCommand::Info(Info::Time)) => {
-                let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+                let now = match self.txn.executor.scope {
+                    // The clock by which the group's keys expire.
+                    Some(_) => Duration::from_millis(self.txn.now.0),
+                    None => SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
+                };
                 reply.array(2);
                 reply.bulk(now.as_secs().to_string().as_bytes());
                 reply.bulk(now.subsec_micros().to_string().as_bytes());

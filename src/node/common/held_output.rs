@@ -1,0 +1,210 @@
+//! The hand-off between the commands of a `linear` group, which run on many threads, and the task
+//! that drives the group's state machine.
+//!
+//! ```text
+//!  batch ─► gate: a permit ─► commands run ─► their output is held ─► inbox ─► driver
+//! ```
+//!
+//! Invariant: a command touches a group's store only while its batch has a permit, and nothing that
+//! it produces leaves the batch other than through the inbox.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::base::time::{MonotonicMs, UnixMs};
+use crate::peer::message::FwdStatus;
+use crate::raft::log::{LogIndex, Term};
+
+use super::OwnedRequest;
+use super::batch::ReplyTo;
+use super::keyspace_events::Invalidation;
+use super::publish_batch::PendingMessage;
+use super::reply_queue::ReplyBytes;
+
+/// The batches that wait for a group's driver, and its monotonic clock.
+#[derive(Debug)]
+pub(in crate::node) struct HeldInbox {
+    pub(in crate::node) batches: Mutex<Vec<(GatePermit, HeldOutput)>>,
+    /// Wakes the driver.
+    pub(in crate::node) wake: Notify,
+    pub(in crate::node) origin: Instant,
+}
+
+impl HeldInbox {
+    pub(in crate::node) fn now(&self) -> MonotonicMs {
+        MonotonicMs(self.origin.elapsed().as_millis() as u64)
+    }
+}
+
+/// Admits commands to one loaded store of a group. A reloaded store has a new gate, so a command
+/// that still runs on the old one cannot become part of a later term.
+#[derive(Debug)]
+pub(in crate::node) struct CommandGate {
+    /// The term in which commands run; 0 while the gate is closed.
+    term: AtomicU64,
+    permits: AtomicUsize,
+    /// The index of the open entry. It is raised before the previous entry is sent or synced.
+    pub(in crate::node) open_index: AtomicU64,
+    /// The group clock minus the monotonic clock.
+    pub(in crate::node) clock_offset: AtomicI64,
+    inbox: Arc<HeldInbox>,
+}
+
+/// The right of a batch to run commands. It ends when the driver has taken the batch's output.
+#[derive(Debug)]
+pub(in crate::node) struct GatePermit {
+    gate: Arc<CommandGate>,
+    pub(in crate::node) term: Term,
+    pub(in crate::node) first: LogIndex,
+    /// The group's time when it was issued.
+    pub(in crate::node) now: UnixMs,
+}
+
+impl CommandGate {
+    /// Creates a closed gate.
+    pub(in crate::node) fn new(inbox: &Arc<HeldInbox>) -> CommandGate {
+        let (term, permits, open_index, clock_offset) = Default::default();
+        CommandGate { term, permits, open_index, clock_offset, inbox: inbox.clone() }
+    }
+
+    pub(in crate::node) fn open(&self, term: Term) {
+        self.term.store(term.0, Ordering::SeqCst);
+    }
+
+    /// Closes the gate, and returns whether all permits have ended.
+    pub(in crate::node) fn close(&self) -> bool {
+        self.term.store(0, Ordering::SeqCst);
+        self.permits.load(Ordering::SeqCst) == 0
+    }
+
+    /// The term, if the gate is open.
+    pub(in crate::node) fn term(&self) -> Option<Term> {
+        Some(Term(self.term.load(Ordering::SeqCst))).filter(|term| term.0 > 0)
+    }
+
+    pub(in crate::node) fn enter(self: &Arc<Self>) -> Option<GatePermit> {
+        // Count first, so that either this sees the gate closed or `close` sees the permit.
+        self.permits.fetch_add(1, Ordering::SeqCst);
+        let (term, first, now) = Default::default();
+        let mut permit = GatePermit { gate: self.clone(), term, first, now };
+        permit.term = self.term()?;
+        permit.first = LogIndex(self.open_index.load(Ordering::SeqCst));
+        let offset = self.clock_offset.load(Ordering::SeqCst);
+        permit.now = UnixMs(self.inbox.now().0.saturating_add_signed(offset));
+        Some(permit)
+    }
+}
+
+impl GatePermit {
+    pub(in crate::node) fn is_for(&self, gate: &Arc<CommandGate>) -> bool {
+        Arc::ptr_eq(&self.gate, gate)
+    }
+
+    /// Passes the output of its commands to the driver.
+    pub(in crate::node) fn submit(self, output: HeldOutput) {
+        if output.has_writes || !output.is_empty() {
+            let inbox = self.gate.inbox.clone();
+            inbox.batches.lock().push((self, output));
+            inbox.wake.notify_one();
+        }
+    }
+}
+
+impl Drop for GatePermit {
+    fn drop(&mut self) {
+        self.gate.permits.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+/// A reply that waits for a commit.
+#[derive(Debug)]
+pub(in crate::node) struct HeldReply {
+    pub(in crate::node) reply_to: ReplyTo,
+    pub(in crate::node) status: FwdStatus,
+    pub(in crate::node) reply: ReplyBytes,
+    /// Whether its command may have written.
+    pub(in crate::node) is_write: bool,
+}
+
+/// Everything that a batch's commands in one group have produced for clients.
+#[derive(Debug, Default)]
+pub(in crate::node) struct HeldOutput {
+    pub(in crate::node) replies: Vec<HeldReply>,
+    pub(in crate::node) events: Vec<PendingMessage>,
+    pub(in crate::node) invalidations: Vec<Invalidation>,
+    /// Whether any of the commands, and whether the current one, may write.
+    pub(in crate::node) has_writes: bool,
+    pub(in crate::node) is_writing: bool,
+}
+
+impl HeldOutput {
+    fn is_empty(&self) -> bool {
+        self.replies.is_empty() && self.events.is_empty() && self.invalidations.is_empty()
+    }
+
+    pub(super) fn push(&mut self, reply_to: ReplyTo, status: FwdStatus, reply: ReplyBytes) {
+        self.has_writes |= self.is_writing;
+        self.replies.push(HeldReply { reply_to, status, reply, is_write: self.is_writing });
+    }
+}
+
+/// A request that waits until its group has a leader that serves.
+#[derive(Debug)]
+pub(in crate::node) struct WaitingRequest {
+    pub(in crate::node) request: OwnedRequest,
+    pub(in crate::node) reply_to: ReplyTo,
+    /// When it first arrived.
+    pub(in crate::node) since: MonotonicMs,
+}
+
+/// A group's waiting requests, in order. While there are any, new ones queue behind them.
+#[derive(Debug, Default)]
+pub(in crate::node) struct WaitingQueue {
+    requests: Mutex<VecDeque<WaitingRequest>>,
+    /// Stays set until the requests that were taken have been dispatched.
+    is_active: AtomicBool,
+    /// Wakes the task that dispatches them.
+    pub(in crate::node) wake: Notify,
+}
+
+impl WaitingQueue {
+    pub(in crate::node) fn is_active(&self) -> bool {
+        self.is_active.load(Ordering::Acquire)
+    }
+
+    pub(in crate::node) fn push(&self, request: WaitingRequest) {
+        let mut requests = self.requests.lock();
+        requests.push_back(request);
+        if !self.is_active.swap(true, Ordering::AcqRel) {
+            self.wake.notify_one();
+        }
+    }
+
+    /// Takes all requests. If there are none, the queue is no longer active.
+    pub(in crate::node) fn take(&self) -> VecDeque<WaitingRequest> {
+        let mut requests = self.requests.lock();
+        self.is_active.store(!requests.is_empty(), Ordering::Release);
+        std::mem::take(&mut requests)
+    }
+
+    /// Returns requests that must wait longer to the front.
+    pub(in crate::node) fn put_back(&self, mut earlier: VecDeque<WaitingRequest>) {
+        let mut requests = self.requests.lock();
+        earlier.append(&mut requests);
+        *requests = earlier;
+    }
+}
+
+/// What a node remembers of a request that it has forwarded to a group's leader.
+#[derive(Debug)]
+pub(in crate::node) struct LeaderForward {
+    pub(in crate::node) queue: Arc<WaitingQueue>,
+    pub(in crate::node) since: MonotonicMs,
+    /// A read, which may run again at the next leader. A write is never sent twice.
+    pub(in crate::node) read: Option<Box<OwnedRequest>>,
+}

@@ -1,0 +1,81 @@
+//! The engines of the node's `linear` groups. Each has its own store and WAL, but they share
+//! `maxmemory` with the node's engine.
+//!
+//! Each store may use what the others leave, and at least an equal share. So when one grows, the
+//! larger ones spill.
+
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use crate::base::time::UnixMs;
+use crate::storage::load::recover;
+use crate::storage::node_state::LastShutdown;
+
+use super::Engine;
+use super::maintenance::resident_bytes;
+
+impl Engine {
+    /// Adds the engine of a group, before it is loaded.
+    pub(in crate::node) fn attach(&self, group: &Arc<Engine>) {
+        group.set_maxmemory(self.budget.load(Ordering::Relaxed));
+        self.attached.write().push(group.clone());
+        self.share_memory();
+    }
+
+    pub(in crate::node) fn detach(&self, group: &Arc<Engine>) {
+        self.attached.write().retain(|other| !Arc::ptr_eq(other, group));
+        self.share_memory();
+    }
+
+    /// The engines of the groups.
+    pub(crate) fn attached(&self) -> Vec<Arc<Engine>> {
+        self.attached.read().clone()
+    }
+
+    /// Divides `maxmemory` among the stores, and tells each how much of the process's memory the
+    /// others do not account for.
+    pub(super) fn share_memory(&self) {
+        let limit = self.budget.load(Ordering::Relaxed) as usize;
+        if limit == 0 {
+            return;
+        }
+        let attached = self.attached();
+        let stores = attached.iter().map(|group| &group.store).chain([&self.store]);
+        let (used, resident): (usize, _) =
+            (stores.clone().map(|store| store.used()).sum(), resident_bytes());
+        for store in stores {
+            let of_others = used.saturating_sub(store.used());
+            store.resize_budget(
+                limit.saturating_sub(of_others).max(limit / (attached.len() + 1)).max(1),
+            );
+            store.record_resident(resident.saturating_sub(of_others as u64));
+        }
+    }
+
+    /// Replays a group's WAL into memory and opens it for writing. Blocks until done.
+    ///
+    /// # Errors
+    /// The disk failed, or the WAL is corrupt (`InvalidData`).
+    pub(in crate::node) fn load_group(
+        &self,
+        last_shutdown: LastShutdown,
+        accepts_damage: bool,
+    ) -> io::Result<()> {
+        let log = self.log.as_ref().expect("a group has a WAL");
+        let report = recover(log, &self.store, last_shutdown, &self.progress)?;
+        if let Some(damage) = report.corruptions.first().filter(|_| !accepts_damage) {
+            return Err(io::Error::new(ErrorKind::InvalidData, damage.to_string()));
+        }
+        // It holds a weak reference, so that a store that is reloaded can be freed.
+        let store = Arc::downgrade(&self.store);
+        log.set_ceiling_source(move || {
+            store.upgrade().map(|store| store.ceiling()).unwrap_or_default()
+        });
+        log.start(report.hlc_max)?;
+        self.store.finish_replay();
+        self.store.spill_if_needed(UnixMs(0));
+        self.loading.store(false, Ordering::Release);
+        self.begin_compaction()
+    }
+}

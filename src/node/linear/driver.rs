@@ -1,0 +1,482 @@
+//! The task that drives one group's state machine ([`crate::linear::replica`]) on this node.
+//!
+//! ```text
+//!  messages, held batches, fsyncs, time ─► replica ─► persist ─► send, write, fsync ─► replies
+//! ```
+//!
+//! It decides nothing. Everything that has arrived since its last turn is one batch of inputs, so
+//! under load one entry carries the commands of many clients.
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::{Instant, sleep, sleep_until};
+use tracing::{error, info};
+
+use crate::base::fsync::FsyncPolicy;
+use crate::base::id::NodeId;
+use crate::base::time::{MonotonicMs, UnixMs};
+use crate::linear::held::Ticket;
+use crate::linear::lane::{Keep, StoredEntries};
+use crate::linear::message::{GroupRpc, MemberPhase, Message};
+use crate::linear::replica::{
+    Effect, Environment, GroupRoute, LoadedLane, Options, Replica, ReplicaState,
+};
+use crate::node::common::batch::Batch;
+use crate::node::common::clock;
+use crate::node::common::held_output::HeldOutput;
+use crate::raft::log::{LogId, Term};
+use crate::raft::state_machine::RaftTiming;
+use crate::storage::log::group_commit::yield_to_queue;
+
+use super::catch_up::{CopyMessage, LaneCopies, read_stored};
+use super::link::{GroupChannel, GroupLinks};
+use super::store::{GroupStore, StoreLoader};
+use super::stored::PlacedSeal;
+use super::view::GroupView;
+
+/// Raft's timeouts.
+pub(super) const TIMING: RaftTiming = RaftTiming { heartbeat_ms: 100, election_timeout_ms: 600 };
+
+/// How far ahead of the group clock a seal's limit is.
+const RESERVE_MS: u64 = 100;
+
+/// Interval of the work that need not be done in every turn.
+const TICK_MS: u64 = 25;
+
+/// Pause before a failed disk operation is repeated.
+const DISK_RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// An input for the driver.
+pub(super) enum GroupEvent {
+    Message(NodeId, Message),
+    Copy(NodeId, CopyMessage),
+    Connected(NodeId),
+    /// Nothing listens at this member's address.
+    Refused(NodeId),
+    /// The node has applied another topology.
+    Topology,
+    /// The data directory has turned out to be an older copy.
+    DataLoss,
+    Loaded(LoadedLane, Option<GroupStore>),
+    /// The result of reading entries for a follower in this term.
+    Stored(NodeId, Term, Option<(StoredEntries, PlacedSeal)>),
+    CopyFetched((NodeId, Term, LogId)),
+    /// Hand leadership to another voter; with `true`, for good. The answer is whether that began.
+    Transfer(bool, oneshot::Sender<bool>),
+    Recover(oneshot::Sender<Result<NodeId, String>>),
+    Stop,
+}
+
+/// What a group's driver shares with the rest of the node.
+pub(super) struct DriverHandle {
+    pub(super) loader: StoreLoader,
+    events: Mutex<Vec<GroupEvent>>,
+    pub(super) view: Mutex<GroupView>,
+    pub(super) is_stopped: AtomicBool,
+}
+
+impl DriverHandle {
+    pub(super) fn new(loader: StoreLoader) -> DriverHandle {
+        let view = Mutex::new(GroupView::new(loader.group.spec.clone()));
+        DriverHandle { loader, events: Mutex::default(), view, is_stopped: AtomicBool::new(false) }
+    }
+
+    pub(super) fn post(&self, event: GroupEvent) {
+        self.events.lock().push(event);
+        self.loader.group.inbox.wake.notify_one();
+    }
+
+    /// Repeats work on the disk until it succeeds. `None` if the group is stopped first.
+    async fn retry<T: Send + 'static>(
+        self: &Arc<Self>,
+        what: &str,
+        work: impl Fn(&StoreLoader) -> std::io::Result<T> + Send + Sync + 'static,
+    ) -> Option<T> {
+        let work = Arc::new(work);
+        while !self.is_stopped.load(Ordering::Acquire) {
+            let (handle, work) = (self.clone(), work.clone());
+            match spawn_blocking(move || work(&handle.loader))
+                .await
+                .unwrap_or_else(|panic| Err(panic.into()))
+            {
+                Ok(done) => return Some(done),
+                Err(why) => {
+                    error!(group = self.loader.group.spec.id.0, %why, "cannot {what} of a linear group; retrying")
+                }
+            }
+            sleep(DISK_RETRY_PAUSE).await;
+        }
+        None
+    }
+}
+
+struct GroupDriver {
+    handle: Arc<DriverHandle>,
+    links: Arc<GroupLinks>,
+    replica: Replica<HeldOutput>,
+    store: Option<GroupStore>,
+    /// The task that is changing or loading the WAL.
+    loading: Option<JoinHandle<()>>,
+    state: ReplicaState,
+    must_sync: bool,
+    copies: LaneCopies,
+    /// Where the last read of stored entries for each follower has ended, and in which term.
+    read_until: BTreeMap<NodeId, (Term, PlacedSeal)>,
+    /// The written and the durable position that the replica knows.
+    progress: (u64, u64),
+    route: GroupRoute,
+    next_tick_at: MonotonicMs,
+    batch: Batch,
+}
+
+/// Drives a group until it is stopped.
+pub(super) async fn drive_group(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
+    let StoreLoader { node, group, options, .. } = handle.loader.clone();
+    let Some(state) = handle.retry("read the state", |loader| loader.files.read_state()).await
+    else {
+        return;
+    };
+    let must_sync = group.spec.fsync == FsyncPolicy::Always;
+    let options = Options {
+        me: options.node,
+        timing: TIMING,
+        reserve_ms: RESERVE_MS,
+        request_timeout_ms: options.request_timeout_ms.into(),
+        must_sync,
+        rules: Default::default(),
+    };
+    let mut driver = GroupDriver {
+        replica: Replica::new(options, state, fastrand::u64(..), links.now()),
+        copies: LaneCopies::new(group.spec.id, &links),
+        handle,
+        links,
+        store: None,
+        loading: None,
+        state,
+        must_sync,
+        read_until: BTreeMap::new(),
+        progress: (0, 0),
+        route: group.route(),
+        next_tick_at: MonotonicMs(0),
+        batch: node.batch(),
+    };
+    // The state must say that entries may be unsynced before any is acknowledged.
+    if !must_sync && state != ReplicaState::default() {
+        driver.persist(state).await;
+    }
+    driver.follow_topology();
+    driver.reload(Effect::Reload(Keep::All));
+    driver.run().await;
+    driver.close().await;
+}
+
+impl GroupDriver {
+    async fn run(&mut self) {
+        let inbox = self.handle.loader.group.inbox.clone();
+        let mut timer = std::pin::pin!(sleep_until(Instant::now()));
+        while !self.handle.is_stopped.load(Ordering::Acquire) {
+            self.take_inputs();
+            for effect in self.replica.take_effects() {
+                self.apply(effect).await;
+            }
+            self.release();
+            self.publish();
+            let unsynced = self.store.as_ref().zip(self.replica.unsynced());
+            if let Some((store, (_, end))) = unsynced {
+                store.log.write_entries(end, self.must_sync);
+            }
+            let progress = self.store.as_ref().map(|store| store.log.entry_progress());
+            let is_news = |(written, synced)| {
+                synced != self.progress.1 || written != self.progress.0 && !self.must_sync
+            };
+            if progress.is_some_and(|progress| progress.is_none_or(is_news)) {
+                tokio::task::consume_budget().await;
+                continue;
+            }
+            // A failed write is retried in the background, and noticed at a tick.
+            let written = progress.flatten().map_or(0, |(written, _)| written);
+            let awaited = unsynced.filter(|(_, (next, _))| self.must_sync && *next <= written);
+            let synced = async {
+                match awaited {
+                    Some((store, (next, _))) => store.log.wait_for_sync(next).await,
+                    None => pending().await,
+                }
+            };
+            let deadline = self.replica.deadline(inbox.now()).min(self.next_tick_at);
+            let deadline = Instant::from_std(inbox.origin) + Duration::from_millis(deadline.0);
+            if timer.deadline() != deadline {
+                timer.as_mut().reset(deadline);
+            }
+            tokio::select! {
+                biased;
+                () = inbox.wake.notified() => {}
+                () = synced => {}
+                () = &mut timer => {}
+            }
+            if self.route == GroupRoute::Serve {
+                // Let the sessions that are ready add their commands to this entry.
+                yield_to_queue().await;
+            }
+        }
+    }
+
+    /// Calls `input` with the replica and its environment.
+    fn feed<T>(
+        &mut self,
+        now: (MonotonicMs, UnixMs),
+        input: impl FnOnce(&mut Replica<HeldOutput>, &mut Environment<'_>) -> T,
+    ) -> T {
+        input(
+            &mut self.replica,
+            &mut Environment { now: now.0, wall: now.1, lane: &mut self.store },
+        )
+    }
+
+    fn take_inputs(&mut self) {
+        // The time is read after the inputs, so that none is from its future.
+        let events = std::mem::take(&mut *self.handle.events.lock());
+        let batches = std::mem::take(&mut *self.handle.loader.group.inbox.batches.lock());
+        let now = (self.links.now(), clock::now());
+        let time = self
+            .store
+            .as_ref()
+            .map_or(UnixMs(0), |store| store.executor.engine.store.clamp_now(UnixMs(0)));
+        for (permit, output) in batches {
+            let ticket = Ticket {
+                term: permit.term,
+                first: permit.first,
+                time,
+                has_writes: output.has_writes,
+            };
+            self.feed(now, |replica, env| replica.hold(ticket, output, env));
+        }
+        match self.store.as_ref().map(|store| store.log.entry_progress()) {
+            Some(Some(progress @ (written, synced))) => {
+                self.progress = progress;
+                self.feed(now, |replica, env| replica.on_progress(written, synced, env));
+            }
+            Some(None) => self.feed(now, Replica::on_sync_failed),
+            None => {}
+        }
+        events.into_iter().for_each(|event| self.on_event(event, now));
+        if now.0 >= self.next_tick_at {
+            self.next_tick_at = MonotonicMs(now.0.0 + TICK_MS);
+            self.tick(now);
+        }
+        self.feed(now, Replica::flush);
+    }
+
+    fn on_event(&mut self, event: GroupEvent, now: (MonotonicMs, UnixMs)) {
+        match event {
+            GroupEvent::Message(from, message) => {
+                if matches!(&message.body, GroupRpc::Status(status) if status.phase == MemberPhase::Loading)
+                {
+                    self.copies.extend(from);
+                }
+                self.feed(now, |replica, env| replica.on_message(from, message, env));
+            }
+            GroupEvent::Copy(from, message) => self.copies.on_message(from, message),
+            GroupEvent::Connected(node) => {
+                self.feed(now, |replica, env| replica.on_connected(node, env))
+            }
+            GroupEvent::Refused(node) => self.replica.on_not_leading(node, now.0),
+            GroupEvent::Topology => self.follow_topology(),
+            GroupEvent::DataLoss => self.feed(now, Replica::on_data_loss),
+            GroupEvent::Loaded(loaded, store) => {
+                (self.store, self.loading, self.progress) = (store, None, (0, 0));
+                self.handle
+                    .loader
+                    .group
+                    .set_executor(self.store.as_ref().map(|store| store.executor.clone()));
+                self.follow_topology();
+                self.replica.on_loaded(loaded, now.0);
+            }
+            GroupEvent::Stored(to, term, Some((stored, next))) => {
+                self.copies.withdraw(to);
+                self.read_until.insert(to, (term, next));
+                self.feed(now, |replica, env| replica.on_stored(to, term, stored, env));
+            }
+            GroupEvent::Stored(to, term, None) => self.offer_copy(to, term, now),
+            GroupEvent::CopyFetched(offer @ (from, term, last)) => {
+                if self.copies.has_fetched(offer) {
+                    self.feed(now, |replica, env| replica.on_copy_fetched(from, term, last, env));
+                }
+            }
+            GroupEvent::Transfer(is_final, answer) => {
+                if is_final {
+                    self.replica.stop_campaigning();
+                }
+                let _ = answer.send(self.replica.transfer_leadership(now.0));
+            }
+            GroupEvent::Recover(answer) => _ = answer.send(self.feed(now, Replica::recover)),
+            GroupEvent::Stop => {}
+        }
+    }
+
+    fn follow_topology(&mut self) {
+        let StoreLoader { node, group, .. } = &self.handle.loader;
+        let topology = node.cluster.topology();
+        let members = topology.members().iter().map(|member| member.node).collect();
+        self.replica.set_plan(members, topology.planned_replicas(&group.spec));
+        self.store.iter().for_each(|store| store.executor.follow_topology(&topology));
+    }
+
+    fn offer_copy(&mut self, to: NodeId, term: Term, now: (MonotonicMs, UnixMs)) {
+        let Some(store) = self.store.as_ref().filter(|_| self.replica.has_lane()) else { return };
+        let end = self.replica.sealed_position();
+        store.log.write_entries(end, false);
+        if store.log.entry_progress().is_some_and(|(written, _)| written >= end) {
+            let last = self
+                .copies
+                .prepare(to, self.replica.status().last, || store.log.segments_until(end));
+            self.feed(now, |replica, env| replica.offer_copy(to, term, last, env));
+        }
+    }
+
+    fn tick(&mut self, now: (MonotonicMs, UnixMs)) {
+        self.links.heard_at().into_iter().for_each(|(node, at)| self.replica.on_alive(node, at));
+        // Seal copies soon, also so that few of them are read back as part of the next entry.
+        if let Some(end) = self.store.as_ref().map(|store| store.log.end_position()) {
+            self.feed(now, |replica, env| replica.request_stable(end, env));
+        }
+        self.update_view(now);
+    }
+
+    fn update_view(&mut self, now: (MonotonicMs, UnixMs)) {
+        let mut view = self.handle.view.lock();
+        let before = view.leader;
+        view.update(self.handle.loader.options.node, &self.replica, now);
+        if view.leader != before {
+            let (group, term) = (view.spec.id.0, view.term.0);
+            match view.leader {
+                Some(leader) => info!(group, term, %leader, "linear group has a leader"),
+                None => info!(group, term, "linear group has no leader"),
+            }
+        }
+    }
+
+    async fn apply(&mut self, effect: Effect) {
+        match effect {
+            Effect::Persist(state) => self.persist(state).await,
+            _ if self.handle.is_stopped.load(Ordering::Acquire) => {}
+            Effect::Send(to, message) => {
+                let group = self.handle.loader.group.spec.id;
+                self.links.send(to, group, GroupChannel::Replica, |out| message.encode(out));
+            }
+            Effect::ReadStored(to, after) => {
+                let Some(log) = self.store.as_ref().map(|store| store.log.clone()) else { return };
+                let (handle, term) = (self.handle.clone(), self.replica.term());
+                let resume = self
+                    .read_until
+                    .remove(&to)
+                    .filter(|until| until.0 == term)
+                    .map(|until| until.1);
+                spawn_blocking(move || {
+                    handle.post(GroupEvent::Stored(to, term, read_stored(&log, after, resume)))
+                });
+            }
+            Effect::FetchCopy(from, last) if self.loading.is_none() => {
+                let (handle, offer) = (self.handle.clone(), (from, self.replica.term(), last));
+                let done = move || handle.post(GroupEvent::CopyFetched(offer));
+                self.copies.fetch(offer, &self.handle.loader.files, done);
+            }
+            Effect::FetchCopy(..) => {}
+            Effect::Reload(_)
+            | Effect::InstallCopy
+            | Effect::Create(_)
+            | Effect::Discard { .. } => {
+                let mut view = self.handle.view.lock();
+                view.reloads += u64::from(matches!(effect, Effect::Reload(_)));
+                view.copies += u64::from(effect == Effect::InstallCopy);
+                drop(view);
+                self.reload(effect);
+            }
+        }
+    }
+
+    async fn persist(&mut self, state: ReplicaState) {
+        let is_unsynced = !self.must_sync;
+        let write = move |loader: &StoreLoader| loader.files.write_state(state, is_unsynced);
+        if self.handle.retry("write the state", write).await.is_some() {
+            self.state = state;
+        }
+    }
+
+    fn reload(&mut self, effect: Effect) {
+        let (handle, store) = (self.handle.clone(), self.store.take());
+        handle.loader.group.set_executor(None);
+        self.read_until.clear();
+        self.loading = Some(tokio::spawn(async move {
+            let loader = handle.loader.clone();
+            let is_clean =
+                spawn_blocking(move || store.is_none_or(|store| loader.close(&store))).await;
+            if !is_clean.unwrap_or(false) {
+                sleep(DISK_RETRY_PAUSE).await;
+            }
+            if let Some((loaded, store)) =
+                handle.retry("load the log", move |loader| loader.reload(&effect)).await
+            {
+                handle.post(GroupEvent::Loaded(loaded, store));
+            }
+        }));
+    }
+
+    /// Sends the replies and events whose outcome is decided.
+    fn release(&mut self) {
+        let (released, node) = (self.replica.take_released(), &self.handle.loader.node);
+        if !released.is_empty() {
+            node.begin(&mut self.batch);
+            released
+                .into_iter()
+                .for_each(|(output, outcome)| node.release_held(&mut self.batch, output, outcome));
+            node.flush(&mut self.batch);
+        }
+    }
+
+    /// Passes the replica's decisions to the request path and to compaction.
+    fn publish(&mut self) {
+        let now = self.links.now();
+        let route = self.replica.route(now);
+        if let Some(store) = &self.store {
+            store.gate.clock_offset.store(self.replica.clock_offset(), Ordering::SeqCst);
+            if !self
+                .copies
+                .is_offering(self.replica.leader() == Some(self.handle.loader.options.node))
+            {
+                store.log.set_stable_position(self.replica.stable_position());
+            }
+        }
+        if route != std::mem::replace(&mut self.route, route) {
+            // A pipeline's later requests must not overtake those on the previous route.
+            self.handle.loader.node.cluster.leader_changes.fetch_add(1, Ordering::AcqRel);
+            self.handle.loader.group.set_route(route);
+            self.update_view((now, clock::now()));
+        }
+    }
+
+    /// Answers what is still held, and closes the WAL.
+    async fn close(mut self) {
+        let group = self.handle.loader.group.clone();
+        group.set_route(GroupRoute::Down);
+        self.feed((self.links.now(), clock::now()), Replica::shut_down);
+        self.take_inputs();
+        self.release();
+        group.set_executor(None);
+        // A WAL that is still being read stays as a crash would leave it.
+        let (Some(store), None) = (self.store.take(), self.loading) else { return };
+        let (loader, state) = (self.handle.loader.clone(), self.state);
+        let is_marked = !self.must_sync;
+        let _ = spawn_blocking(move || match loader.close(&store) && is_marked {
+            true => loader.files.write_state(state, false),
+            false => Ok(()),
+        })
+        .await;
+    }
+}

@@ -1,0 +1,220 @@
+//! A group's directory on one node.
+//!
+//! ```text
+//!  DIR/linear/<group>/state       term, vote and amnesia; replaced as a whole
+//!                     log/        the WAL, with one lane
+//!                     copy.part/  a copy of the leader's WAL that is being received
+//!                     copy/       a complete copy, which replaces `log` before the next load
+//!                     old-<ms>/   a WAL that was corrupt or of an abandoned history
+//!
+//!  state:  "KVGROUP" │ format u16 = 1 │ amnesia u8 │ term v │ voted v: 0, or node + 1
+//!          │ boot id bytes │ crc32 u32                                     (v = varint)
+//! ```
+//!
+//! The boot id is that of the machine while the replica acknowledges entries before they are synced.
+//! If it differs at the next start, the machine has restarted and may have lost some.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use crate::base::id::NodeId;
+use crate::base::wire::{Cursor, WireError, WireWrite};
+use crate::linear::replica::ReplicaState;
+use crate::node::common::clock;
+use crate::raft::log::Term;
+use crate::raft::state_machine::HardState;
+use crate::ring::topology::groups::GroupId;
+use crate::storage::node_state::{machine_boot_id, replace};
+
+/// The directory of all groups, within the data directory.
+pub(crate) const GROUPS_DIR: &str = "linear";
+
+const MAGIC: &[u8] = b"KVGROUP";
+const FORMAT: u16 = 1;
+const SET_ASIDE: &str = "old-";
+
+/// The files of one group.
+#[derive(Clone, Debug)]
+pub(super) struct GroupFiles {
+    dir: PathBuf,
+}
+
+fn encode_state(state: ReplicaState, boot_id: &str) -> Vec<u8> {
+    let mut out = MAGIC.to_vec();
+    out.put_u16(FORMAT);
+    out.put_u8(u8::from(state.has_amnesia));
+    out.put_varint(state.hard_state.term.0);
+    out.put_varint(state.hard_state.voted_for.map_or(0, |node| u64::from(node.0) + 1));
+    out.put_bytes(boot_id.as_bytes());
+    out.put_u32(crc32fast::hash(&out));
+    out
+}
+
+fn decode_state(bytes: &[u8]) -> Result<(ReplicaState, &[u8]), WireError> {
+    let (body, crc) = bytes.split_last_chunk().ok_or(WireError::Truncated)?;
+    let mut at = Cursor::new(body);
+    if crc32fast::hash(body).to_le_bytes() != *crc
+        || at.take(MAGIC.len())? != MAGIC
+        || at.u16()? != FORMAT
+    {
+        return Err(WireError::Malformed("state of a group"));
+    }
+    let (has_amnesia, term) = (at.u8()? != 0, Term(at.varint()?));
+    let voted_for = at.varint()?.checked_sub(1).map(|node| NodeId(node as u16));
+    Ok((ReplicaState { hard_state: HardState { term, voted_for }, has_amnesia }, at.bytes()?))
+}
+
+/// Removes a directory; succeeds if it does not exist.
+fn remove_dir(path: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(path) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+pub(super) fn sync_dir(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
+}
+
+impl GroupFiles {
+    pub(super) fn new(data_dir: &Path, group: GroupId) -> GroupFiles {
+        GroupFiles { dir: data_dir.join(GROUPS_DIR).join(group.0.to_string()) }
+    }
+
+    /// The groups that have a directory.
+    pub(super) fn list(data_dir: &Path) -> Vec<GroupId> {
+        let entries = fs::read_dir(data_dir.join(GROUPS_DIR)).into_iter().flatten().flatten();
+        entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok().map(GroupId)).collect()
+    }
+
+    pub(super) fn log_dir(&self) -> PathBuf {
+        self.dir.join("log")
+    }
+
+    fn create(&self) -> io::Result<()> {
+        if !self.dir.exists() {
+            fs::create_dir_all(&self.dir)?;
+            self.dir.ancestors().skip(1).take(2).try_for_each(sync_dir)?;
+        }
+        Ok(())
+    }
+
+    /// Reads the state. A replica that cannot tell what it has promised is amnesiac.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub(super) fn read_state(&self) -> io::Result<ReplicaState> {
+        let bytes = match fs::read(self.dir.join("state")) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(ReplicaState::default()),
+            read => read?,
+        };
+        let (mut state, boot_id) = decode_state(&bytes).unwrap_or_default();
+        // Without a boot id from the system, "-" is stored, which never matches.
+        state.has_amnesia |= !boot_id.is_empty() && boot_id != machine_boot_id().as_bytes();
+        Ok(state)
+    }
+
+    /// Durably replaces the state. `is_unsynced`: entries may be acknowledged before they are synced.
+    pub(super) fn write_state(&self, state: ReplicaState, is_unsynced: bool) -> io::Result<()> {
+        let boot_id = match is_unsynced.then(machine_boot_id) {
+            Some(id) if id.is_empty() => "-".to_owned(),
+            id => id.unwrap_or_default(),
+        };
+        self.create()?;
+        replace(&self.dir, "state", encode_state(state, &boot_id))
+    }
+
+    /// An empty directory in which to build a WAL.
+    pub(super) fn begin_copy(&self) -> io::Result<PathBuf> {
+        let part = self.dir.join("copy.part");
+        self.create()?;
+        remove_dir(&part)?;
+        fs::create_dir(&part).map(|()| part)
+    }
+
+    /// Commits that WAL, which is durable, as the replacement of the current one.
+    pub(super) fn commit_copy(&self) -> io::Result<()> {
+        match fs::rename(self.dir.join("copy.part"), self.dir.join("copy")) {
+            // An earlier attempt has done it.
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            renamed => renamed.and_then(|()| sync_dir(&self.dir)),
+        }
+    }
+
+    /// Puts a committed copy in place, and removes what an interrupted step has left.
+    pub(super) fn tidy(&self) -> io::Result<()> {
+        let copy = self.dir.join("copy");
+        if copy.exists() {
+            self.remove_log()?;
+            fs::rename(copy, self.log_dir())?;
+            sync_dir(&self.dir)?;
+        }
+        remove_dir(&self.dir.join("removed"))
+    }
+
+    /// Removes the WAL. A crash leaves all of it or none.
+    pub(super) fn remove_log(&self) -> io::Result<()> {
+        let removed = self.dir.join("removed");
+        remove_dir(&removed)?;
+        self.move_log(&removed)?;
+        remove_dir(&removed)
+    }
+
+    /// Renames the WAL, so that only an operator deletes it, and returns its new path.
+    pub(super) fn set_log_aside(&self) -> io::Result<PathBuf> {
+        let path = self.dir.join(format!("{SET_ASIDE}{}", clock::now().0));
+        self.move_log(&path).map(|()| path)
+    }
+
+    fn move_log(&self, to: &Path) -> io::Result<()> {
+        match fs::rename(self.log_dir(), to) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            renamed => renamed.and_then(|()| sync_dir(&self.dir)),
+        }
+    }
+
+    /// Whether a WAL was set aside.
+    pub(super) fn has_log_aside(&self) -> bool {
+        let mut entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        entries.any(|entry| entry.file_name().to_string_lossy().starts_with(SET_ASIDE))
+    }
+
+    /// Removes everything, for a group that was dropped.
+    pub(super) fn remove_all(&self) -> io::Result<()> {
+        remove_dir(&self.dir)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const STATE: ReplicaState = ReplicaState {
+        hard_state: HardState { term: Term(300), voted_for: Some(NodeId(2)) },
+        has_amnesia: false,
+    };
+
+    #[test]
+    fn state_has_a_fixed_encoding_and_rejects_corruption() {
+        let bytes = encode_state(STATE, "id");
+        assert_eq!(bytes[..bytes.len() - 4], *b"KVGROUP\x01\0\0\xAC\x02\x03\x02id");
+        assert_eq!(decode_state(&bytes), Ok((STATE, &b"id"[..])));
+        for bit in 0..8 * bytes.len() {
+            let mut bytes = bytes.clone();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            assert!(decode_state(&bytes).is_err(), "bit {bit}");
+        }
+    }
+
+    #[test]
+    fn replica_that_did_not_sync_is_amnesiac_after_a_reboot() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = GroupFiles::new(dir.path(), GroupId(7));
+        assert!(files.read_state().unwrap().has_amnesia, "no file");
+        files.write_state(STATE, false).unwrap();
+        assert_eq!(files.read_state().unwrap(), STATE);
+        replace(&files.dir, "state", encode_state(STATE, "an earlier boot")).unwrap();
+        assert_eq!(files.read_state().unwrap(), ReplicaState { has_amnesia: true, ..STATE });
+    }
+}

@@ -1,0 +1,152 @@
+//! The messages of groups on the links between nodes, and which peers are alive.
+//!
+//! ```text
+//!  group v │ kind u8 │ bytes        kind 0: part of a message, whose rest follows
+//!                                        1: a message of the state machine    2: of a lane copy
+//! ```
+//!
+//! These messages share a link with data, so a large entry may delay a heartbeat. Liveness is
+//! therefore also taken from the gossip connection, which has a thread of its own.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::BytesMut;
+use parking_lot::Mutex;
+
+use crate::base::id::NodeId;
+use crate::base::time::MonotonicMs;
+use crate::base::wire::{Cursor, WireWrite};
+use crate::node::cluster::Cluster;
+use crate::node::replication::Replication;
+use crate::peer::message::Message;
+use crate::ring::topology::groups::GroupId;
+
+/// Longer messages are sent in parts, since an entry may exceed the frame size.
+const PART_SIZE: usize = 16 << 20;
+
+/// A longer message is dropped.
+const MESSAGE_SIZE_MAX: usize = u32::MAX as usize;
+
+const PART: u8 = 0;
+
+/// The receiver of a message within a group's driver.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum GroupChannel {
+    Replica = 1,
+    Copy = 2,
+}
+
+/// The groups' view of the links.
+pub(super) struct GroupLinks {
+    cluster: Arc<Cluster>,
+    replication: Arc<Replication>,
+    /// The zero of the groups' monotonic clock.
+    pub(super) origin: Instant,
+    /// When each peer was last heard on the gossip connection.
+    heard_at: Mutex<BTreeMap<NodeId, MonotonicMs>>,
+    /// The parts of a message that each peer has sent so far.
+    parts: Mutex<BTreeMap<NodeId, Vec<u8>>>,
+}
+
+impl GroupLinks {
+    pub(super) fn new(cluster: &Arc<Cluster>, replication: &Arc<Replication>) -> GroupLinks {
+        let (cluster, replication) = (cluster.clone(), replication.clone());
+        GroupLinks {
+            cluster,
+            replication,
+            origin: Instant::now(),
+            heard_at: Mutex::default(),
+            parts: Mutex::default(),
+        }
+    }
+
+    pub(super) fn now(&self) -> MonotonicMs {
+        MonotonicMs(self.origin.elapsed().as_millis() as u64)
+    }
+
+    /// Sends the message that `encode` writes. It is dropped if there is no link, or no space.
+    pub(super) fn send(
+        &self,
+        to: NodeId,
+        group: GroupId,
+        channel: GroupChannel,
+        encode: impl FnOnce(&mut Vec<u8>),
+    ) {
+        let Some(link) =
+            self.cluster.routes.index(to).and_then(|peer| self.replication.outbox(peer))
+        else {
+            return;
+        };
+        let mut body = Vec::with_capacity(128);
+        body.put_varint(group.0);
+        body.put_u8(channel as u8);
+        let head = body.len();
+        encode(&mut body);
+        if body.len() <= PART_SIZE {
+            let _ = link.send(&Message::Linear { body: &body });
+            return;
+        }
+        // One append, so that the parts are consecutive, and all are sent or none.
+        let (mut frames, count) = (BytesMut::new(), (body.len() - head).div_ceil(PART_SIZE));
+        for (nth, bytes) in (1..).zip(body[head..].chunks(PART_SIZE)) {
+            let kind = if nth == count { channel as u8 } else { PART };
+            Message::Linear { body: &[&body[..head - 1], &[kind], bytes].concat() }
+                .encode(&mut frames);
+        }
+        let _ = link.append_owned(frames, 0);
+    }
+
+    /// Calls `deliver` if `body` completes a message.
+    pub(super) fn receive(
+        &self,
+        from: NodeId,
+        body: &[u8],
+        deliver: impl FnOnce(GroupId, GroupChannel, &[u8]),
+    ) {
+        let mut at = Cursor::new(body);
+        let (Ok(group), Ok(kind)) = (at.varint(), at.u8()) else { return };
+        let mut earlier = self.parts.lock().remove(&from);
+        if kind == PART || earlier.is_some() {
+            earlier.get_or_insert_default().extend_from_slice(at.rest());
+        }
+        let channel = match kind {
+            PART => {
+                let earlier = earlier.filter(|parts| parts.len() <= MESSAGE_SIZE_MAX);
+                return self.parts.lock().extend(earlier.map(|parts| (from, parts)));
+            }
+            1 => GroupChannel::Replica,
+            2 => GroupChannel::Copy,
+            _ => return,
+        };
+        deliver(GroupId(group), channel, earlier.as_deref().unwrap_or(at.rest()));
+    }
+
+    pub(super) fn on_link_up(&self, peer: NodeId) {
+        self.parts.lock().remove(&peer);
+    }
+
+    /// Sends `peer` a sign of life.
+    pub(super) fn send_keepalive(&self, peer: NodeId) {
+        if let Some(links) = self.replication.running().filter(|_| self.is_linked(peer)) {
+            // The next one takes the place of one that is dropped.
+            let _ = links.gossip().send(peer, &[]);
+        }
+    }
+
+    fn is_linked(&self, peer: NodeId) -> bool {
+        self.cluster.routes.index(peer).is_some_and(|peer| self.replication.is_linked(peer))
+    }
+
+    pub(super) fn on_keepalive(&self, peer: NodeId) {
+        if self.is_linked(peer) {
+            self.heard_at.lock().insert(peer, self.now());
+        }
+    }
+
+    /// When each peer was last known to be alive.
+    pub(super) fn heard_at(&self) -> BTreeMap<NodeId, MonotonicMs> {
+        self.heard_at.lock().clone()
+    }
+}

@@ -1,0 +1,219 @@
+//! A replica's store and WAL: loads them, and presents them to the state machine as its [`Lane`].
+
+use std::io::{self, ErrorKind};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::BytesMut;
+use tracing::{error, info, warn};
+
+use crate::base::fsync::FsyncPolicy;
+use crate::base::id::{Actor, Boot, NodeId};
+use crate::base::time::Hlc;
+use crate::linear::lane::{Keep, Lane, LanePosition, Seal, base_index};
+use crate::linear::replica::{Effect, LoadedLane};
+use crate::node::cluster::Cluster;
+use crate::node::common::held_output::CommandGate;
+use crate::node::common::options::Options;
+use crate::node::engine::Engine;
+use crate::node::request::Executor;
+use crate::node::request::group::LinearGroup;
+use crate::raft::config::RaftConfig;
+use crate::raft::log::Term;
+use crate::storage::load::remove_torn_tail;
+use crate::storage::log::disk::RealDisk;
+use crate::storage::log::{self, Log, LogLayout};
+use crate::storage::node_state::LastShutdown;
+use crate::storage::store::Store;
+
+use super::files::GroupFiles;
+use super::stored::{find_seal, first_seal, last_kept_seal, read_entries};
+
+/// A group writes as one actor, whichever node leads, so its values have no siblings.
+const GROUP_ACTOR: Actor = Actor::new(NodeId(0), Boot(1));
+
+/// The end mark of a closed log is truncated at each load, and a failed fsync loses data as a power
+/// cut does. So the end of the log is always taken to be unsynced.
+const AFTER_POWER_CUT: LastShutdown = LastShutdown { clean: false, machine_restarted: true };
+
+/// A loaded replica.
+#[derive(Clone)]
+pub(super) struct GroupStore {
+    pub(super) executor: Arc<Executor>,
+    pub(super) log: Arc<Log>,
+    pub(super) gate: Arc<CommandGate>,
+    vnodes: std::ops::Range<u16>,
+}
+
+fn encode(seal: &Seal) -> smallvec::SmallVec<[u8; 64]> {
+    let mut bytes = smallvec::SmallVec::new();
+    seal.encode(&mut bytes);
+    bytes
+}
+
+fn corrupt(why: &str) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, why)
+}
+
+/// The lane of a member that may have none. The state machine uses it only while there is one.
+impl Lane for Option<GroupStore> {
+    fn start_commands(&mut self, term: Term) {
+        self.iter().for_each(|store| store.gate.open(term));
+    }
+
+    fn stop_commands(&mut self) -> bool {
+        self.as_ref().is_none_or(|store| store.gate.close())
+    }
+
+    fn has_parked_commands(&self) -> bool {
+        self.as_ref().is_some_and(|store| store.executor.has_parked_requests())
+    }
+
+    fn open_size(&self) -> usize {
+        self.as_ref().map_or(0, |store| store.log.open_entry_size())
+    }
+
+    fn seal(&mut self, seal: &Seal) -> (BytesMut, LanePosition) {
+        let store = self.as_ref().expect("a leader has a lane");
+        let sealed = store.log.seal_entry(&encode(seal), size_of::<u64>());
+        store.gate.open_index.store(seal.id.index.next().0, Ordering::SeqCst);
+        sealed
+    }
+
+    fn reseal(&mut self, seal: &Seal) -> Option<LanePosition> {
+        self.as_ref()?.log.seal_if_closed(&encode(seal))
+    }
+
+    fn append(&mut self, frames: &[u8], seal: &Seal) -> Option<LanePosition> {
+        let store = self.as_ref()?;
+        if let Err(why) = store.executor.engine.store.apply_entry(frames, &store.vnodes) {
+            error!(index = seal.id.index.0, %why, "cannot apply an entry of the leader; reloading");
+            return None;
+        }
+        store.log.seal_if_closed(&encode(seal))
+    }
+}
+
+/// Changes and loads the WAL of one group. Every method blocks on the disk.
+#[derive(Clone)]
+pub(super) struct StoreLoader {
+    /// The node's own executor, and its options.
+    pub(super) node: Arc<Executor>,
+    pub(super) options: Arc<Options>,
+    pub(super) group: Arc<LinearGroup>,
+    pub(super) files: GroupFiles,
+}
+
+impl StoreLoader {
+    fn open_log(&self, dir: PathBuf) -> io::Result<Arc<Log>> {
+        // Copies of it go to other nodes, so the layout must not depend on this one.
+        let layout = LogLayout {
+            vnodes: self.options.topology.main_vnodes(),
+            lanes: 1,
+            cluster: self.group.spec.id.0,
+        };
+        // The driver asks for earlier fsyncs itself.
+        let options =
+            log::Options { segment_size: self.options.segment_size, fsync: FsyncPolicy::Everysec };
+        let log = Log::open(Arc::new(RealDisk), dir, layout, options)?;
+        log.enable_entries();
+        Ok(log)
+    }
+
+    /// Stops a store. Commands that still run on it change no file.
+    pub(super) fn close(&self, store: &GroupStore) -> bool {
+        self.node.engine.detach(&store.executor.engine);
+        let closed = store.executor.engine.close();
+        closed.inspect_err(|why| warn!(%why, "a group's WAL was not closed cleanly")).is_ok()
+    }
+
+    /// Does what `effect` asks of the closed WAL, and loads it. May be repeated after an error.
+    pub(super) fn reload(&self, effect: &Effect) -> io::Result<(LoadedLane, Option<GroupStore>)> {
+        let group = self.group.spec.id.0;
+        match effect {
+            Effect::InstallCopy => self.files.commit_copy()?,
+            Effect::Create(seal) => self.create(seal)?,
+            Effect::Discard { is_redundant: true } => self.files.remove_log()?,
+            Effect::Discard { is_redundant: false } => {
+                let path = self.files.set_log_aside()?;
+                warn!(
+                    group,
+                    ?path,
+                    "the group was recovered without this replica; its log was set aside"
+                );
+            }
+            _ => {}
+        }
+        self.files.tidy()?;
+        if self.files.log_dir().exists() {
+            match self.load(if let Effect::Reload(keep) = effect { *keep } else { Keep::All }) {
+                Err(why) if why.kind() == ErrorKind::InvalidData => {
+                    let path = self.files.set_log_aside()?;
+                    error!(group, %why, ?path, "the log of a linear group is corrupt and was set aside; waiting for a copy from the leader");
+                }
+                loaded => return loaded,
+            }
+        }
+        Ok((
+            if self.files.has_log_aside() { LoadedLane::SetAside } else { LoadedLane::Missing },
+            None,
+        ))
+    }
+
+    fn create(&self, seal: &Seal) -> io::Result<()> {
+        let log = self.open_log(self.files.begin_copy()?)?;
+        log.start(Hlc::ZERO)?;
+        log.seal_entry(&encode(seal), 0);
+        log.close().map_err(io::Error::other)?;
+        self.files.commit_copy()
+    }
+
+    fn load(&self, keep: Keep) -> io::Result<(LoadedLane, Option<GroupStore>)> {
+        let log = self.open_log(self.files.log_dir())?;
+        let is_complete = remove_torn_tail(&log, AFTER_POWER_CUT)?;
+        let (last, end) = last_kept_seal(&log, keep)?.ok_or_else(|| corrupt("it has no entry"))?;
+        // With one replica nothing can be restored, and nothing can diverge.
+        let accepts_damage =
+            self.options.accept_damage && last.members == RaftConfig::of([self.options.node]);
+        if !is_complete && !accepts_damage {
+            return Err(corrupt("a segment is missing or truncated"));
+        }
+        log.truncate_entries(end)?;
+        let first = first_seal(&log)?.unwrap_or_else(|| last.clone());
+        let base = find_seal(&log, base_index(&first, &last))?
+            .ok_or_else(|| corrupt("a seal is missing"))?;
+        let (stored, _) = read_entries(&log, base, usize::MAX)?;
+        let executor = self.build_executor(&log);
+        self.node.engine.attach(&executor.engine);
+        let loaded = executor.engine.load_group(AFTER_POWER_CUT, accepts_damage);
+        loaded.inspect_err(|_| self.node.engine.detach(&executor.engine))?;
+        info!(
+            group = self.group.spec.id.0,
+            term = last.id.term.0,
+            index = last.id.index.0,
+            "loaded a linear group"
+        );
+        let gate = executor.scope.as_ref().expect("the executor of a group").gate.clone();
+        let store = GroupStore { executor, log, gate, vnodes: self.group.spec.vnodes.clone() };
+        Ok((LoadedLane::Entries(stored, end), Some(store)))
+    }
+
+    fn build_executor(&self, log: &Arc<Log>) -> Arc<Executor> {
+        let (node, metrics) = (&self.node.engine, &self.node.metrics);
+        let store =
+            Store::with_log(self.options.topology.main_vnodes(), node.store.seed(), log.clone());
+        let store = Arc::new(store.with_token_signer(*node.store.token_signer()));
+        let (log, node_state) = (Some(log.clone()), node.node_state.clone());
+        let engine =
+            Engine::new(store, log, node_state, GROUP_ACTOR, self.options.segment_size, metrics);
+        let options = Options {
+            topology: self.node.cluster.topology().restricted_to(self.options.node),
+            transition_contract: None,
+            moved_members: Default::default(),
+            ..(*self.options).clone()
+        };
+        let cluster = Arc::new(Cluster::of_group(&options, &engine, metrics));
+        self.node.for_group(&self.group, &Arc::new(engine), &cluster)
+    }
+}

@@ -1,0 +1,76 @@
+//! The task that runs a group's requests which no client's task carries: those that have waited for
+//! a leader, those whose leader is lost, and the deletion of expired keys.
+//!
+//! It is not the driver's task, because a command may run for long.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout};
+
+use crate::base::time::UnixMs;
+use crate::linear::replica::GroupRoute;
+use crate::node::common::batch::Batch;
+
+use super::driver::{DriverHandle, TIMING};
+use super::link::GroupLinks;
+use super::store::StoreLoader;
+
+/// Interval between checks of deadlines and expiry times.
+const TICK: Duration = Duration::from_millis(50);
+
+/// How long one tick may delete expired keys.
+const EXPIRY_WORK_MAX: Duration = Duration::from_millis(20);
+
+/// Runs until the group is stopped and its requests are answered.
+pub(super) async fn keep_up(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
+    let StoreLoader { node, group, .. } = &handle.loader;
+    let (mut batch, mut served_term, mut next_tick) = (node.batch(), None, Instant::now());
+    loop {
+        let is_stopped =
+            handle.is_stopped.load(Ordering::Acquire) && group.route() == GroupRoute::Down;
+        let term = group.executor().and_then(|executor| executor.scope.as_ref()?.gate.term());
+        node.begin(&mut batch);
+        // Their keys may change elsewhere from now on.
+        if std::mem::replace(&mut served_term, term) != term
+            || term.is_none() && group.blocked.any()
+        {
+            node.reroute_group_blocked(&mut batch, group);
+        }
+        let (heard_at, now) = (links.heard_at(), links.now());
+        let is_silent = |peer| {
+            heard_at.get(&peer).is_none_or(|at| now.since(*at) >= TIMING.election_timeout_ms)
+        };
+        node.abandon_forwards(&mut batch, group, is_silent);
+        // On failure, waiting requests are answered at their next deadline.
+        let _ = node.commit_batch(&mut batch).await;
+        node.dispatch_waiting(&mut batch, group).await;
+        if is_stopped {
+            return;
+        }
+        if Instant::now() >= next_tick {
+            next_tick = Instant::now() + TICK;
+            expire(&handle.loader, &mut batch).await;
+        }
+        let _ = timeout(TICK, group.queue.wake.notified()).await;
+    }
+}
+
+async fn expire(StoreLoader { node, group, .. }: &StoreLoader, batch: &mut Batch) {
+    let Some(executor) = group.executor() else { return };
+    if matches!(group.route(), GroupRoute::Forward(_)) {
+        let newest_write: UnixMs = executor.engine.store.ceiling().ms();
+        return executor.expire_as_follower(newest_write);
+    }
+    let (until, mut vnodes) = (Instant::now() + EXPIRY_WORK_MAX, group.spec.vnodes.clone());
+    while group.route() == GroupRoute::Serve && Instant::now() < until {
+        node.begin(batch);
+        let has_more = executor.expire_as_leader(batch, &mut vnodes);
+        node.flush(batch);
+        if has_more != Some(true) {
+            return;
+        }
+        tokio::task::yield_now().await;
+    }
+}

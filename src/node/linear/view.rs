@@ -1,0 +1,123 @@
+//! The state of a group on this node, for operators.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use crate::base::id::NodeId;
+use crate::base::time::{MonotonicMs, UnixMs};
+use crate::linear::message::MemberPhase;
+use crate::linear::replica::Replica;
+use crate::raft::log::{LogIndex, Term};
+use crate::ring::topology::groups::GroupSpec;
+
+/// A snapshot of one group, a few milliseconds old.
+#[derive(Clone, Debug)]
+pub(crate) struct GroupView {
+    pub(crate) spec: GroupSpec,
+    /// `leader`, `follower`, `candidate` (a voter that knows no leader), `learner`, `loading`, or
+    /// `none` without a replica.
+    pub(crate) role: &'static str,
+    pub(crate) leader: Option<NodeId>,
+    pub(crate) term: Term,
+    /// The last entry and the commit index of this replica.
+    pub(crate) last: LogIndex,
+    pub(crate) commit: LogIndex,
+    /// Entries by which this replica is behind the leader; on the leader, the slowest replica.
+    pub(crate) lag: u64,
+    pub(crate) has_amnesia: bool,
+    /// The voters according to the leader, or else to this replica.
+    pub(crate) voters: BTreeSet<NodeId>,
+    /// Whether the leader has committed that configuration, and it has no learners.
+    pub(crate) is_settled: bool,
+    /// On the leader, by how much the group clock is ahead of the wall clock.
+    pub(crate) clock_ahead_ms: i64,
+    /// Since the start of the process: leaders that this node has seen, truncations of its WAL, and
+    /// copies of the leader's that it has installed.
+    pub(crate) elections: u64,
+    pub(crate) reloads: u64,
+    pub(crate) copies: u64,
+    /// The term of the last leader that was seen.
+    led_term: Term,
+    /// When the driver last ran.
+    pub(super) updated_at: MonotonicMs,
+}
+
+impl GroupView {
+    pub(super) fn new(spec: GroupSpec) -> GroupView {
+        GroupView {
+            spec,
+            role: "loading",
+            leader: None,
+            term: Term(0),
+            last: LogIndex(0),
+            commit: LogIndex(0),
+            lag: 0,
+            has_amnesia: false,
+            voters: BTreeSet::new(),
+            is_settled: false,
+            clock_ahead_ms: 0,
+            elections: 0,
+            reloads: 0,
+            copies: 0,
+            led_term: Term(0),
+            updated_at: MonotonicMs(0),
+        }
+    }
+
+    pub(super) fn update<T>(
+        &mut self,
+        me: NodeId,
+        replica: &Replica<T>,
+        (now, wall): (MonotonicMs, UnixMs),
+    ) {
+        let (own, of_leader) = (replica.status(), replica.leader_status());
+        let newest = of_leader.as_ref().unwrap_or(&own);
+        (self.leader, self.term) = (replica.leader(), own.term.max(newest.term));
+        self.role = match own.phase {
+            MemberPhase::Loading => "loading",
+            _ if own.is_leader() => "leader",
+            _ if !replica.has_lane() && !newest.members.members().contains(&me) => "none",
+            _ if !newest.members.is_voter(me) => "learner",
+            _ if self.leader.is_some() => "follower",
+            _ => "candidate",
+        };
+        (self.last, self.commit) = (own.last.index, own.commit);
+        let is_replica = self.role != "none";
+        let behind =
+            if is_replica { newest.last.index.0.saturating_sub(own.last.index.0) } else { 0 };
+        self.lag = replica.follower_lag().unwrap_or(behind);
+        self.has_amnesia = is_replica && replica.has_amnesia();
+        self.voters.clone_from(&newest.members.voters);
+        self.is_settled =
+            newest.phase == MemberPhase::Leading && newest.members.learners.is_empty();
+        let ahead = now.0 as i64 + replica.clock_offset() - wall.0 as i64;
+        self.clock_ahead_ms = if own.is_leader() { ahead } else { 0 };
+        if self.leader.is_some() && self.term > self.led_term {
+            (self.elections, self.led_term) = (self.elections + 1, self.term);
+        }
+        self.updated_at = now;
+    }
+}
+
+/// The form of `INFO linear`.
+impl fmt::Display for GroupView {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let GroupView { role, term, last, commit, lag, clock_ahead_ms, .. } = self;
+        let GroupView { elections, reloads, copies, .. } = self;
+        // A comma would end the field.
+        let prefix = self.spec.prefix.escape_ascii().to_string().replace(',', "\\x2c");
+        let leader = self.leader.map_or("none".to_owned(), |leader| leader.to_string());
+        let voters: Vec<String> = self.voters.iter().map(NodeId::to_string).collect();
+        write!(
+            f,
+            "prefix={prefix},role={role},leader={leader},term={},last_index={},commit_index={},\
+             lag={lag},amnesiac={},voters={},clock_ahead_ms={clock_ahead_ms},\
+             elections={elections},reloads={reloads},copies={copies}",
+            term.0,
+            last.0,
+            commit.0,
+            u8::from(self.has_amnesia),
+            voters.join("+"),
+        )
+    }
+}

@@ -1,0 +1,278 @@
+//! The node's side of a request for a group: finds the group, and runs, forwards or queues the
+//! request.
+
+use std::sync::Arc;
+
+use crate::base::id::MemberIndex;
+use crate::base::id::{NodeId, VnodeId};
+use crate::base::time::MonotonicMs;
+use crate::command::spec::ExecKind;
+use crate::command::spec::flags::Flag;
+use crate::coordinator::blocked_queue::{UnblockReason, WaiterId};
+use crate::linear::replica::GroupRoute;
+use crate::node::common::batch::{Batch, ReplyTo};
+use crate::node::common::blocked_clients::{BlockedAt, session_of};
+use crate::node::common::held_output::{LeaderForward, WaitingRequest};
+use crate::node::common::reply_queue::ReplyBytes;
+use crate::node::common::{OwnedRequest, Request, RequestOutcome, keys_of, reply_error};
+use crate::node::pubsub::monitor::RequestOrigin;
+use crate::node::request::inflight::error_reply;
+use crate::node::request::{Executor, run_detached};
+use crate::peer::message::FwdStatus;
+use crate::resp::reply::Reply;
+
+use super::LinearGroup;
+use super::gated::LEADER_CHANGED;
+
+const CROSS_GROUP: &str =
+    "CROSSSLOT Keys in request belong to different keyspaces, one of level linear";
+const NO_LEADER: &str =
+    "CLUSTERDOWN no majority of this keyspace's replicas is reachable, nothing was done";
+const NOT_SERVING: &str =
+    "TRYAGAIN this keyspace's leader is unreachable or overloaded, nothing was done";
+
+/// What takes the place for a reply that comes later.
+type TakeReplyTo<'t> = &'t mut dyn FnMut() -> ReplyTo;
+
+impl Executor {
+    /// The group whose keys a request names. `Err` says why its keys cannot be combined.
+    pub(in crate::node) fn group_for(
+        &self,
+        request: &Request<'_>,
+    ) -> Result<Option<Arc<LinearGroup>>, &'static str> {
+        let mut vnodes = match request.spec.run {
+            ExecKind::Slot(_) | ExecKind::PerKey { .. } | ExecKind::Atomic(_) => keys_of(request)
+                .map(|key| match request.slot {
+                    Some(slot) if std::ptr::eq(key, request.args[1]) => {
+                        self.cluster.vnode_at(key, slot)
+                    }
+                    _ => self.cluster.vnode_of(key),
+                }),
+            _ => return Ok(None),
+        };
+        // A transaction without keys may touch undeclared ones.
+        let is_txn = matches!(request.spec.run, ExecKind::Atomic(_));
+        let Some(first) = vnodes.next().or(is_txn.then_some(VnodeId(0))) else { return Ok(None) };
+        let group = self.groups.of_vnode(first);
+        let is_apart = |vnode: VnodeId| match &group {
+            Some(group) => !group.spec.vnodes.contains(&vnode.0),
+            None => self.groups.contains(vnode),
+        };
+        if vnodes.any(is_apart) { Err(CROSS_GROUP) } else { Ok(group) }
+    }
+
+    /// Whether a request names a key of level `linear`.
+    pub(crate) fn is_linear(&self, request: &Request<'_>) -> bool {
+        self.groups.is_any() && !matches!(self.group_for(request), Ok(None))
+    }
+
+    /// Runs a request for the keys of a group, or a command over all of them.
+    pub(in crate::node::request) fn execute_in_group(
+        &self,
+        batch: &mut Batch,
+        group: &LinearGroup,
+        request: &Request<'_>,
+        out: &mut Reply,
+        reply_to: impl FnOnce() -> ReplyTo,
+    ) -> RequestOutcome {
+        let mut reply_to = Some(reply_to);
+        let mut take = || reply_to.take().expect("the reply target is taken once")();
+        if !group.queue.is_active()
+            && let Some(outcome) =
+                self.dispatch_to_leader(batch, group, request, None, out, &mut take)
+        {
+            return outcome;
+        }
+        let (reply_to, since) = (take(), group.inbox.now());
+        if let Some(replies) =
+            session_of(&reply_to).filter(|_| request.spec.flags.has(Flag::Blocking))
+        {
+            // A timeout is remembered, and takes effect after the first look at the keys.
+            replies.block_at(BlockedAt::Queued);
+        }
+        batch.is_deferred |= reply_to.is_whole_request();
+        group.queue.push(WaitingRequest { request: OwnedRequest::of(request), reply_to, since });
+        RequestOutcome::Pending
+    }
+
+    /// Runs, forwards or rejects a request that has waited `since`. `None` if it must wait.
+    fn dispatch_to_leader(
+        &self,
+        batch: &mut Batch,
+        group: &LinearGroup,
+        request: &Request<'_>,
+        since: Option<MonotonicMs>,
+        out: &mut Reply,
+        take: TakeReplyTo<'_>,
+    ) -> Option<RequestOutcome> {
+        let (route, executor) = group.state.read().clone();
+        match route {
+            GroupRoute::Serve => executor?.execute_as_leader(batch, request, out, take),
+            GroupRoute::Wait => None,
+            GroupRoute::Down => Some(self.cluster_down(out, NO_LEADER)),
+            GroupRoute::Forward(leader) => {
+                // What is sent without a link would be uncertain for no reason.
+                let peer = self
+                    .cluster
+                    .routes
+                    .index(leader)
+                    .filter(|peer| self.replication.is_linked(*peer))?;
+                let reply_to = take();
+                if reply_to.peer().is_some() && request.spec.flags.has(Flag::Blocking) {
+                    // The client's node owns the timeout, so it must know where the request waits.
+                    batch.complete(reply_to, FwdStatus::Unserved, ReplyBytes::new());
+                    return Some(RequestOutcome::Pending);
+                }
+                let read = (!request.writes()).then(|| Box::new(OwnedRequest::of(request)));
+                let since = since.unwrap_or_else(|| group.inbox.now());
+                let forward = LeaderForward { queue: group.queue.clone(), since, read };
+                Some(self.forward_to_leader(
+                    batch,
+                    request,
+                    peer,
+                    group.spec.home(),
+                    forward,
+                    reply_to,
+                ))
+            }
+        }
+    }
+
+    /// Dispatches a group's waiting requests, in order, until one must wait longer.
+    pub(in crate::node) async fn dispatch_waiting(&self, batch: &mut Batch, group: &LinearGroup) {
+        loop {
+            let mut waiting = group.queue.take();
+            if waiting.is_empty() {
+                return;
+            }
+            self.begin(batch);
+            while let Some(first) = waiting.pop_front() {
+                if let Some(first) = self.dispatch_one(batch, group, first) {
+                    waiting.push_front(first);
+                    break;
+                }
+            }
+            // On failure, the requests are answered at their deadlines.
+            let _ = self.commit_batch(batch).await;
+            if !waiting.is_empty() {
+                return group.queue.put_back(waiting);
+            }
+        }
+    }
+
+    /// Dispatches one waiting request, or returns it.
+    fn dispatch_one(
+        &self,
+        batch: &mut Batch,
+        group: &LinearGroup,
+        waiting: WaitingRequest,
+    ) -> Option<WaitingRequest> {
+        let WaitingRequest { request, reply_to, since } = waiting;
+        let (mut out, origin) = (Reply::new(request.protocol), RequestOrigin::of(&reply_to));
+        let mut reply_to = Some(reply_to);
+        let mut take = || reply_to.take().expect("the reply target is taken once");
+        let outcome = request.with(|request| {
+            let dispatch = |batch: &mut Batch| {
+                self.dispatch_to_leader(batch, group, request, Some(since), &mut out, &mut take)
+            };
+            self.run_timed(batch, origin.as_ref(), request, dispatch)
+        });
+        let is_late = group.inbox.now().since(since) >= self.request_timeout_ms.into();
+        let outcome = outcome.or_else(|| is_late.then(|| reply_error(&mut out, NOT_SERVING)));
+        match (outcome, reply_to?) {
+            (Some(RequestOutcome::Replied(status)), reply_to) => {
+                batch.complete(reply_to, status, ReplyBytes::from_slice(&out.bytes));
+                None
+            }
+            (_, reply_to) => Some(WaitingRequest { request, reply_to, since }),
+        }
+    }
+
+    /// Gives up the requests at a former leader that is silent, or has not answered in time. Reads
+    /// go to the next leader; writes are uncertain.
+    pub(in crate::node) fn abandon_forwards(
+        &self,
+        batch: &mut Batch,
+        group: &LinearGroup,
+        is_silent: impl Fn(NodeId) -> bool,
+    ) {
+        let (route, now) = (group.route(), group.inbox.now());
+        self.inflight.fail_forwards(batch, |_, forward| {
+            let Some(own) =
+                forward.leader.as_ref().filter(|own| Arc::ptr_eq(&own.queue, &group.queue))
+            else {
+                return false;
+            };
+            let node = self.cluster.routes.node(forward.peer);
+            let is_late = now.since(own.since) >= self.request_timeout_ms.into()
+                && forward.remote_block.is_none();
+            route != GroupRoute::Forward(node)
+                && forward.is_at(forward.peer)
+                && (is_silent(node) || is_late)
+        });
+    }
+
+    // ---- blocking commands ----
+
+    /// Routes again the requests that are blocked here, since this node's leadership has ended.
+    pub(in crate::node) fn reroute_group_blocked(&self, batch: &mut Batch, group: &LinearGroup) {
+        for blocked in group.blocked.take(|_| true) {
+            match blocked.reply_to {
+                ReplyTo::Peer { .. } => {
+                    batch.complete(blocked.reply_to, FwdStatus::Unserved, ReplyBytes::new())
+                }
+                reply_to => {
+                    run_detached(batch, blocked.request.protocol, reply_to, |batch, out, take| {
+                        blocked.request.with(|request| self.execute(batch, request, out, take))
+                    })
+                }
+            }
+        }
+    }
+
+    /// Ends a wait for a group's keys. Its nil says that they were empty, so it is held like a read.
+    pub(in crate::node::request) fn unblock_in_group(
+        &self,
+        batch: &mut Batch,
+        group: &LinearGroup,
+        id: WaiterId,
+        ending: UnblockReason,
+    ) {
+        let end = |batch: &mut Batch| {
+            if let Some((reply_to, reply)) = group.blocked.end(id, ending) {
+                batch.complete(reply_to, FwdStatus::Ok, reply);
+            }
+        };
+        if group.executor().and_then(|executor| executor.run_gated(batch, false, end)).is_some() {
+            return;
+        }
+        // The next leader ends it. Only a request that is running stays.
+        self.reroute_group_blocked(batch, group);
+        if let Some((reply_to, _)) = group.blocked.end(id, ending) {
+            batch.complete(reply_to, FwdStatus::NotRun, error_reply(LEADER_CHANGED));
+        }
+    }
+
+    /// Handles a peer's request to end a blocking command that it has forwarded.
+    pub(in crate::node) fn on_forward_end(
+        &self,
+        batch: &mut Batch,
+        peer: MemberIndex,
+        id: u64,
+        reason: u8,
+    ) {
+        self.blocked.on_forward_end(batch, peer, id, reason);
+        for group in self.groups.all() {
+            let waiter = group.blocked.table.lock().forwarded.get(&(peer, id)).copied();
+            if let (Some(waiter), Some(ending)) = (waiter, UnblockReason::from_code(reason)) {
+                self.unblock_in_group(batch, &group, waiter, ending);
+            }
+        }
+    }
+
+    /// Drops the requests that are blocked here for clients of `peer`, whose link has closed.
+    pub(in crate::node) fn drop_blocked_of_peer(&self, peer: MemberIndex) {
+        self.blocked.drop_blocked_of_peer(peer);
+        self.groups.all().iter().for_each(|group| group.blocked.drop_blocked_of_peer(peer));
+    }
+}

@@ -1,0 +1,269 @@
+//! The executor of a group: runs commands behind the group's gate, and holds their output.
+
+use std::mem;
+use std::ops::Range;
+use std::sync::Arc;
+
+use smallvec::SmallVec;
+
+use crate::base::id::VnodeId;
+use crate::base::time::UnixMs;
+use crate::command::spec::ExecKind;
+use crate::coordinator::quorum::QuorumOverride;
+use crate::linear::held::Outcome;
+use crate::node::cluster::Cluster;
+use crate::node::common::batch::{Batch, ReplyTo};
+use crate::node::common::held_output::{CommandGate, HeldOutput, HeldReply};
+use crate::node::common::reply_queue::ReplyBytes;
+use crate::node::common::{Request, RequestOutcome, VnodeRequest};
+use crate::node::engine::Engine;
+use crate::node::request::Executor;
+use crate::node::request::inflight::error_reply;
+use crate::node::request::txn::with_single_command_txn;
+use crate::peer::message::FwdStatus;
+use crate::resp::reply::Reply;
+use crate::ring::topology::Topology;
+use crate::storage::store::expire::ExpireOutcome;
+
+use super::{GroupScope, LinearGroup};
+
+pub(in crate::node::request) const LEADER_CHANGED: &str =
+    "TRYAGAIN this keyspace's leader has changed or lost its majority, nothing was done";
+const UNCONFIRMED: &str =
+    "UNCERTAIN no majority of the replicas confirmed the write in time, it may have been done";
+
+/// Expired keys removed per lock acquisition.
+const EXPIRED_KEYS_MAX: usize = 64;
+
+/// Delay before an expired key is revisited that only the leader may remove, or that is on disk.
+const EXPIRY_RETRY_MS: u64 = 1_000;
+
+impl Executor {
+    /// Creates the executor of `group` on its `engine`. `cluster` has this node as its only member.
+    pub(in crate::node) fn for_group(
+        &self,
+        group: &LinearGroup,
+        engine: &Arc<Engine>,
+        cluster: &Arc<Cluster>,
+    ) -> Arc<Executor> {
+        let gate = Arc::new(CommandGate::new(&group.inbox));
+        Arc::new_cyclic(|weak_self| Executor {
+            scope: Some(GroupScope {
+                spec: group.spec.clone(),
+                gate,
+                topology_lock: Default::default(),
+            }),
+            blocked: group.blocked.clone(),
+            scripting: self.scripting.for_group(engine, cluster),
+            expired_events: Arc::default(),
+            grace_periods: self.grace_periods.clone(),
+            ..Executor::build(
+                weak_self,
+                engine,
+                cluster,
+                &self.replication,
+                &self.pubsub,
+                self.request_timeout_ms,
+                &self.metrics,
+            )
+        })
+    }
+
+    /// Takes the keyspaces of a group's executor from the node's `topology`, if that is newer.
+    pub(in crate::node) fn follow_topology(&self, topology: &Topology) {
+        let _one = self.scope.as_ref().map(|scope| scope.topology_lock.lock());
+        if self.cluster.topology().epoch() < topology.epoch() {
+            self.cluster.apply_topology(topology.restricted_to(self.cluster.id()));
+        }
+    }
+
+    /// The vnodes that a transaction may lock.
+    pub(in crate::node::request) fn own_vnodes(&self) -> Range<u16> {
+        self.scope
+            .as_ref()
+            .map_or(0..self.cluster.routes.main_vnodes(), |scope| scope.spec.vnodes.clone())
+    }
+
+    /// Whether requests wait for a cold value or a long script.
+    pub(in crate::node) fn has_parked_requests(&self) -> bool {
+        !self.parked.is_idle()
+    }
+
+    /// Runs `act` at the group's time, and holds the replies and events that it produces. `None` if
+    /// the gate is closed and nothing was done.
+    pub(in crate::node::request) fn run_gated<T>(
+        &self,
+        batch: &mut Batch,
+        may_write: bool,
+        act: impl FnOnce(&mut Batch) -> T,
+    ) -> Option<T> {
+        let gate = &self.scope.as_ref()?.gate;
+        let at = match batch.held.iter().position(|(permit, _)| permit.is_for(gate)) {
+            Some(at) => at,
+            None => {
+                let permit = gate.enter()?;
+                self.engine.store.advance_time(permit.now);
+                batch.held.push((permit, HeldOutput::default()));
+                batch.held.len() - 1
+            }
+        };
+        let (permit, output) = &mut batch.held[at];
+        output.is_writing = may_write;
+        output.has_writes |= may_write;
+        let wall = mem::replace(&mut batch.now, permit.now);
+        let ready_keys = mem::take(&mut batch.ready_keys);
+        let marks = (batch.events.messages.len(), batch.events.changed.len());
+        batch.holding = Some(at);
+        let done = act(batch);
+        batch.held[at].1.is_writing = true;
+        self.serve_blocked_clients(batch);
+        batch.holding = None;
+        let output = &mut batch.held[at].1;
+        output.events.extend(batch.events.messages.drain(marks.0..));
+        output.invalidations.extend(batch.events.changed.drain(marks.1..));
+        (batch.now, batch.ready_keys) = (wall, ready_keys);
+        self.engine.store.spill_if_needed(UnixMs(0));
+        Some(done)
+    }
+
+    /// Runs a client's request. `None` if the gate is closed and nothing was done.
+    pub(super) fn execute_as_leader(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        out: &mut Reply,
+        take: &mut dyn FnMut() -> ReplyTo,
+    ) -> Option<RequestOutcome> {
+        let request =
+            &Request { quorum_override: QuorumOverride::default(), readonly: false, ..*request };
+        self.run_gated(batch, request.writes(), |batch| {
+            let mark = out.bytes.len();
+            let outcome = self.execute_whole(batch, request, out, take);
+            let RequestOutcome::Replied(status @ FwdStatus::Ok) = outcome else { return outcome };
+            batch.complete(take(), status, ReplyBytes::from_slice(&out.bytes[mark..]));
+            out.bytes.truncate(mark);
+            // Later requests of its connection run after it, here or at a later leader.
+            batch.has_run = true;
+            RequestOutcome::Pending
+        })
+    }
+
+    /// Runs a request as one step of the serial order, however many keys it has.
+    fn execute_whole(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        out: &mut Reply,
+        take: &mut dyn FnMut() -> ReplyTo,
+    ) -> RequestOutcome {
+        let parts = request.args.len() - 1;
+        match request.spec.run {
+            ExecKind::FanOut(_) => {
+                let database = [request.database.0];
+                let mut args: SmallVec<[&[u8]; 8]> = SmallVec::from_slice(request.args);
+                args.push(&database);
+                with_single_command_txn(&Request { args: &args, ..*request }, |request| {
+                    let vnode = VnodeId(self.own_vnodes().start);
+                    self.coordinate_now(batch, VnodeRequest { request, vnode }, out, take)
+                })
+            }
+            ExecKind::PerKey { stride, .. } if parts > stride && parts.is_multiple_of(stride) => {
+                self.execute_as_txn(batch, request, out, take)
+            }
+            ExecKind::PerKey { stride, .. } if parts == stride && !request.writes() => {
+                self.execute_as_txn(batch, request, out, take)
+            }
+            _ if request.spec.is_single_key_nonblocking()
+                && self.execute_single_node(batch, &mut None, request, out) =>
+            {
+                RequestOutcome::Replied(FwdStatus::Ok)
+            }
+            _ => self.execute(batch, request, out, take),
+        }
+    }
+
+    /// Sends a batch's held output, or errors in its place.
+    pub(in crate::node) fn release_held(
+        &self,
+        batch: &mut Batch,
+        output: HeldOutput,
+        outcome: Outcome,
+    ) {
+        if outcome == Outcome::Confirmed {
+            batch.events.messages.extend(output.events);
+        }
+        // An invalidation says nothing about the data.
+        batch.events.changed.extend(output.invalidations);
+        for HeldReply { reply_to, status, reply, is_write } in output.replies {
+            let (status, reply) = match outcome {
+                Outcome::Confirmed => (status, reply),
+                Outcome::Unknown if is_write => {
+                    self.metrics.uncertain.bump();
+                    (FwdStatus::Uncertain, error_reply(UNCONFIRMED))
+                }
+                Outcome::Unknown | Outcome::NoEffect => {
+                    self.metrics.tryagain.bump();
+                    (FwdStatus::NotRun, error_reply(LEADER_CHANGED))
+                }
+            };
+            batch.complete(reply_to, status, reply);
+        }
+    }
+
+    // ---- expiry ----
+
+    /// Deletes some expired keys of `vnodes`, by ordinary entries. Returns whether more are due, or
+    /// `None` if this replica does not serve.
+    pub(in crate::node) fn expire_as_leader(
+        &self,
+        batch: &mut Batch,
+        vnodes: &mut Range<u16>,
+    ) -> Option<bool> {
+        self.run_gated(batch, false, |batch| {
+            let (store, now) = (&self.engine.store, batch.now);
+            let Some(vnode) =
+                vnodes.clone().map(VnodeId).find(|vnode| store.has_expiry_due(*vnode, now))
+            else {
+                self.expired_events.sweep(now);
+                return false;
+            };
+            vnodes.start = vnode.0;
+            let keys = store.write(vnode, now, |locked| locked.take_expired(now, EXPIRED_KEYS_MAX));
+            self.load_matching(batch, vnode, &keys, |locked, key| locked.needs_load_to_expire(key));
+            let (later, actor) = (UnixMs(now.0 + EXPIRY_RETRY_MS), self.engine.actor());
+            store.write(vnode, now, |locked| {
+                for key in &keys {
+                    let at = locked.expired_at(key).filter(|_| batch.events.is_enabled());
+                    batch.records.clear();
+                    let outcome = locked.expire_key(key, later, actor, &mut batch.records.bytes);
+                    self.metrics.expired_keys.add(u64::from(outcome == ExpireOutcome::Key));
+                    match (outcome, at) {
+                        (ExpireOutcome::Nothing, _) => {}
+                        (_, None) => {
+                            batch.events.on_fields_expired(key, outcome == ExpireOutcome::Key)
+                        }
+                        (_, Some(at)) if self.expired_events.should_announce(vnode, key, at) => {
+                            batch.events.on_expired(key);
+                        }
+                        (_, Some(_)) => {}
+                    }
+                }
+            });
+            batch.held.iter_mut().for_each(|(_, output)| output.has_writes |= !keys.is_empty());
+            true
+        })
+    }
+
+    /// As follower, drops from the expiry index the keys that the leader has deleted by `now`.
+    pub(in crate::node) fn expire_as_follower(&self, now: UnixMs) {
+        let (store, later) = (&self.engine.store, UnixMs(now.0 + EXPIRY_RETRY_MS));
+        for vnode in self.own_vnodes().map(VnodeId) {
+            while store.has_expiry_due(vnode, now) {
+                store.write(vnode, now, |locked| {
+                    let keys = locked.take_expired(now, EXPIRED_KEYS_MAX);
+                    keys.iter().for_each(|key| locked.defer_expiry(key, later));
+                });
+            }
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! Requests for keys of level `linear`.
+//!
+//! ```text
+//!  request ─► its group ─┬─ this node serves ─► the group's executor ─► output held until commit
+//!                        ├─ another leads ────► forwarded
+//!                        ├─ a leader is due ──► queued, in order
+//!                        └─ none for long ────► CLUSTERDOWN
+//! ```
+//!
+//! A group has a store, a WAL and an [`Executor`] of its own, which sees a cluster of one node. So
+//! every command runs as it does on a single node, and replication streams, repair and hinted
+//! handoff never meet a group's keys.
+
+mod dispatch;
+pub(super) mod gated;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Instant;
+
+use parking_lot::RwLock;
+
+use crate::base::id::VnodeId;
+use crate::base::limits::VNODES_MAX;
+use crate::linear::replica::GroupRoute;
+use crate::node::common::blocked_clients::BlockedClients;
+use crate::node::common::held_output::{CommandGate, HeldInbox, WaitingQueue};
+use crate::ring::topology::groups::{GroupId, GroupSpec};
+
+use super::Executor;
+
+/// The request side of one group on this node, whether or not the node is a replica.
+pub(crate) struct LinearGroup {
+    pub(crate) spec: GroupSpec,
+    pub(in crate::node) inbox: Arc<HeldInbox>,
+    pub(in crate::node) queue: Arc<WaitingQueue>,
+    /// The requests blocked on its keys. The table outlives a reload of the store.
+    pub(in crate::node) blocked: Arc<BlockedClients>,
+    /// Where requests go, and the executor of the loaded store, if there is one.
+    state: RwLock<(GroupRoute, Option<Arc<Executor>>)>,
+}
+
+impl LinearGroup {
+    /// Creates a group whose requests wait. `origin` is the zero of its monotonic clock.
+    pub(in crate::node) fn new(spec: GroupSpec, origin: Instant) -> LinearGroup {
+        let (batches, wake) = Default::default();
+        LinearGroup {
+            inbox: Arc::new(HeldInbox { batches, wake, origin }),
+            queue: Arc::default(),
+            blocked: Arc::new(BlockedClients::of_group(spec.id)),
+            state: RwLock::new((GroupRoute::Wait, None)),
+            spec,
+        }
+    }
+
+    /// Where its requests go now.
+    pub(crate) fn route(&self) -> GroupRoute {
+        self.state.read().0
+    }
+
+    pub(in crate::node) fn set_route(&self, route: GroupRoute) {
+        self.state.write().0 = route;
+        self.queue.wake.notify_one();
+    }
+
+    /// The executor of the loaded store, on any replica.
+    pub(crate) fn executor(&self) -> Option<Arc<Executor>> {
+        self.state.read().1.clone()
+    }
+
+    pub(in crate::node) fn set_executor(&self, executor: Option<Arc<Executor>>) {
+        self.state.write().1 = executor;
+    }
+}
+
+/// What distinguishes the executor of a group from that of the node.
+pub(in crate::node) struct GroupScope {
+    pub(in crate::node) spec: GroupSpec,
+    pub(in crate::node) gate: Arc<CommandGate>,
+    topology_lock: parking_lot::Mutex<()>,
+}
+
+/// The groups of the cluster.
+pub(crate) struct LinearGroups {
+    all: RwLock<Vec<Arc<LinearGroup>>>,
+    is_any: AtomicBool,
+    /// A bitmap of their vnodes.
+    vnodes: [AtomicU64; VNODES_MAX as usize / 64],
+}
+
+impl Default for LinearGroups {
+    fn default() -> LinearGroups {
+        let vnodes = std::array::from_fn(|_| AtomicU64::new(0));
+        LinearGroups { all: RwLock::default(), is_any: AtomicBool::new(false), vnodes }
+    }
+}
+
+impl LinearGroups {
+    /// Whether there is a group.
+    #[inline]
+    pub(crate) fn is_any(&self) -> bool {
+        self.is_any.load(Ordering::Acquire)
+    }
+
+    /// Whether `vnode` belongs to a group.
+    #[inline]
+    pub(crate) fn contains(&self, vnode: VnodeId) -> bool {
+        let word = self.vnodes.get(vnode.index() / 64);
+        word.is_some_and(|word| word.load(Ordering::Acquire) >> (vnode.0 % 64) & 1 != 0)
+    }
+
+    /// The group of `vnode`.
+    pub(crate) fn of_vnode(&self, vnode: VnodeId) -> Option<Arc<LinearGroup>> {
+        self.contains(vnode).then(|| self.find(|spec| spec.vnodes.contains(&vnode.0)))?
+    }
+
+    pub(in crate::node) fn by_id(&self, id: GroupId) -> Option<Arc<LinearGroup>> {
+        self.find(|spec| spec.id == id)
+    }
+
+    fn find(&self, is_wanted: impl Fn(&GroupSpec) -> bool) -> Option<Arc<LinearGroup>> {
+        self.all.read().iter().find(|group| is_wanted(&group.spec)).cloned()
+    }
+
+    /// All groups, that of the default keyspace first.
+    pub(crate) fn all(&self) -> Vec<Arc<LinearGroup>> {
+        if self.is_any() { self.all.read().clone() } else { Vec::new() }
+    }
+
+    /// Replaces the groups. Call it before any request is routed to a new group's ring.
+    pub(in crate::node) fn set(&self, groups: Vec<Arc<LinearGroup>>) {
+        let mut all = self.all.write();
+        let mut words = [0; VNODES_MAX as usize / 64];
+        for vnode in groups.iter().flat_map(|group| group.spec.vnodes.clone()) {
+            words[usize::from(vnode) / 64] |= 1 << (vnode % 64);
+        }
+        self.vnodes.iter().zip(words).for_each(|(word, bits)| word.store(bits, Ordering::Release));
+        self.is_any.store(!groups.is_empty(), Ordering::Release);
+        *all = groups;
+    }
+
+    /// Why this node cannot serve the default keyspace, if that is a group.
+    pub(in crate::node) fn unready_reason(&self) -> Option<String> {
+        let group = self.of_vnode(VnodeId(0))?;
+        let is_ready = matches!(group.route(), GroupRoute::Serve | GroupRoute::Forward(_));
+        (!is_ready)
+            .then(|| "knows no leader that serves; a majority of the replicas must be up".into())
+    }
+}

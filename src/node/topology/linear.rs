@@ -1,0 +1,75 @@
+//! `KV.LINEAR`: leadership transfer, and recovery from the loss of a majority.
+
+use std::sync::Arc;
+
+use crate::command::spec::parse::is_keyword;
+use crate::node::Node;
+use crate::node::common::batch::ReplyTo;
+use crate::node::common::{Request, RequestOutcome, reply_error};
+use crate::node::linear::view::GroupView;
+use crate::resp::reply::Reply;
+
+use super::commands::with_error_code;
+
+impl Node {
+    /// Runs KV.LINEAR.
+    pub(in crate::node) fn execute_linear(
+        self: &Arc<Node>,
+        request: &Request<'_>,
+        out: &mut Reply,
+        reply_to: impl FnOnce() -> ReplyTo,
+    ) -> RequestOutcome {
+        let (is_recovery, prefix) = match request.args {
+            [_, what, prefix @ ..] if prefix.len() <= 1 => {
+                (is_keyword(what, "recover"), prefix.first())
+            }
+            _ => return reply_error(out, "ERR syntax error"),
+        };
+        let mut groups = self.linear.views();
+        groups.retain(|group| prefix.is_none_or(|prefix| group.spec.prefix == *prefix));
+        if groups.is_empty() {
+            return reply_error(out, "ERR no such keyspace of level linear, see KV.KEYSPACE LIST");
+        }
+        let (node, reply_to, protocol) = (self.clone(), reply_to(), request.protocol);
+        tokio::spawn(async move {
+            let mut reply = Reply::new(protocol);
+            let done = match is_recovery {
+                true => node.recover_groups(groups, &mut reply).await,
+                false => node.transfer_groups(groups, &mut reply).await,
+            };
+            if let Err(why) = done {
+                reply.error(with_error_code(&why));
+            }
+            node.complete_deferred(reply_to, &reply);
+        });
+        RequestOutcome::Pending
+    }
+
+    async fn transfer_groups(&self, groups: Vec<GroupView>, out: &mut Reply) -> Result<(), String> {
+        for group in groups {
+            self.linear.transfer(group.spec.id).await?;
+        }
+        out.ok();
+        Ok(())
+    }
+
+    /// Replies with each recovered group's prefix and the member whose log it continues.
+    async fn recover_groups(&self, groups: Vec<GroupView>, out: &mut Reply) -> Result<(), String> {
+        let mut recovered = Vec::new();
+        for group in groups.into_iter().filter(|group| group.leader.is_none()) {
+            let source = self.linear.recover(group.spec.id).await.map_err(|why| {
+                format!("{why} for keyspace \"{}\"", group.spec.prefix.escape_ascii())
+            })?;
+            recovered.push((group.spec.prefix, source));
+        }
+        if recovered.is_empty() {
+            return Err("there is a leader, so no majority is lost; nothing was done".to_owned());
+        }
+        out.map(recovered.len());
+        for (prefix, source) in recovered {
+            out.bulk(&prefix);
+            out.bulk(source.to_string().as_bytes());
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,204 @@
+//! The log of a `linear` group: one lane that seals divide into Raft entries. A seal's content is
+//! opaque here.
+//!
+//! Every change is also copied to the *open entry*, under the lock that orders the lane. So a seal
+//! takes exactly the changes that precede it, and never part of a command.
+//!
+//! Positions are packed ([`super::position`]).
+
+use std::io;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::BytesMut;
+
+use crate::base::id::VnodeId;
+use crate::base::wire::WireWrite;
+
+use super::buffer::LaneBuffer;
+use super::disk::DiskFile;
+use super::frame::{self, FrameKind};
+use super::lane::Lane;
+use super::position::{pack_position, unpack_position};
+use super::scan::{FrameScanner, LaneIdentity, ScanItem};
+use super::segment::SEAL;
+use super::{Log, corrupt_frame_error};
+
+/// Interval at which compaction checks the stable position.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// An item of a group's log.
+#[derive(Clone, Copy, Debug)]
+pub enum EntryItem<'a> {
+    /// A frame's kind, vnode and payload.
+    Frame(FrameKind, VnodeId, &'a [u8]),
+    /// A seal's content and end.
+    Seal(&'a [u8], u64),
+}
+
+/// A segment's number, its file, and how many of its bytes belong to a copy of the log.
+pub type SegmentPart = (u32, std::sync::Arc<dyn DiskFile>, u64);
+
+fn append_seal(buffer: &mut LaneBuffer, next_size: u32, seal: &[u8]) -> u64 {
+    buffer.append(next_size, |out| {
+        frame::append(out, FrameKind::Mark, VnodeId(0), |out| {
+            out.put_u8(SEAL);
+            out.put(seal);
+        })
+    });
+    buffer.end()
+}
+
+impl Log {
+    fn only_lane(&self) -> &Lane {
+        &self.core.lanes[0]
+    }
+
+    /// Makes this the log of a group. Call it before anything is appended.
+    pub fn enable_entries(&self) {
+        assert_eq!(self.lanes(), 1, "entries are in one order");
+        self.only_lane().buffer.lock().open_entry = Some(BytesMut::new());
+    }
+
+    pub(super) fn has_entries(&self) -> bool {
+        self.only_lane().buffer.lock().open_entry.is_some()
+    }
+
+    /// Bytes of the open entry.
+    pub fn open_entry_size(&self) -> usize {
+        self.only_lane().buffer.lock().open_entry.as_ref().map_or(0, BytesMut::len)
+    }
+
+    /// Ends the open entry. Returns its frames, with space for `spare` more bytes, and the end of
+    /// the seal.
+    pub fn seal_entry(&self, seal: &[u8], spare: usize) -> (BytesMut, u64) {
+        let lane = self.only_lane();
+        let (next_size, mut buffer) = (lane.next_size(), lane.buffer.lock());
+        let open = buffer.open_entry.get_or_insert_default();
+        let size = open.len();
+        let mut frames = std::mem::replace(open, BytesMut::with_capacity(size.min(64 << 10)));
+        let end = append_seal(&mut buffer, next_size, seal);
+        drop(buffer);
+        frames.reserve(spare);
+        (frames, end)
+    }
+
+    /// Appends a seal and returns its end, unless an entry is open.
+    pub fn seal_if_closed(&self, seal: &[u8]) -> Option<u64> {
+        let lane = self.only_lane();
+        let (next_size, mut buffer) = (lane.next_size(), lane.buffer.lock());
+        let is_closed = buffer.open_entry.as_ref().is_none_or(BytesMut::is_empty);
+        is_closed.then(|| append_seal(&mut buffer, next_size, seal))
+    }
+
+    /// The position of the next frame.
+    pub fn end_position(&self) -> u64 {
+        self.only_lane().appended()
+    }
+
+    /// Writes everything up to `position`, and with `must_sync` starts an fsync. A failed write is
+    /// retried in the background.
+    pub fn write_entries(&self, position: u64, must_sync: bool) {
+        let lane = self.only_lane();
+        if lane.write_out(&self.core.context, position, false).is_ok() && must_sync {
+            lane.sync_watermark.request_sync(position);
+        }
+    }
+
+    /// The positions up to which the log is written and durable; `None` once an fsync has failed.
+    pub fn entry_progress(&self) -> Option<(u64, u64)> {
+        let lane = self.only_lane();
+        // After a failure the durable position skips what was lost, so check for one afterwards.
+        let progress = (lane.written(), lane.sync_watermark.durable());
+        (lane.sync_watermark.failures() == 0).then_some(progress)
+    }
+
+    /// Waits until the written `position` is durable, or an fsync has failed.
+    pub async fn wait_for_sync(&self, position: u64) {
+        // The caller learns of a failure from `entry_progress`.
+        let _ = self.only_lane().sync_watermark.wait_durable(position).await;
+    }
+
+    // ---- compaction ----
+
+    /// Sets the position before which the log will never be truncated.
+    pub fn set_stable_position(&self, position: u64) {
+        self.stable.store(position, Ordering::Release);
+    }
+
+    /// Blocks until nothing appended so far can be truncated. Returns `false` if it `is_stopped`
+    /// first.
+    pub(in crate::storage) fn wait_until_stable(&self, is_stopped: impl Fn() -> bool) -> bool {
+        if !self.has_entries() {
+            return true;
+        }
+        let wanted = self.end_position();
+        while !is_stopped() {
+            if self.stable.load(Ordering::Acquire) >= wanted {
+                return true;
+            }
+            // With `everysec` nothing else hurries. A failure reloads the group, which stops this.
+            let _ = self.sync_lane(0);
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        false
+    }
+
+    // ---- reading ----
+
+    /// The position at which each segment starts, oldest first.
+    pub fn segment_starts(&self) -> Vec<u64> {
+        self.only_lane().files.read().keys().map(|number| pack_position(*number, 0)).collect()
+    }
+
+    /// Visits the seals from `position` to the end of its segment, and the frames too if
+    /// `with_frames`, until `visit` returns `false`. Returns whether it reached that end.
+    ///
+    /// # Errors
+    /// The segment was removed (`NotFound`) or is corrupt (`InvalidData`), or the disk or `visit`
+    /// fails.
+    pub fn scan_entries(
+        &self,
+        position: u64,
+        with_frames: bool,
+        mut visit: impl FnMut(EntryItem<'_>) -> io::Result<bool>,
+    ) -> io::Result<bool> {
+        let (start, lane) = (unpack_position(position), self.only_lane());
+        let (file, len) = (lane.file(start.segment)?, lane.len_of(start.segment).unwrap_or(0));
+        let read = |offset, buffer: &mut [u8]| file.read_at(offset, buffer);
+        let home = LaneIdentity { layout: self.layout, lane: 0 };
+        let mut scan = FrameScanner::new(home, len, read).starting_at(start.offset.into());
+        loop {
+            let item = match scan.next(|header| with_frames || header.kind == FrameKind::Mark)? {
+                ScanItem::End => return Ok(true),
+                ScanItem::Corrupt { range, .. } => {
+                    let offset = range.start as u32;
+                    return Err(corrupt_frame_error(super::LogPosition { offset, ..start }));
+                }
+                ScanItem::Frame { header, payload, .. } if header.kind != FrameKind::Mark => {
+                    EntryItem::Frame(header.kind, header.vnode, payload)
+                }
+                ScanItem::Frame { offset, header, payload: [SEAL, seal @ ..] } => {
+                    let end = offset + header.frame_size() as u32;
+                    EntryItem::Seal(seal, pack_position(start.segment, end))
+                }
+                ScanItem::Frame { .. } => continue,
+            };
+            if !visit(item)? {
+                return Ok(false);
+            }
+        }
+    }
+
+    /// The files that hold the log up to the written position `end`. They stay readable when
+    /// compaction removes them.
+    pub fn segments_until(&self, end: u64) -> Vec<SegmentPart> {
+        let end = unpack_position(end);
+        let files = self.only_lane().files.read();
+        let parts = files.range(..=end.segment).map(|(&number, segment)| {
+            let len = if number == end.segment { end.offset.into() } else { segment.len };
+            (number, segment.file.clone(), len)
+        });
+        parts.collect()
+    }
+}
