@@ -3,22 +3,32 @@
 # disks and membership changes, while clients write. Prints each round, and at the end the counts of
 # requests and faults. A cluster that fails keeps its logs and data, and the others go on.
 #
-#   scripts/faults.sh [SECONDS]   0, the default, runs each of the eight set-ups once
+#   scripts/faults.sh [SECONDS]          levels eventual and quorum; 0, the default, runs each of
+#                                        the eight set-ups once
+#   scripts/faults.sh linear [SECONDS]   level linear in four set-ups, also under clock jumps and
+#                                        power cuts, checked for strict serializability
 #
 #   FAULT_SEED=17                 the first seed (default: the time)
 #   FAULT_SETUP=quorum-spread-5   only set-ups whose name contains this
 #   FAULT_CLUSTERS=2              how many clusters run at once (default: 4)
+#   FAULT_SKIP=clock,power        no faults whose name contains one of these: partition, kill,
+#                                 pause, restart, disk, join, replacement, power, clock, transfer
 #   FAULT_UPGRADE_FROM=BINARY     start on that build, and upgrade node by node under load first
+#                                 (not with linear)
 #   KVORUM_BIN=BINARY             test that build instead of this tree's
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source scripts/stages.sh
 
-usage() { sed -n '2,12s/^# \{0,1\}//p' "$0"; }
+usage() { sed -n '2,18s/^# \{0,1\}//p' "$0"; }
 [[ ${1-} != --help ]] || { usage; exit; }
+test=faults::no_acknowledged_write_is_lost
+if [[ ${1-} == linear ]]; then
+  test=faults::linear::histories_are_strictly_serializable
+  shift
+fi
 [[ $# -le 1 && ${1-0} =~ ^[0-9]+$ ]] || { usage >&2; exit 2; }
 
-test=faults::no_acknowledged_write_is_lost
 require_tests "$test" --locked --test blackbox -- --exact
 FAULT_SECONDS=${1-0} FAULT_SEED=${FAULT_SEED:-$(date +%s)} \
   exec cargo test --quiet --locked --test blackbox -- --exact --nocapture "$test"

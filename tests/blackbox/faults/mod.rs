@@ -11,10 +11,12 @@
 //! checked again. The seed decides faults and requests, but not their timing.
 //!
 //! A feature that replicates anything adds its requests to [`workload`]. `scripts/faults.sh`
-//! explains the variables that make a run longer or select a set-up.
+//! explains the variables that make a run longer or select a set-up. [`linear`] holds level
+//! `linear` to its stronger promise, with the same nodes and schedule.
 
 mod check;
 mod ledger;
+mod linear;
 mod nodes;
 mod proxy;
 mod schedule;
@@ -35,8 +37,8 @@ use crate::support::bank::env_or;
 use crate::support::permits;
 
 use ledger::Ledger;
-use nodes::Nodes;
-use schedule::{Round, Schedule};
+use nodes::{Launch, Nodes};
+use schedule::{Fault, MEMBERSHIP, NETWORK, Observer, PROCESS, Round, Schedule};
 
 /// A run starts no further round after this time.
 const RUN_SECONDS: u64 = 45;
@@ -85,8 +87,16 @@ impl Totals {
 
 #[test]
 fn no_acknowledged_write_is_lost() {
+    run_setups(Setup::all(), run);
+}
+
+/// Runs the set-ups that the environment selects, several at once, and prints the totals.
+fn run_setups<S: Copy + fmt::Display + Sync>(
+    all: impl Iterator<Item = S>,
+    run: impl Fn(S, u64, &Totals) -> Result<(), String> + Sync,
+) {
     let filter = env::var("FAULT_SETUP").unwrap_or_default();
-    let setups: Vec<Setup> = Setup::all().filter(|s| s.to_string().contains(&filter)).collect();
+    let setups: Vec<S> = all.filter(|setup| setup.to_string().contains(&filter)).collect();
     assert!(!setups.is_empty(), "FAULT_SETUP={filter} selects no set-up");
     let (first_seed, seconds) = (env_or("FAULT_SEED", 0), env_or("FAULT_SECONDS", 0));
 
@@ -118,15 +128,22 @@ fn no_acknowledged_write_is_lost() {
 /// One cluster. If it fails, its logs and data directories are kept.
 fn run(setup: Setup, seed: u64, totals: &Totals) -> Result<(), String> {
     let old_program = env::var_os("FAULT_UPGRADE_FROM").map(PathBuf::from);
-    let mut nodes = Nodes::new(setup, old_program);
+    let r = if setup.is_quorum { 2 } else { 1 };
+    let flags = format!("--n 3 --r {r} --w 2 --layout {}", setup.layout());
+    let mut nodes =
+        Nodes::new(Launch { size: setup.nodes, flags, old_program, uses_machines: false });
     let mut rounds = || {
         nodes.start()?;
-        let mut schedule = Schedule::new(setup, seed);
+        nodes.await_convergence()?;
+        let kinds = schedule::unskipped(&[&NETWORK[..], &PROCESS, &MEMBERSHIP].concat());
+        // Every run begins with the commonest partition.
+        let mut schedule = Schedule::new(setup.nodes, kinds, &[Fault::Isolate], seed);
         let (start, mut ledgers) = (Instant::now(), Vec::new());
         while schedule.must_continue(&nodes) || start.elapsed().as_secs() < RUN_SECONDS {
             let round = schedule.next_round(&mut nodes);
             let name = format!("round {} ({round})", round.number);
-            let ledger = run_round(&mut nodes, &round).map_err(|why| format!("{name}: {why}"))?;
+            let ledger =
+                run_round(setup, &mut nodes, &round).map_err(|why| format!("{name}: {why}"))?;
             let counts = ledger.counts();
             println!("{setup}, seed {seed}, {name}: {counts:?}");
             round.faults.iter().for_each(|fault| totals.add(fault.name(), 1));
@@ -152,20 +169,34 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-fn run_round(nodes: &mut Nodes, round: &Round) -> Result<Ledger, String> {
-    let ledger = Ledger::new(nodes.setup, round.number, round.loses_a_disk());
+/// A round's ledger, and the coordinator that its keys had before the faults.
+struct RoundObserver<'a>(&'a Ledger, Option<usize>);
+
+impl Observer for RoundObserver<'_> {
+    fn target(&self, _: &Nodes) -> Option<usize> {
+        self.1
+    }
+
+    fn acknowledged(&self) -> u64 {
+        self.0.counts().acknowledged
+    }
+}
+
+fn run_round(setup: Setup, nodes: &mut Nodes, round: &Round) -> Result<Ledger, String> {
+    let ledger = Ledger::new(setup, round.number, round.loses_a_disk());
     let (is_over, mut rng) = (AtomicBool::new(false), Rng::with_seed(round.seed));
     thread::scope(|scope| {
         let _stop = StopOnDrop(&is_over);
         for (node, address) in nodes.client_addresses() {
             // A write at W=1 may be lost with one disk.
-            let may_use_w1 = !nodes.setup.is_quorum && !round.loses_a_disk();
+            let may_use_w1 = !setup.is_quorum && !round.loses_a_disk();
             for uses_w1 in [false, may_use_w1 && round.number % 2 == 1] {
                 let client = workload::Worker::new(&ledger, node, address, uses_w1, rng.fork());
                 scope.spawn(|| client.run(&is_over));
             }
         }
-        round.inject(nodes, &ledger)
+        let coordinator = nodes.coordinator(&ledger.key(0, "set"));
+        round.inject(nodes, &RoundObserver(&ledger, coordinator))
     })?;
     nodes.await_convergence()?;
     check::replies(&ledger)?;

@@ -1,5 +1,5 @@
 //! The processes of one run. Unlike `support::cluster` it can add and remove members without
-//! bound, puts a proxy in front of each, and can mix two builds.
+//! bound, puts a proxy in front of each, can run each on a [`Machine`], and can mix two builds.
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
@@ -8,17 +8,19 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
+use fastrand::Rng;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{SECRET, free_ports, program};
 use crate::support::divergence::{pairs, text};
+use crate::support::machine::{self, Machine};
 
 use super::proxy::{Network, Proxy};
-use super::{Setup, WITHIN, eventually};
+use super::{WITHIN, eventually};
 
 /// Few vnodes keep membership changes short.
 const VNODES: i64 = 16;
@@ -31,6 +33,7 @@ struct Node {
     /// The build that it runs, if not the one under test.
     old_program: Option<PathBuf>,
     process: Option<(Child, Proxy)>,
+    machine: Option<Machine>,
 }
 
 impl Drop for Node {
@@ -42,10 +45,26 @@ impl Drop for Node {
     }
 }
 
+/// How the nodes of a cluster are started.
+#[derive(Debug, Default)]
+pub(super) struct Launch {
+    /// Number of initial members.
+    pub(super) size: usize,
+    /// Flags of every node, separated by spaces.
+    pub(super) flags: String,
+    /// The build that the initial members start on, if not the one under test.
+    pub(super) old_program: Option<PathBuf>,
+    /// Whether each node runs on a [`Machine`], which clock jumps and power cuts need.
+    pub(super) uses_machines: bool,
+}
+
 /// The members of a cluster, and nodes that are about to join it.
 #[derive(Debug)]
 pub(super) struct Nodes {
-    pub(super) setup: Setup,
+    launch: Launch,
+    machine_library: Option<PathBuf>,
+    /// Unsynced bytes that power cuts have discarded.
+    pub(super) lost_bytes: u64,
     pub(super) network: Arc<Network>,
     nodes: BTreeMap<usize, Node>,
     last_id: usize,
@@ -55,11 +74,20 @@ pub(super) struct Nodes {
 }
 
 impl Nodes {
-    pub(super) fn new(setup: Setup, old_program: Option<PathBuf>) -> Nodes {
+    pub(super) fn new(launch: Launch) -> Nodes {
         let dir = TempDir::with_prefix("kvorum-faults-").expect("a temporary directory");
-        let (network, nodes, initial_members) = Default::default();
-        let mut new = Nodes { setup, network, nodes, last_id: 0, initial_members, dir };
-        let initial_members: Vec<usize> = (0..setup.nodes).map(|_| new.reserve()).collect();
+        let (size, old_program) = (launch.size, launch.old_program.clone());
+        let mut new = Nodes {
+            machine_library: launch.uses_machines.then(|| machine::compile_library(dir.path())),
+            launch,
+            lost_bytes: 0,
+            network: Arc::default(),
+            nodes: BTreeMap::new(),
+            last_id: 0,
+            initial_members: String::new(),
+            dir,
+        };
+        let initial_members: Vec<usize> = (0..size).map(|_| new.reserve()).collect();
         new.initial_members =
             initial_members.iter().map(|&id| new.member(id)).collect::<Vec<_>>().join(",");
         new.nodes.values_mut().for_each(|node| node.old_program.clone_from(&old_program));
@@ -68,7 +96,11 @@ impl Nodes {
 
     pub(super) fn start(&mut self) -> Result<(), String> {
         self.ids().into_iter().try_for_each(|id| self.launch(id))?;
-        self.await_convergence()
+        self.await_ready()?;
+        match self.nodes.values().flat_map(|node| &node.machine).all(Machine::has_hosted) {
+            true => Ok(()),
+            false => Err("the nodes ignore LD_PRELOAD".to_owned()),
+        }
     }
 
     /// Gives a future member its id and addresses.
@@ -76,7 +108,9 @@ impl Nodes {
         let ports = free_ports(3);
         let [clients, peers, proxy] = [0, 1, 2].map(|i| (Ipv4Addr::LOCALHOST, ports[i]).into());
         self.last_id += 1;
-        let node = Node { clients, peers, proxy, old_program: None, process: None };
+        let dir = self.dir.path().join(format!("machine-{}", self.last_id));
+        let machine = self.machine_library.as_ref().map(|library| Machine::new(library, dir));
+        let node = Node { clients, peers, proxy, old_program: None, process: None, machine };
         self.nodes.insert(self.last_id, node);
         self.last_id
     }
@@ -108,11 +142,15 @@ impl Nodes {
         self.nodes.get_mut(&id).expect("a node of this cluster")
     }
 
-    fn data_dir(&self, id: usize) -> PathBuf {
+    pub(super) fn machine(&mut self, id: usize) -> &mut Machine {
+        self.node(id).machine.as_mut().expect("the nodes run on machines")
+    }
+
+    pub(super) fn data_dir(&self, id: usize) -> PathBuf {
         self.dir.path().join(format!("node-{id}"))
     }
 
-    fn append_to(&self, name: &str) -> fs::File {
+    pub(super) fn append_to(&self, name: &str) -> fs::File {
         let path = self.dir.path().join(name);
         OpenOptions::new().create(true).append(true).open(path).expect("a log file")
     }
@@ -129,19 +167,18 @@ impl Nodes {
     /// Starts a node without waiting for it. Nodes other than the initial members join.
     pub(super) fn launch(&mut self, id: usize) -> Result<(), String> {
         self.log(&format!("start n{id}"));
-        let Node { clients, peers, proxy, old_program, .. } = &self.nodes[&id];
+        let Node { clients, peers, proxy, old_program, machine, .. } = &self.nodes[&id];
         let mut command = old_program.as_ref().map_or_else(program, Command::new);
-        let r = if self.setup.is_quorum { 2 } else { 1 };
-        let (port, peer_port, layout) = (clients.port(), peers.port(), self.setup.layout());
+        machine.iter().for_each(|machine| machine.host(&mut command));
+        let (port, peer_port, flags) = (clients.port(), peers.port(), &self.launch.flags);
         let flags = format!(
-            "server --node-id {id} --port {port} --peer-port {peer_port} --n 3 --r {r} --w 2 \
-             --layout {layout} --vnodes {VNODES}"
+            "server --node-id {id} --port {port} --peer-port {peer_port} --vnodes {VNODES} {flags}"
         );
         command.args(flags.split(' ')).args(["--secret", SECRET]);
         command.arg("--data-dir").arg(self.data_dir(id));
         let others = self.nodes.iter().filter(|(other, _)| **other != id);
         let others: Vec<String> = others.map(|(_, node)| node.clients.to_string()).collect();
-        if id <= self.setup.nodes {
+        if id <= self.launch.size {
             command.args(["--members", &self.initial_members]);
         } else {
             command.args(["--announce-peer", &proxy.to_string(), "--join", &others.join(",")]);
@@ -178,6 +215,21 @@ impl Nodes {
     pub(super) fn wipe(&self, id: usize) {
         self.log(&format!("wipe n{id}"));
         fs::remove_dir_all(self.data_dir(id)).expect("the node had a data directory");
+    }
+
+    /// Discards what a killed node had not synced.
+    pub(super) fn cut_power(&mut self, id: usize, rng: &mut Rng) {
+        let data_dir = self.data_dir(id);
+        let lost = self.machine(id).cut_power(&data_dir, rng);
+        self.log(&format!("power cut n{id}: {lost} bytes lost"));
+        self.lost_bytes += lost;
+    }
+
+    /// A field of `INFO section`. It does not wait long, because the node may be paused.
+    pub(super) fn info(&self, id: usize, section: &str, field: &str) -> Result<String, String> {
+        let client = Client::connect_within(self.nodes[&id].clients, Duration::from_millis(500));
+        let value = client.and_then(|mut client| client.info(section, field));
+        value.map_err(|error| format!("n{id}: INFO {section}: {error}"))
     }
 
     pub(super) fn connect(&self, id: usize) -> Result<Client, String> {
@@ -230,7 +282,8 @@ impl Nodes {
         self.await_state("the replicas have converged", Nodes::check_convergence)
     }
 
-    fn await_state(
+    /// Polls `check`, and fails at once if a node has exited.
+    pub(super) fn await_state(
         &mut self,
         what: &str,
         check: impl Fn(&Nodes) -> Result<(), String>,
@@ -250,7 +303,18 @@ impl Nodes {
         })
     }
 
-    fn check_convergence(&self) -> Result<(), String> {
+    /// Fails if a node has logged a panic, which need not end its process.
+    pub(super) fn check_logs(&self) -> Result<(), String> {
+        (1..=self.last_id).try_for_each(|id| {
+            let log = fs::read(self.dir.path().join(format!("node-{id}.log"))).unwrap_or_default();
+            let log = String::from_utf8_lossy(&log);
+            let panic = log.find("panicked at").map(|at| log[at..].lines().take(2));
+            panic.map_or(Ok(()), |lines| Err(format!("n{id} {}", Vec::from_iter(lines).join(" "))))
+        })
+    }
+
+    /// Every node is ready, lists all nodes as members, and knows of no change in progress.
+    pub(super) fn check_membership(&self) -> Result<(), String> {
         for id in self.ids() {
             self.request(id, "KV.READY")?;
             let status = self.request(id, "KV.CLUSTER STATUS")?.text();
@@ -258,6 +322,13 @@ impl Nodes {
             if !status.contains("change none") || !self.nodes.keys().all(is_listed) {
                 return Err(format!("n{id}: {status}"));
             }
+        }
+        Ok(())
+    }
+
+    fn check_convergence(&self) -> Result<(), String> {
+        self.check_membership()?;
+        for id in self.ids() {
             let info = text(&self.request(id, "INFO everything")?);
             for field in ["vnodes_unsettled", "streams_with_gap", "hints_keys"] {
                 let line = info.lines().find(|line| line.starts_with(&format!("{field}:")));

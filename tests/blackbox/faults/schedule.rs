@@ -1,9 +1,10 @@
 //! Which faults a round has, and how they are injected.
 //!
-//! A round has up to three faults that overlap: one of the network, one of a process, and one
-//! membership change. At most one disk is lost per round, which W=2 must survive.
+//! A round has up to four faults that overlap: one of the network, one of a process, one of the
+//! clocks, and one membership change. At most one disk is lost per round, which W=2 must survive.
 
 use std::collections::BTreeSet;
+use std::env;
 use std::fmt;
 use std::thread::sleep;
 use std::time::Duration;
@@ -11,10 +12,9 @@ use std::time::Duration;
 use fastrand::Rng;
 use rustix::process::Signal;
 
-use super::ledger::Ledger;
 use super::nodes::Nodes;
 use super::proxy::{Cut, Edge};
-use super::{Setup, WITHIN, eventually};
+use super::{WITHIN, eventually};
 
 /// How long clients write before the faults and after the heal. Like the duration of a fault these
 /// are part of the schedule: nothing is assumed to be finished afterwards.
@@ -36,8 +36,18 @@ pub(super) enum Fault {
     Bridge,
     /// One node is cut off and reconnected several times.
     Flap,
+    /// One node is cut off for longer than any request may wait.
+    Outage,
     Kill,
     KillAll,
+    /// A kill that also loses what was written but not synced.
+    PowerCut,
+    PowerCutAll,
+    /// A wall clock is set hours ahead or back, and corrected at the end of the round.
+    ClockJump,
+    ClockJumpAll,
+    /// The leader of a linear group is told to hand over.
+    Transfer,
     Pause,
     /// A clean shutdown and a start.
     Restart,
@@ -53,8 +63,14 @@ pub(super) enum Fault {
 
 use Fault::*;
 
-const NETWORK: [Fault; 5] = [Isolate, Halves, OneWay, Bridge, Flap];
-const PROCESS: [Fault; 4] = [Kill, KillAll, Pause, Restart];
+pub(super) const NETWORK: [Fault; 5] = [Isolate, Halves, OneWay, Bridge, Flap];
+pub(super) const PROCESS: [Fault; 4] = [Kill, KillAll, Pause, Restart];
+pub(super) const MEMBERSHIP: [Fault; 4] = [Wipe, Join, Remove, Replace];
+pub(super) const POWER: [Fault; 2] = [PowerCut, PowerCutAll];
+pub(super) const CLOCK: [Fault; 2] = [ClockJump, ClockJumpAll];
+
+/// How long an [`Outage`] lasts.
+pub(super) const OUTAGE: Duration = Duration::from_secs(8);
 
 impl Fault {
     pub(super) fn name(self) -> &'static str {
@@ -64,6 +80,12 @@ impl Fault {
             OneWay => "partition: one-way",
             Bridge => "partition: bridge",
             Flap => "partition: flapping",
+            Outage => "partition: long",
+            PowerCut => "power cut",
+            PowerCutAll => "power cut of all nodes",
+            ClockJump => "clock jump",
+            ClockJumpAll => "clock jump of all nodes",
+            Transfer => "leadership transfer",
             Kill => "kill",
             KillAll => "kill of all nodes",
             Pause => "pause",
@@ -77,10 +99,38 @@ impl Fault {
     }
 }
 
+/// The faults that remain of `kinds` without those that `FAULT_SKIP` names.
+pub(super) fn unskipped(kinds: &[Fault]) -> Vec<Fault> {
+    let skipped = env::var("FAULT_SKIP").unwrap_or_default();
+    let is_skipped = |fault: Fault| {
+        skipped.split(',').any(|word| !word.is_empty() && fault.name().contains(word))
+    };
+    // Joins and removals alternate, so that the cluster keeps its size.
+    let is_kept = |&fault: &Fault| match fault {
+        Join | Remove => !is_skipped(Join) && !is_skipped(Remove),
+        _ => !is_skipped(fault),
+    };
+    kinds.iter().copied().filter(is_kept).collect()
+}
+
+/// What the injection of faults needs to know about the system under test.
+pub(super) trait Observer {
+    /// The node whose faults matter most: a coordinator or a leader.
+    fn target(&self, nodes: &Nodes) -> Option<usize>;
+    /// Number of requests that were acknowledged so far.
+    fn acknowledged(&self) -> u64;
+    /// The command that makes the target hand over.
+    fn transfer_command(&self) -> String {
+        "KV.LINEAR TRANSFER".to_owned()
+    }
+}
+
 /// The rounds of one run.
 #[derive(Debug)]
 pub(super) struct Schedule {
-    setup: Setup,
+    /// Number of initial members.
+    size: usize,
+    kinds: Vec<Fault>,
     rng: Rng,
     rounds: usize,
     /// Main faults of the next rounds, so that each kind comes before any comes twice.
@@ -95,13 +145,15 @@ pub(super) struct Round {
     pub(super) faults: Vec<Fault>,
     /// The node that joins in this round.
     joiner: Option<usize>,
+    /// How far a clock jumps, if one does.
+    clock_offset_s: i64,
 }
 
 impl Schedule {
-    pub(super) fn new(setup: Setup, seed: u64) -> Schedule {
-        // Every run begins with the commonest partition.
-        let deck = vec![Isolate];
-        Schedule { setup, rng: Rng::with_seed(seed), rounds: 0, deck }
+    /// A schedule of faults of these `kinds`, which begins with those in `opening`.
+    pub(super) fn new(size: usize, kinds: Vec<Fault>, opening: &[Fault], seed: u64) -> Schedule {
+        let deck = opening.iter().rev().copied().filter(|fault| kinds.contains(fault)).collect();
+        Schedule { size, kinds, rng: Rng::with_seed(seed), rounds: 0, deck }
     }
 
     /// Whether the run is incomplete, however long it has taken.
@@ -115,33 +167,48 @@ impl Schedule {
             Some(_) => vec![Upgrade],
             None => self.draw_faults(nodes.ids().len()),
         };
-        let joiner = matches!(faults[0], Join | Replace).then(|| nodes.reserve());
-        Round { number: self.rounds, seed: self.rng.u64(..), faults, joiner }
+        let joiner = matches!(faults[..], [Join | Replace, ..]).then(|| nodes.reserve());
+        let clock_offset_s = self.rng.i64(3_600..36_000) * if self.rng.bool() { 1 } else { -1 };
+        Round { number: self.rounds, seed: self.rng.u64(..), faults, joiner, clock_offset_s }
     }
 
     fn draw_faults(&mut self, members: usize) -> Vec<Fault> {
         if self.deck.is_empty() {
-            self.deck = [&NETWORK[..], &PROCESS, &[Wipe, Join, Remove, Replace]].concat();
+            self.deck.clone_from(&self.kinds);
             self.rng.shuffle(&mut self.deck);
         }
-        let main = match self.deck.pop().expect("the deck was filled") {
-            Join | Remove if members > self.setup.nodes => Remove,
-            Join | Remove => Join,
-            other => other,
+        let main = match self.deck.pop() {
+            None => return Vec::new(),
+            Some(Outage) => return vec![Outage],
+            Some(Join | Remove) if members > self.size => Remove,
+            Some(Join | Remove) => Join,
+            Some(other) => other,
         };
         let mut faults = vec![main];
         if !NETWORK.contains(&main) && self.rng.bool() {
-            faults.extend(self.rng.choice(NETWORK));
+            faults.extend(self.draw(&NETWORK));
         }
-        if !PROCESS.contains(&main) && main != Wipe && self.rounds > 1 && self.rng.bool() {
-            faults.extend(self.rng.choice([Kill, Pause, Restart]));
+        let stops_a_process = PROCESS.contains(&main) || POWER.contains(&main) || main == Wipe;
+        if !stops_a_process && self.rounds > 1 && self.rng.bool() {
+            faults.extend(self.draw(&[Kill, Pause, Restart, PowerCut]));
+        }
+        if !CLOCK.contains(&main) && self.rng.u8(..5) == 0 {
+            faults.extend(self.draw(&CLOCK));
         }
         faults
+    }
+
+    fn draw(&mut self, among: &[Fault]) -> Option<Fault> {
+        let among: Vec<Fault> = among.iter().copied().filter(|f| self.kinds.contains(f)).collect();
+        self.rng.choice(among)
     }
 }
 
 impl fmt::Display for Round {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.faults.is_empty() {
+            return f.write_str("no fault");
+        }
         f.write_str(&self.faults.iter().map(|fault| fault.name()).collect::<Vec<_>>().join(" + "))
     }
 }
@@ -150,31 +217,36 @@ impl Round {
     /// Whether one node's data may be lost permanently. The removal of an unreachable member does
     /// not wait for it.
     pub(super) fn loses_a_disk(&self) -> bool {
-        matches!(self.faults[0], Wipe | Remove | Replace)
+        matches!(self.faults[..], [Wipe | Remove | Replace, ..])
+    }
+
+    /// Whether the clock of a linear group may step forward, which shortens TTLs. It does when a
+    /// majority of clocks jumps. It may also when one clock that was behind is corrected: with
+    /// another replica down, that clock kept the group's from making up for an election.
+    pub(super) fn may_shorten_ttls(&self) -> bool {
+        let is_held_back = self.clock_offset_s < 0 && self.faults.len() > 1;
+        self.faults.contains(&ClockJumpAll) || self.faults.contains(&ClockJump) && is_held_back
     }
 
     /// Begins the faults, lets them last, and heals them.
-    pub(super) fn inject(&self, nodes: &mut Nodes, ledger: &Ledger) -> Result<(), String> {
+    pub(super) fn inject(&self, nodes: &mut Nodes, observer: &dyn Observer) -> Result<(), String> {
         let mut rng = Rng::with_seed(self.seed);
         nodes.log(&format!("round {}: {self}", self.number));
         let mut running = nodes.ids();
         running.retain(|&id| Some(id) != self.joiner);
-        let coordinator = nodes.coordinator(&ledger.key(0, "set"));
-        // Faults of a coordinator matter most.
-        let victim = |rng: &mut Rng, running: &[usize]| {
-            let (any, prefers_coordinator) = (running[rng.usize(..running.len())], rng.bool());
-            coordinator.filter(|id| prefers_coordinator && running.contains(id)).unwrap_or(any)
-        };
         sleep(LEAD_IN);
 
         let (mut removal, mut down, mut paused, mut flapping) = (None, Vec::new(), None, None);
+        let mut skewed = Vec::new();
         for (nth, &fault) in self.faults.iter().enumerate() {
             if nth > 0 {
                 sleep(Duration::from_millis(rng.u64(..1_500)));
             }
-            let node = victim(&mut rng, &running);
+            let (any, prefers_target) = (running[rng.usize(..running.len())], rng.bool());
+            let target = prefers_target.then(|| observer.target(nodes)).flatten();
+            let node = target.filter(|id| running.contains(id)).unwrap_or(any);
             match fault {
-                Isolate | Halves | OneWay | Bridge | Flap => {
+                Isolate | Halves | OneWay | Bridge | Flap | Outage => {
                     let edges = partition(fault, node, &nodes.ids(), &mut rng);
                     let is_reset = fault != OneWay && rng.u8(..3) == 0;
                     let how = if is_reset { Cut::Reset } else { Cut::Stall };
@@ -190,9 +262,23 @@ impl Round {
                     down.push(node);
                 }
                 KillAll => {
-                    running.iter().for_each(|&id| nodes.signal(id, Signal::STOP));
-                    running.iter().try_for_each(|&id| nodes.stop(id, Signal::KILL))?;
+                    kill_together(nodes, &running)?;
                     down.clone_from(&running);
+                }
+                PowerCut | PowerCutAll => {
+                    down = if fault == PowerCut { vec![node] } else { running.clone() };
+                    cut_power(nodes, &down, &mut rng.fork())?;
+                }
+                ClockJump | ClockJumpAll => {
+                    skewed = if fault == ClockJump { vec![node] } else { nodes.ids() };
+                    set_clocks(nodes, &skewed, self.clock_offset_s);
+                }
+                Transfer => {
+                    nodes.log("transfer");
+                    eventually("the leader hands over", WITHIN, || {
+                        let leader = observer.target(nodes).ok_or("there is no leader")?;
+                        nodes.request(leader, &observer.transfer_command())
+                    })?;
                 }
                 Pause => {
                     nodes.signal(node, Signal::STOP);
@@ -228,6 +314,7 @@ impl Round {
         // The duration ranges from less than failure detection takes to more than the timeout for a
         // broken link.
         match flapping {
+            None if self.faults == [Outage] => sleep(OUTAGE),
             None => sleep(Duration::from_millis(rng.u64(700..4_500))),
             Some((edges, how)) => (0..3).for_each(|_| {
                 sleep(Duration::from_millis(rng.u64(200..1_800)));
@@ -249,18 +336,44 @@ impl Round {
         }
         nodes.log("heal");
         nodes.network.heal();
+        set_clocks(nodes, &skewed, 0);
 
         if let Some((leaver, change)) = removal {
             nodes.await_removal(leaver, &change)?;
         }
         nodes.await_ready()?;
-        let before = ledger.counts().acknowledged;
-        eventually("clients are served again", WITHIN, || match ledger.counts() {
-            counts if counts.acknowledged >= before + SERVED_MIN => Ok(()),
-            counts => Err(format!("{counts:?}")),
+        let before = observer.acknowledged();
+        nodes.await_state("clients are served again", |_| {
+            match observer.acknowledged() - before {
+                SERVED_MIN.. => Ok(()),
+                served => Err(format!("{served} requests were acknowledged")),
+            }
         })?;
         sleep(LEAD_OUT);
         Ok(())
+    }
+}
+
+/// Kills nodes so that none outlives another for long enough to notice.
+fn kill_together(nodes: &mut Nodes, ids: &[usize]) -> Result<(), String> {
+    ids.iter().for_each(|&id| nodes.signal(id, Signal::STOP));
+    ids.iter().try_for_each(|&id| nodes.stop(id, Signal::KILL))
+}
+
+/// The disks first slow down, each by another amount. Otherwise a reply that overtakes a sync would
+/// be ahead by too little to be caught.
+fn cut_power(nodes: &mut Nodes, ids: &[usize], rng: &mut Rng) -> Result<(), String> {
+    ids.iter().for_each(|&id| nodes.machine(id).set_sync_delay_ms(rng.i64(5..250)));
+    sleep(Duration::from_millis(rng.u64(200..600)));
+    kill_together(nodes, ids)?;
+    ids.iter().for_each(|&id| nodes.cut_power(id, &mut rng.fork()));
+    Ok(())
+}
+
+fn set_clocks(nodes: &mut Nodes, ids: &[usize], offset_s: i64) {
+    for &id in ids {
+        nodes.log(&format!("clock of n{id}, and so its log: {offset_s:+} s"));
+        nodes.machine(id).set_clock_offset_s(offset_s);
     }
 }
 

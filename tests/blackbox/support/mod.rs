@@ -11,6 +11,7 @@ pub(crate) mod filler;
 pub(crate) mod linearizable;
 pub(crate) mod links;
 pub(crate) mod load;
+pub(crate) mod machine;
 pub(crate) mod permits;
 pub(crate) mod poll;
 pub(crate) mod pubsub_load;

@@ -1,0 +1,224 @@
+//! The history of a run: every request, when it was sent and answered, and what it did.
+//!
+//! A request touches the keys of one *key set*. Strict serializability is local (Herlihy and Wing,
+//! 1990), so each key set is checked on its own. Clients move on to a fresh one after a few hundred
+//! requests, which keeps the cost of checking linear in the length of a run.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use crate::faults::ledger::Outcome;
+
+/// Acknowledged requests after which a key set is replaced.
+const KEY_SET_REQUESTS: usize = 400;
+
+/// The index of a key in its key set.
+pub(super) type Key = usize;
+
+/// A value, list element, queue item or lock token. No two requests of a run write the same one,
+/// except to counters.
+pub(super) type Version = u64;
+
+/// The version of a key that does not exist.
+pub(super) const ABSENT: Version = 0;
+
+/// The keys of a queue's key set: the queue, and the list that items are moved to.
+pub(super) const QUEUE: Key = 0;
+pub(super) const MOVED: Key = 1;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Workload {
+    Registers,
+    /// One register with large values, which become cold and make the log grow.
+    Blob,
+    Bank,
+    Counter,
+    Lists,
+    Lock,
+    Queue,
+}
+
+impl Workload {
+    /// Number of keys in a key set.
+    pub(super) fn keys(self) -> usize {
+        match self {
+            Workload::Blob | Workload::Counter | Workload::Lock => 1,
+            Workload::Queue => 2,
+            Workload::Registers | Workload::Lists => 3,
+            Workload::Bank => 4,
+        }
+    }
+}
+
+/// An account's version is a unique number times this, plus its balance.
+pub(super) const BALANCE_LIMIT: u64 = 1_000;
+
+/// The balance of an account that does not exist yet.
+pub(super) const OPENING_BALANCE: u64 = 100;
+
+pub(super) fn balance(version: Version) -> u64 {
+    if version == ABSENT { OPENING_BALANCE } else { version % BALANCE_LIMIT }
+}
+
+/// One part of a request. Results are `None` unless the request was acknowledged.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Step {
+    Read(Key, Version),
+    Write(Key, Version),
+    /// Adds one to a counter, and returns the sum.
+    Increment(Option<u64>),
+    /// Appends to a list, and returns its length.
+    Append(Key, Version, Option<usize>),
+    ReadList(Key, Vec<Version>),
+    /// Takes a free lock with this token, for at least this long.
+    Acquire(Version, Duration),
+    /// Frees a lock if it has this token, and returns whether it had.
+    Release(Version, Option<bool>),
+    Push(Version),
+    /// Takes the oldest item off a queue, and returns it or [`ABSENT`].
+    Pop(Option<Version>),
+    /// Like `Pop`, and adds the item to the list [`MOVED`].
+    Move(Option<Version>),
+}
+
+impl Step {
+    /// Whether it changes anything, or may.
+    pub(super) fn is_write(&self) -> bool {
+        use Step::*;
+        !matches!(
+            self,
+            Read(..)
+                | ReadList(..)
+                | Release(_, Some(false))
+                | Pop(Some(ABSENT))
+                | Move(Some(ABSENT))
+        )
+    }
+}
+
+/// One atomic request: a command, a transaction or a script.
+#[derive(Clone, Debug)]
+pub(super) struct Op {
+    pub(super) node: usize,
+    pub(super) connection: u64,
+    /// Times since the run began: before the request was sent, and after its reply was read.
+    pub(super) sent: Duration,
+    pub(super) answered: Duration,
+    pub(super) outcome: Outcome,
+    /// What it did. If it was not acknowledged, what it would have done.
+    pub(super) steps: Vec<Step>,
+    /// The request and its reply, for reports.
+    pub(super) text: String,
+}
+
+impl Op {
+    pub(super) fn is_acknowledged(&self) -> bool {
+        self.outcome == Outcome::Acknowledged
+    }
+}
+
+impl fmt::Display for Op {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Op { node, connection, text, .. } = self;
+        let [sent, answered] = [self.sent, self.answered].map(|time| time.as_secs_f64());
+        write!(f, "[{sent:.4} s, {answered:.4} s] n{node} connection {connection}: {text}")
+    }
+}
+
+/// Identifies a key set.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct KeySet {
+    pub(super) workload: Workload,
+    number: usize,
+}
+
+/// The prefix of all checked keys.
+pub(super) const PREFIX: &str = "linear:";
+
+impl KeySet {
+    pub(super) fn key(self, key: Key) -> String {
+        format!("{self}:{key}")
+    }
+}
+
+impl fmt::Display for KeySet {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{PREFIX}{:?}{}", self.workload, self.number)
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Entries {
+    /// The requests of one connection are in the order in which they were sent.
+    pub(super) ops: BTreeMap<KeySet, Vec<Op>>,
+    /// The key sets in use, by workload and slot, with their counts of acknowledged requests.
+    open: BTreeMap<(Workload, usize), (KeySet, usize)>,
+    /// Replies that are wrong whatever else happened, and requests that hung.
+    pub(super) violations: Vec<String>,
+    /// By kind of request, how many reads were answered and how many writes changed something.
+    pub(super) successes: BTreeMap<&'static str, u64>,
+    pub(super) acknowledged: u64,
+    pub(super) rejected: u64,
+    pub(super) uncertain: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct History {
+    start: Instant,
+    last_unique: AtomicU64,
+    entries: Mutex<Entries>,
+}
+
+impl History {
+    pub(super) fn new() -> History {
+        History { start: Instant::now(), last_unique: AtomicU64::new(0), entries: Mutex::default() }
+    }
+
+    pub(super) fn now(&self) -> Duration {
+        self.start.elapsed()
+    }
+
+    /// A positive number that no other call returns.
+    pub(super) fn unique(&self) -> u64 {
+        self.last_unique.fetch_add(1, Ordering::SeqCst) + 1
+    }
+
+    pub(super) fn entries(&self) -> MutexGuard<'_, Entries> {
+        self.entries.lock().expect("no client panics")
+    }
+
+    /// The key set that clients now use in this slot of a workload.
+    pub(super) fn key_set(&self, workload: Workload, slot: usize) -> KeySet {
+        let entries = &mut *self.entries();
+        match entries.open.get(&(workload, slot)) {
+            Some(&(set, count)) if count < KEY_SET_REQUESTS => set,
+            _ => {
+                let set = KeySet { workload, number: entries.ops.len() };
+                entries.ops.insert(set, Vec::new());
+                entries.open.insert((workload, slot), (set, 0));
+                set
+            }
+        }
+    }
+
+    /// Gives the next round fresh keys. Blobs stay, because only overwriting leads to compaction.
+    pub(super) fn close_key_sets(&self) {
+        self.entries().open.retain(|&(workload, _), _| workload == Workload::Blob);
+    }
+
+    pub(super) fn record(&self, set: KeySet, op: Op) {
+        let entries = &mut *self.entries();
+        match op.outcome {
+            Outcome::Acknowledged => entries.acknowledged += 1,
+            Outcome::Rejected => entries.rejected += 1,
+            Outcome::Uncertain => entries.uncertain += 1,
+        }
+        if let Some((_, count)) = entries.open.values_mut().find(|(open, _)| *open == set) {
+            *count += usize::from(op.is_acknowledged());
+        }
+        entries.ops.entry(set).or_default().push(op);
+    }
+}
