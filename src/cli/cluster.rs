@@ -9,6 +9,7 @@ use crate::resp::value::RespValue;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use super::client::{Client, node_address, node_args};
+use super::recover::{recover_command, run_recover};
 
 /// Interval between status polls, and between retries.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -85,6 +86,7 @@ pub(crate) fn cluster_command() -> Command {
                     ),
                 ),
         )
+        .subcommand(recover_command())
         .subcommand(
             Command::new("status")
                 .about("Show the members and the progress of a running change")
@@ -95,6 +97,9 @@ pub(crate) fn cluster_command() -> Command {
 /// Runs `kvorum cluster`.
 pub(crate) fn run_cluster(flags: &ArgMatches) -> ExitCode {
     let (what, flags) = flags.subcommand().expect("one is required");
+    if what == "recover" {
+        return run_recover(flags);
+    }
     let (host, port) = node_address(flags);
     let changes = flags.try_get_many::<String>("change").ok().flatten().into_iter().flatten();
     let is_set =

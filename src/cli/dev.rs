@@ -49,9 +49,10 @@ const AFTER_HELP: &str =
 skipped. Ctrl-C stops all nodes. Without --data-dir their data is then deleted; with it, the same
 command with the same --nodes restarts the cluster with its data.
 
-Example:
+Examples:
 
-  kvorum dev --nodes 5 --n 3 --r 2 --w 2";
+  kvorum dev --nodes 5 --n 3 --r 2 --w 2
+  kvorum dev --level linear";
 
 /// Name of the secret's file in the cluster's data directory.
 const SECRET_FILE: &str = "secret";
@@ -73,6 +74,12 @@ pub(crate) fn dev_command() -> Command {
             nodes,
             port,
             arg("data-dir", "DIR", "Keep the data here [default: a temporary directory]"),
+            arg("level", "LEVEL", "The consistency level: eventual, quorum or linear"),
+            arg(
+                "linear-fsync",
+                "WHEN",
+                "With --level linear: always or everysec [default: always]",
+            ),
             arg("n", "COUNT", "N, the replication factor [default: 3]"),
             arg("r", "COUNT", "R, the read quorum [default: 1]"),
             arg("w", "COUNT", "W, the write quorum [default: 2]"),
@@ -200,7 +207,7 @@ fn settings(flags: &ArgMatches, ports: &[u16], dir: &Path) -> Result<Vec<Setting
             ("cluster", "dev".to_owned()),
             ("log", log.to_owned()),
         ];
-        for name in ["n", "r", "w"] {
+        for name in ["level", "linear-fsync", "n", "r", "w"] {
             pairs.extend(flags.get_one::<String>(name).map(|text| (name, text.clone())));
         }
         Settings::read(&SettingSources::of(pairs))
@@ -357,16 +364,17 @@ async fn wait_until_ready(settings: &[Settings]) {
     }
 }
 
-/// Whether a node sees every member up. A node that only answers PING may not be connected to its
-/// peers yet, and would reject the first write.
+/// Whether a node sees every member up, and a leader in each linear group. A node that only answers
+/// PING may not be connected to its peers yet, and would reject the first write.
 async fn sees_all_up(port: u16) -> bool {
     let ask = async {
         let mut stream = BufReader::new(TcpStream::connect(("127.0.0.1", port)).await?);
-        stream.write_all(b"INFO replication\r\n").await?;
+        stream.write_all(b"INFO replication linear\r\nQUIT\r\n").await?;
         let mut lines = stream.lines();
-        // The text ends with a line break, and the reply with another.
-        while let Some(line) = lines.next_line().await?.filter(|line| !line.is_empty()) {
-            if line.starts_with("member_") && !line.contains(":state=up,") {
+        while let Some(line) = lines.next_line().await? {
+            if line.starts_with("member_") && !line.contains(":state=up,")
+                || line.starts_with("linear_group") && line.contains(",leader=none,")
+            {
                 return Ok(false);
             }
         }

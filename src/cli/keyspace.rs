@@ -1,5 +1,5 @@
-//! `kvorum keyspace`: creates, drops and lists keyspaces, which are key prefixes with their own N,
-//! R, W or layout.
+//! `kvorum keyspace`: creates, drops and lists keyspaces, which are key prefixes with their own
+//! consistency level, N, R, W or layout.
 
 use std::fmt::Write;
 use std::process::ExitCode;
@@ -14,17 +14,24 @@ use super::client::{Client, node_address, node_args};
 const AFTER_HELP: &str = "Use LEVEL quorum for keys that must never be read stale, LEVEL eventual for keys that must \
      stay available during a network partition, or R 2 W 2 for explicit quorums. N 1 or N 5 sets \
      another replication factor. LAYOUT together lets one transaction or script use any of the \
-     keys, however many nodes there are. N and LAYOUT need a prefix that has no keys yet. The \
-     client password is read from KVORUM_REQUIREPASS.";
+     keys, however many nodes there are. N and LAYOUT need a prefix that has no keys yet.\n\n\
+     LEVEL linear makes every command on the keys strictly serializable, by Raft: for locks, \
+     counters and queues. It needs a majority of its N replicas, takes no R or W, and needs a \
+     prefix that has no keys yet. FSYNC always, the default, syncs a write on a majority before \
+     it is acknowledged. FSYNC everysec is faster, but the keyspace stops if a majority loses \
+     power together (see kvorum cluster recover). Example:\n\n  \
+     kvorum keyspace create lock: LEVEL linear N 3 FSYNC always\n\n\
+     The client password is read from KVORUM_REQUIREPASS.";
 
 /// The command-line definition of `kvorum keyspace`.
 pub(crate) fn keyspace_command() -> Command {
     let word = |name, value, help| Arg::new(name).value_name(value).required(true).help(help);
     let prefix = || word("prefix", "PREFIX", "The key prefix");
     let options =
-        word("option", "OPTION", "Consistency level, N, R, W or layout; see below").num_args(1..);
+        word("option", "OPTION", "LEVEL, N, R, W, LAYOUT or FSYNC, each with a value; see below")
+            .num_args(1..);
     Command::new("keyspace")
-        .about("Give a key prefix its own N, R, W or layout")
+        .about("Give a key prefix its own consistency level, N, R, W or layout")
         .after_help(AFTER_HELP)
         .subcommand_required(true)
         .arg_required_else_help(true)
@@ -37,7 +44,7 @@ pub(crate) fn keyspace_command() -> Command {
         )
         .subcommand(
             Command::new("drop")
-                .about("Drop a keyspace; its keys stay. One with its own N or layout must be empty")
+                .about("Drop a keyspace; its keys stay. One with its own N or layout, or of level linear, must be empty")
                 .arg(prefix()),
         )
         .subcommand(

@@ -20,6 +20,7 @@ mod keyspace;
 mod log;
 mod ports;
 mod pre_join;
+mod recover;
 mod repair;
 mod serve;
 mod status;

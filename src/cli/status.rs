@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  KV.STATUS ──▶ one row per member ──▶ a table, or JSON      exit 0: all members are up
-//!      └───────▶ no reply, or a member is not up              exit 1
+//!      └───────▶ no reply, a member is not up, or no leader   exit 1
 //! ```
 
 use std::io::{self, IsTerminal, Write};
@@ -30,7 +30,14 @@ const AFTER_HELP: &str = "Columns:
   last exchange  when anti-entropy last compared this node with the member
   clock          how far the member's clock is ahead of this node's
 
-Exit code 0 if every member is up, 1 if not or if the node does not answer. The client password is read from KVORUM_REQUIREPASS.";
+A second table lists the keyspaces of level linear, if there are any:
+  role           the part that the asked node has in the keyspace's Raft group
+  lag            entries by which that node is behind the leader; on the leader, the slowest replica
+
+Exit code 0 if every member is up and every linear keyspace has a leader, 1 if not or if the node does not answer. The client password is read from KVORUM_REQUIREPASS.";
+
+/// The field of KV.STATUS that lists the groups of level `linear`.
+const GROUPS: &str = "linear-groups";
 
 /// The command-line definition of `kvorum status`.
 pub(crate) fn status_command() -> Command {
@@ -56,15 +63,15 @@ pub(crate) fn run_status(flags: &ArgMatches) -> ExitCode {
     let every = flags.get_one("watch").map(|seconds| Duration::from_secs(*seconds));
     let show = if flags.get_flag("json") { json } else { table };
     loop {
-        let shown = members(host, port).map(|members| (show(&members), all_up(&members)));
+        let shown = members(host, port).map(|members| (show(&members), is_healthy(&members)));
         let code = match &shown {
-            Ok((text, all_up)) => {
+            Ok((text, is_healthy)) => {
                 let clear = every.is_some() && io::stdout().is_terminal();
                 let clear = if clear { "\x1b[2J\x1b[H" } else { "" };
                 if writeln!(io::stdout(), "{clear}{text}").is_err() {
                     return ExitCode::FAILURE;
                 }
-                if *all_up { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+                if *is_healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE }
             }
             Err(why) => {
                 eprintln!("kvorum: {host}:{port}: {why}");
@@ -104,6 +111,16 @@ fn field<'a>(member: &'a MemberFields, name: &str) -> &'a RespValue {
 
 fn all_up(members: &[MemberFields]) -> bool {
     members.iter().all(|member| field(member, "state").as_bytes() == Some(b"up"))
+}
+
+/// The fields of each group of level `linear`, as the asked node sees it.
+fn groups(members: &[MemberFields]) -> Vec<MemberFields> {
+    members.iter().flat_map(|member| read(field(member, GROUPS)).unwrap_or_default()).collect()
+}
+
+fn is_healthy(members: &[MemberFields]) -> bool {
+    let has_leader = |group: &MemberFields| field(group, "leader").as_bytes().is_some();
+    all_up(members) && groups(members).iter().all(has_leader)
 }
 
 /// Formats a value; an unknown one is a dash.
@@ -203,7 +220,35 @@ fn table(members: &[MemberFields]) -> String {
             (text(field(member, "node")), [usage.used, usage.limit].map(format_bytes));
         Some(format!("\nhighest {what} use: {node}, {used} of {limit}"))
     });
-    table.to_string() + &fullest.chain(waits).chain(tombstones).collect::<String>()
+    let groups = groups(members);
+    let groups = (!groups.is_empty()).then(|| format!("\n{}", group_table(&groups)));
+    let rest = groups.into_iter().chain(fullest).chain(waits).chain(tombstones);
+    table.to_string() + &rest.collect::<String>()
+}
+
+fn group_table(groups: &[MemberFields]) -> Table {
+    let mut table = Table::new();
+    table.load_style(UTF8_BORDERS_ONLY);
+    table.set_header(["linear keyspace", "leader", "term", "committed", "lag", "role", "voters"]);
+    for column in table.column_iter_mut().skip(2).take(3) {
+        column.set_cell_alignment(CellAlignment::Right);
+    }
+    for group in groups {
+        let plain = |name| text(field(group, name));
+        let prefix = field(group, "prefix").as_bytes().filter(|prefix| !prefix.is_empty());
+        let is_amnesiac = *field(group, "amnesiac") == RespValue::Integer(1);
+        let voters = field(group, "voters").as_items().unwrap_or_default();
+        table.add_row([
+            prefix.map_or("(default)".to_owned(), |prefix| prefix.escape_ascii().to_string()),
+            field(group, "leader").as_bytes().map_or("none".to_owned(), |_| plain("leader")),
+            plain("term"),
+            plain("commit-index"),
+            plain("lag"),
+            plain("role") + if is_amnesiac { " (amnesiac)" } else { "" },
+            voters.iter().map(text).collect::<Vec<_>>().join(" "),
+        ]);
+    }
+    table
 }
 
 /// A member's memory or disk usage, if it reports a limit.
@@ -233,6 +278,8 @@ fn object(member: &MemberFields) -> String {
         let value = match value {
             // RESP2 has no floating-point type, so this number arrives as text.
             value if name == "phi" => text(value),
+            // It has no maps either.
+            value if name == GROUPS => json(&read(value).unwrap_or_default()),
             value => json_value(value).to_string(),
         };
         format!("{}:{value}", Value::from(name.as_str()))

@@ -3,10 +3,12 @@
 //! Each node has its own failure detector, so two nodes may disagree about a third. Showing that is
 //! the command's purpose.
 
+use crate::base::id::NodeId;
 use crate::membership::heartbeat::GossipReport;
 use crate::membership::usage::MemberUsage;
 use crate::node::cluster::members::state_name;
 use crate::node::common::clock;
+use crate::node::linear::view::GroupView;
 use crate::node::status::MemberStatus;
 use crate::resp::reply::Reply;
 use crate::resp::value::{self, RespValue};
@@ -21,6 +23,7 @@ pub(in crate::server) fn run(server: &Server, out: &mut Reply) {
     let clients_at = server.node.cluster.client_addresses();
     let (waits_for, declared_dead) =
         (server.node.repair.unready_reason(), server.node.repair.given_up());
+    let groups = server.node.linear.views();
     let rows = server.node.member_statuses().into_iter().filter_map(|status| {
         let member = topology.member(status.node)?;
         let since = |at: crate::base::time::UnixMs| now.0.saturating_sub(at.0);
@@ -37,6 +40,10 @@ pub(in crate::server) fn run(server: &Server, out: &mut Reply) {
                 remembers.map_or(RespValue::Null, |what| RespValue::bulk(what.to_string()));
             fields.push((RespValue::bulk("remembers"), remembers));
             fields.push((RespValue::bulk("given-up"), flag(declared_dead.contains(&status.node))));
+            if status.is_me && !groups.is_empty() {
+                let groups = RespValue::array(groups.iter().map(group_map));
+                fields.push((RespValue::bulk("linear-groups"), groups));
+            }
         }
         Some(row)
     });
@@ -107,6 +114,21 @@ fn member_map(address: Address, status: &MemberStatus, exchanged_ms: Option<u64>
         ("memory-limit", full(|usage| usage.memory.limit)),
         ("disk-used", full(|usage| usage.disk.used)),
         ("disk-limit", full(|usage| usage.disk.limit)),
+    ];
+    RespValue::Map(rows.map(|(name, value)| (RespValue::bulk(name), value)).into())
+}
+
+fn group_map(group: &GroupView) -> RespValue {
+    let name = |node: &NodeId| RespValue::bulk(node.to_string());
+    let rows = [
+        ("prefix", RespValue::bulk(group.spec.prefix.clone())),
+        ("role", RespValue::bulk(group.role)),
+        ("leader", group.leader.as_ref().map_or(RespValue::Null, name)),
+        ("term", integer(group.term.0)),
+        ("commit-index", integer(group.commit.0)),
+        ("lag", integer(group.lag)),
+        ("amnesiac", flag(group.has_amnesia)),
+        ("voters", RespValue::array(group.voters.iter().map(name))),
     ];
     RespValue::Map(rows.map(|(name, value)| (RespValue::bulk(name), value)).into())
 }
