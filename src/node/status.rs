@@ -8,6 +8,7 @@ use crate::membership::gossip::{GossipView, MemberState};
 use crate::membership::heartbeat::GossipReport;
 use crate::membership::usage::{MemberUsage, ResourceUsage, fullest};
 use crate::peer::stream::ReplicationLag;
+use crate::ring::contract::ConsistencyLevel;
 
 use super::Node;
 
@@ -52,6 +53,14 @@ impl Node {
     pub(super) fn own_report(&self) -> GossipReport {
         let own = self.cluster.own_report(self.cluster.is_quorum_eligible(&self.engine));
         GossipReport { fullness: Some(self.engine.usage()), ..own }
+    }
+
+    /// The consistency level in effect for the default keyspace.
+    pub fn default_level(&self) -> ConsistencyLevel {
+        match self.cluster.is_default_linear() {
+            true => ConsistencyLevel::Linear,
+            false => self.cluster.quorum().level(),
+        }
     }
 
     /// All members as this node sees them, in the order of their ids.

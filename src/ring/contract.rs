@@ -234,7 +234,10 @@ pub(crate) const fn majority(copies: u8) -> u8 {
 
 impl fmt::Display for Contract {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "N={} R={} W={} ({})", self.n, self.r, self.w, self.level())
+        match self.linear_fsync() {
+            Some(fsync) => write!(f, "N={} FSYNC={} (linear)", self.n, fsync.name()),
+            None => write!(f, "N={} R={} W={} ({})", self.n, self.r, self.w, self.level()),
+        }
     }
 }
 

@@ -33,6 +33,12 @@ impl Engine {
         self.attached.read().clone()
     }
 
+    /// Bytes that count against `maxmemory`, in all stores.
+    pub(super) fn total_used(&self) -> u64 {
+        let of_groups: usize = self.attached().iter().map(|group| group.store.used()).sum();
+        (self.store.used() + of_groups) as u64
+    }
+
     /// Divides `maxmemory` among the stores, and tells each how much of the process's memory the
     /// others do not account for.
     pub(super) fn share_memory(&self) {

@@ -194,8 +194,20 @@ impl Engine {
         (0..self.store.vnode_count()).map(VnodeId)
     }
 
-    /// Memory statistics.
+    /// Memory statistics of the node's store and those of its groups.
     pub fn memory(&self) -> MemoryStats {
+        let mut all = MemoryStats { peak: self.update_peak(), ..self.own_memory() };
+        for group in self.attached().iter().map(|group| group.own_memory()) {
+            all.used += group.used;
+            all.blocks += group.blocks;
+            all.tables += group.tables;
+            all.hot_keys += group.hot_keys;
+            all.cold_keys += group.cold_keys;
+        }
+        all
+    }
+
+    fn own_memory(&self) -> MemoryStats {
         let (blocks, tables) = (self.store.memory() as u64, self.store.table_memory() as u64);
         let used = blocks + tables;
         let counts = self.vnodes().map(|vnode| self.store.counts(vnode));
@@ -204,7 +216,7 @@ impl Engine {
         });
         MemoryStats {
             used,
-            peak: self.update_peak(),
+            peak: used,
             blocks,
             tables,
             budget: self.budget.load(Ordering::Relaxed),
@@ -215,12 +227,30 @@ impl Engine {
 
     /// Samples the memory in use and returns the peak.
     fn update_peak(&self) -> u64 {
-        let used = self.store.used() as u64;
+        let used = self.total_used();
         self.peak.fetch_max(used, Ordering::Relaxed).max(used)
     }
 
-    /// WAL statistics.
+    /// Statistics of the node's WAL and those of its groups. Replay, the fsync policy and the lanes
+    /// are those of the former.
     pub fn persistence(&self) -> PersistenceStats {
+        let mut all = self.own_persistence();
+        for group in self.attached().iter().map(|group| group.own_persistence()) {
+            all.last_write_error = all.last_write_error.or(group.last_write_error);
+            all.last_sync_error = all.last_sync_error.or(group.last_sync_error);
+            all.compaction_error = all.compaction_error.or(group.compaction_error);
+            all.pending_bytes += group.pending_bytes;
+            all.unsynced_bytes += group.unsynced_bytes;
+            all.syncs += group.syncs;
+            all.syncs_delayed += group.syncs_delayed;
+            all.log_bytes += group.log_bytes;
+            all.live_bytes += group.live_bytes;
+            all.segments += group.segments;
+        }
+        all
+    }
+
+    fn own_persistence(&self) -> PersistenceStats {
         let (rewrite, snapshot) = (self.rewrite.stats(), self.snapshot.stats());
         let loading = self.loading();
         let Some(log) = &self.log else {

@@ -66,7 +66,7 @@ impl Engine {
     pub(in crate::node) fn measure_usage(&self) {
         let memory = match self.budget.load(Ordering::Relaxed) {
             0 => ResourceUsage { used: resident_bytes(), limit: memory_limit() },
-            limit => ResourceUsage { used: self.store.used() as u64, limit },
+            limit => ResourceUsage { used: self.total_used(), limit },
         };
         let disk = self.log.as_ref().map_or(ResourceUsage::default(), |log| disk_usage(log.dir()));
         *self.usage.lock() = MemberUsage { memory, disk };

@@ -74,7 +74,11 @@ impl RepairService {
             pending.on_data_loss(|_| Some(LossExtent::Anything), out)
         });
         self.cluster.update_local_state(&self.engine);
-        info!("new data directory at level quorum; serving starts after a sync with the replicas");
+        let (level, when) = match self.cluster.is_default_linear() {
+            true => ("linear", "when the group has a leader; a new cluster needs all members up"),
+            false => ("quorum", "after a sync with the replicas"),
+        };
+        info!("new data directory at level {level}; serving starts {when}");
         Ok(())
     }
 

@@ -164,7 +164,9 @@ fn visit_keys(server: &Server, session: &Session, slot: Slot, mut visit: impl Fn
     let topology = server.node.cluster.topology();
     let ring_vnodes = topology.keyspace_rings().iter().map(|ring| ring.vnode_at(slot));
     for vnode in ring_vnodes.chain([topology.vnode_of(slot)]) {
-        server.node.engine.store().read(vnode, session.batch.now(), |keys| {
+        let executor = &server.node.executor;
+        let now = executor.read_time_of(vnode, session.batch.now());
+        executor.engine_of(vnode).store().read(vnode, now, |keys| {
             keys.scan(0..1 << 16, |key, _| {
                 if slot_of(key) == slot
                     && let Some(name) = session.database.name(key)

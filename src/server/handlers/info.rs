@@ -429,7 +429,8 @@ fn write_persistence(server: &Server, text: &mut InfoWriter) {
     text.field("aof_buffer_length", log.pending_bytes);
     text.field("aof_pending_bio_fsync", log.syncs);
     text.field("aof_delayed_fsync", log.syncs_delayed);
-    text.field("log_fsync", log.fsync.name());
+    let fsync = node.cluster.topology().contract().linear_fsync().unwrap_or(log.fsync);
+    text.field("log_fsync", fsync.name());
     text.field("log_lanes", log.lanes);
     text.field("log_segments", log.segments);
     text.field("log_live_bytes", log.live_bytes);
@@ -492,7 +493,7 @@ fn write_quorum(server: &Server, text: &mut InfoWriter) {
     text.field("n", quorum.n);
     text.field("r", quorum.r);
     text.field("w", quorum.w);
-    text.field("level", quorum.level());
+    text.field("level", node.default_level());
     let contracts = node.cluster.contracts();
     if contracts.len() > 1 {
         let contracts: Vec<String> = contracts.iter().map(ToString::to_string).collect();
@@ -514,8 +515,8 @@ fn write_quorum(server: &Server, text: &mut InfoWriter) {
             format_args!("prefix=\"{prefix}\",level={level},n={n},r={r},w={w},state={state}"),
         );
     }
-    let coordinated =
-        all_vnodes(server).filter(|&v| node.cluster.coordinator(v) == Some(node.cluster.id()));
+    let coordinated = all_vnodes(server)
+        .filter(|&v| node.executor.leader_or_coordinator(v) == Some(node.cluster.id()));
     text.field("vnodes", topology.main_vnodes());
     text.field("vnodes_of_keyspaces", topology.vnodes() - topology.main_vnodes());
     text.field("vnodes_held", topology.vnodes_of(node.cluster.id()).count());
@@ -636,7 +637,7 @@ fn seconds(since: Instant) -> u64 {
 pub(in crate::server) fn keys_by_database(server: &Server) -> BTreeMap<Database, KeyCounts> {
     let mut all: BTreeMap<Database, KeyCounts> = BTreeMap::new();
     for vnode in server.node.cluster.topology().vnodes_of(server.node.cluster.id()) {
-        for (database, keys) in server.node.engine.store().databases(vnode) {
+        for (database, keys) in server.node.executor.engine_of(vnode).store().databases(vnode) {
             let sum = all.entry(database).or_default();
             (sum.live, sum.expiring) = (sum.live + keys.live, sum.expiring + keys.expiring);
         }

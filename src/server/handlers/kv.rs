@@ -113,7 +113,7 @@ fn write_quorum(server: &Server, overrides: QuorumOverride, out: &mut Reply) {
         out.integer(i64::from(count));
     }
     out.bulk(b"level");
-    out.bulk(quorum.level().name().as_bytes());
+    out.bulk(server.node.default_level().name().as_bytes());
     for (name, count) in [("asked-r", overrides.r), ("asked-w", overrides.w)] {
         out.bulk(name.as_bytes());
         match count {

@@ -13,6 +13,7 @@
 
 mod dispatch;
 pub(super) mod gated;
+mod placement;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -1,0 +1,33 @@
+//! Where a vnode is stored and served, whether or not it belongs to a group. For reports.
+
+use std::sync::Arc;
+
+use crate::base::id::{NodeId, VnodeId};
+use crate::base::time::UnixMs;
+use crate::linear::replica::GroupRoute;
+use crate::node::engine::Engine;
+use crate::node::request::Executor;
+
+impl Executor {
+    /// The engine with this node's keys of `vnode`: that of its group, if a replica is loaded.
+    pub(crate) fn engine_of(&self, vnode: VnodeId) -> Arc<Engine> {
+        let of_group = self.groups.of_vnode(vnode).and_then(|group| group.executor());
+        of_group.map_or_else(|| self.engine.clone(), |executor| executor.engine.clone())
+    }
+
+    /// The time at which to read that engine. A group's store raises it to the group clock, so that
+    /// this node's clock hides no key.
+    pub(crate) fn read_time_of(&self, vnode: VnodeId, now: UnixMs) -> UnixMs {
+        if self.groups.contains(vnode) { UnixMs(0) } else { now }
+    }
+
+    /// The node that runs the commands for `vnode`: its coordinator, or its group's leader.
+    pub(crate) fn leader_or_coordinator(&self, vnode: VnodeId) -> Option<NodeId> {
+        match self.groups.of_vnode(vnode).map(|group| group.route()) {
+            None => self.cluster.coordinator(vnode),
+            Some(GroupRoute::Serve) => Some(self.cluster.id()),
+            Some(GroupRoute::Forward(leader)) => Some(leader),
+            Some(GroupRoute::Wait | GroupRoute::Down) => None,
+        }
+    }
+}
