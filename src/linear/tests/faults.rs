@@ -38,6 +38,7 @@ pub(super) enum Fault {
     /// Takes a backup of the disk, or restarts from it.
     Restore,
     FailedSync,
+    FailedAppend,
     ClockJump,
     /// All wall clocks go back, and the leader changes.
     ClocksBack,
@@ -71,6 +72,7 @@ impl Fault {
             Corrupt,
             Restore,
             FailedSync,
+            FailedAppend,
             ClockJump,
             ClocksBack,
             Election,
@@ -181,6 +183,7 @@ impl Cluster {
                 self.has_lost_data |= !self.profile.must_sync;
                 self.nodes[at].process().is_sync_doomed = true;
             }
+            Fault::FailedAppend => self.nodes[at].lane.is_append_doomed = true,
             Fault::ClockJump if is_wild => {
                 self.nodes[at].wall_error = self.rng.below(600) as i64 - 300;
             }

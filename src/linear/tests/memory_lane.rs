@@ -115,6 +115,8 @@ pub(super) struct MemoryLane {
     /// Batches that have started and are not held yet.
     pub(super) running: usize,
     pub(super) parked: usize,
+    /// The next entry of the leader is applied, but fails before its seal.
+    pub(super) is_append_doomed: bool,
     open: BytesMut,
     /// For the invariants: each new entry's predecessor, its seal, and the data after it.
     pub(super) sealed: Vec<(LogId, Rc<Seal>, Store)>,
@@ -180,6 +182,6 @@ impl Lane for MemoryLane {
             self.store.apply(frame);
             self.files.push(Record::Frame(frame));
         }
-        Some(self.end_entry(seal))
+        (!self.is_append_doomed).then(|| self.end_entry(seal))
     }
 }

@@ -258,3 +258,13 @@ fn transfer_waits_until_the_successor_has_the_whole_log() {
     assert!(group.members.iter().all(|raft| raft.leader() == Some(NODES[2])));
     assert_eq!(group.member(NODES[2]).committed(), LogIndex(4));
 }
+
+#[test]
+fn follower_that_waits_for_stored_entries_gets_heartbeats() {
+    let mut group = Group::new(Some(NODES[2]));
+    group.drive(LEADER, |raft, _, out| raft.compact(LogIndex(2), Bytes::new(), out));
+    group.silent = None;
+    (0..10).for_each(|_| group.heartbeat());
+    assert_eq!(group.member(NODES[2]).leader(), Some(LEADER));
+    assert_eq!(group.traffic[2].messages, 10);
+}
