@@ -240,7 +240,7 @@ impl Run {
         if self.setup.scope == Scope::Keyspace {
             self.nodes.await_convergence()?;
             let create = format!("KV.KEYSPACE CREATE {PREFIX} LEVEL linear N {}", self.setup.n);
-            self.nodes.request(1, &create)?;
+            eventually("the keyspace is created", WITHIN, || self.nodes.request(1, &create))?;
         }
         self.await_health()?;
         self.load_library()
