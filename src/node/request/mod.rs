@@ -212,7 +212,13 @@ impl Executor {
             // Prefetch only the table slot, during routing; following it to the block now would
             // stall.
             [(vnode, hash)] => self.engine.store.prefetch_slot(vnode, hash),
-            _ => self.engine.store.prefetch(&targets, writes),
+            _ => self
+                .serving_leader()
+                .as_deref()
+                .unwrap_or(self)
+                .engine
+                .store
+                .prefetch(&targets, writes),
         }
         slots
     }

@@ -9,6 +9,8 @@
 //! Each begins with [`Session::admit_fast_path`], and returns how many requests it has run. If
 //! that is none, the first one takes the general path.
 
+use smallvec::SmallVec;
+
 use crate::base::id::Slot;
 use crate::base::limits::KEY_SIZE_MAX;
 use crate::command::key::database::is_stored_verbatim;
@@ -146,6 +148,58 @@ impl Session {
         for mark in errors {
             self.record_error(server, args, &out.bytes[mark..]);
         }
+        run
+    }
+
+    /// On the leader of a default keyspace of level `linear`, runs the first request if it is a
+    /// single-key command, and the following ones with the same command. `slots` holds the slots of
+    /// their first arguments.
+    pub(in crate::server) fn dispatch_leader_run(
+        &mut self,
+        server: &Server,
+        requests: &[(Arguments<'_>, usize)],
+        slots: &[Slot],
+        out: &mut Reply,
+    ) -> usize {
+        let [(first, _), ..] = requests else { return 0 };
+        let Some(leader) = server.node.executor.serving_leader() else { return 0 };
+        let spec = match self.admit_fast_path(server, first) {
+            Some(spec) if spec.is_single_key_nonblocking() && self.order.is_empty() => spec,
+            _ => return 0,
+        };
+        let placement = server.node.cluster.key_placement();
+        let is_alike = |(args, _): &(&[&[u8]], Slot)| {
+            is_same(args[0], first[0])
+                && spec.accepts_arg_count(args.len())
+                && is_stored_verbatim(self.database, args[1], placement)
+        };
+        let all = requests.iter().zip(slots).map(|((args, _), &slot)| (&args[..], slot));
+        let limit = if self.measures_each() { 1 } else { requests.len() };
+        let alike: SmallVec<[_; 32]> = all.take(limit).take_while(is_alike).collect();
+        let request = self.request(spec, first, Some(slots[0]));
+        let (batch, full, mut errors) = (&mut self.batch, self.write_at, Vec::new());
+        out.protocol = self.protocol;
+        let run = leader.submit_leader_run(
+            batch,
+            &request,
+            &alike,
+            full,
+            out,
+            &self.replies,
+            &mut errors,
+        );
+        if run == 0 {
+            return 0;
+        }
+        (self.last_command, self.timer.ran) = (spec.name, Some(spec));
+        errors.iter().for_each(|error| self.record_error(server, first, error));
+        let writes = spec.flags.has(Flag::Write);
+        if writes {
+            self.record_w(server, &request);
+        }
+        let expected = if writes { ExpectedReply::Write } else { ExpectedReply::Read };
+        (0..run).for_each(|_| self.track_pending(Submitted::Pending, expected));
+        self.window.account(requests[..run].iter().map(|(_, length)| length).sum());
         run
     }
 

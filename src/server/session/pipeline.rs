@@ -13,7 +13,7 @@ use bytes::{Buf, BytesMut};
 use smallvec::SmallVec;
 use tracing::warn;
 
-use crate::base::id::Slot;
+use crate::base::id::{Slot, VnodeId};
 use crate::command::spec::flags::Flag;
 use crate::command::table::resolve;
 use crate::resp::reply::Reply;
@@ -191,7 +191,10 @@ impl Session {
                     if stopped.is_some() {
                         break;
                     }
-                    run = self.dispatch_same_key(server, left, &slots[at..], out);
+                    run = match server.node.executor.groups.contains(VnodeId(0)) {
+                        true => self.dispatch_leader_run(server, left, &slots[at..], out),
+                        false => self.dispatch_same_key(server, left, &slots[at..], out),
+                    };
                 }
                 if run == 0 && may_group {
                     run = self.dispatch_write_group(server, left, &slots[at..], out);

@@ -69,6 +69,14 @@ impl LinearGroup {
         self.state.read().1.clone()
     }
 
+    /// That executor, if this node is the leader and no request waits.
+    pub(in crate::node) fn serving_executor(&self) -> Option<Arc<Executor>> {
+        match &*self.state.read() {
+            (GroupRoute::Serve, executor) if !self.queue.is_active() => executor.clone(),
+            _ => None,
+        }
+    }
+
     pub(in crate::node) fn set_executor(&self, executor: Option<Arc<Executor>>) {
         self.state.write().1 = executor;
     }
