@@ -1,4 +1,5 @@
-//! `kvorum log`: inspects and verifies the write-ahead log in a data directory.
+//! `kvorum log`: inspects and verifies the write-ahead logs in a data directory: the node's own,
+//! then one for each `linear` group.
 //!
 //! Both commands only read and take no locks, so they also work while a node is running.
 
@@ -9,7 +10,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use crate::base::size::format_thousands;
-use crate::storage::load::inspect::{LogInspector, SegmentStats, VerifyReport};
+use crate::storage::load::inspect::{LogInspector, ProgressFn, SegmentStats, VerifyReport};
 use crate::storage::load::{CorruptRange, TornTail};
 use crate::storage::log::scan::AffectedVnodes;
 use clap::{Arg, ArgAction, ArgMatches, Command};
@@ -23,7 +24,7 @@ const AFTER_INSPECT: &str = "Live frames are those that a restart still needs: e
      to be merged into it. All others are dead and are removed when their segment is compacted. \
      The command needs about 60 bytes of memory for each key of a lane.";
 
-const AFTER_VERIFY: &str = "Checks every frame's checksum, decodes every record and decompresses every compressed value. An unfinished write that a crash left at the end of a lane is not damage: the next start truncates it.
+const AFTER_VERIFY: &str = "Checks every frame's checksum, decodes every record and decompresses every compressed value. An unfinished write that a crash left at the end of a lane is not damage: the next start truncates it. The logs of linear keyspaces are checked too, each with a report of its own.
 
 Exit code: 0 if nothing is damaged, 1 if something is, 2 if the log cannot be read at all.";
 
@@ -77,21 +78,45 @@ struct LogReport {
 }
 
 fn inspect(dir: &Path, json: bool) -> io::Result<LogReport> {
-    let dir = LogInspector::open(dir)?;
-    let mut progress = ProgressPrinter::new();
-    let all = dir.inspect(&mut |done, total| progress.update(done, total))?;
-    progress.finish();
-    let text = if json { inspect_json(&dir, &all) } else { inspect_text(&dir, &all) };
-    Ok(LogReport { text, damaged: false })
+    report_all(dir, json, |log, on_progress| {
+        let all = log.inspect(on_progress)?;
+        let text = if json { inspect_json(log, &all) } else { inspect_text(log, &all) };
+        Ok(LogReport { text, damaged: false })
+    })
 }
 
 fn verify(dir: &Path, json: bool) -> io::Result<LogReport> {
-    let dir = LogInspector::open(dir)?;
-    let mut progress = ProgressPrinter::new();
-    let verdict = dir.verify(&mut |done, total| progress.update(done, total))?;
-    progress.finish();
-    let text = if json { verify_json(&dir, &verdict) } else { verify_text(&dir, &verdict) };
-    Ok(LogReport { text, damaged: !verdict.corruptions.is_empty() })
+    report_all(dir, json, |log, on_progress| {
+        let verdict = log.verify(on_progress)?;
+        let text = if json { verify_json(log, &verdict) } else { verify_text(log, &verdict) };
+        Ok(LogReport { text, damaged: !verdict.corruptions.is_empty() })
+    })
+}
+
+/// Joins the reports of a directory's logs. In JSON those of the groups are the field `linear`.
+fn report_all(
+    dir: &Path,
+    json: bool,
+    report: impl Fn(&LogInspector, ProgressFn<'_>) -> io::Result<LogReport>,
+) -> io::Result<LogReport> {
+    let report = |log: &LogInspector| {
+        let mut progress = ProgressPrinter::new();
+        let report = report(log, &mut |done, total| progress.update(done, total));
+        progress.finish();
+        report
+    };
+    let mut all = report(&LogInspector::open(dir)?)?;
+    let groups = LogInspector::open_groups(dir)?;
+    let groups = groups.iter().map(report).collect::<io::Result<Vec<_>>>()?;
+    all.damaged |= groups.iter().any(|group| group.damaged);
+    if !json {
+        groups.iter().for_each(|group| all.text += &format!("\n{}", group.text));
+    } else if !groups.is_empty() {
+        all.text.truncate(all.text.len() - "}\n".len());
+        let groups = json_list(&groups, |group| group.text.trim_end().to_owned());
+        let _ = writeln!(all.text, ",\"linear\":{groups}}}");
+    }
+    Ok(all)
 }
 
 /// Prints the progress of long work to standard error.

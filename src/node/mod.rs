@@ -267,9 +267,7 @@ impl Node {
             if tick.is_multiple_of(STATS_EVERY_TICKS) {
                 self.engine.update_maintenance_metrics();
                 self.engine.measure_usage();
-                if self.engine.should_shrink_log() {
-                    self.begin_rewrite();
-                }
+                self.shrink_idle_logs();
                 self.replication.send_keepalives(&self.engine);
                 self.repair.poll_readiness();
                 self.persist_moved_members();

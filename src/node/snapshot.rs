@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use super::Node;
 use super::common::clock::now;
+use super::engine::Engine;
 use super::engine::jobs::JobGuard;
 
 /// A snapshot that has been reserved but not written yet.
@@ -21,7 +22,7 @@ impl PendingSnapshot {
     pub fn run(self, dir: PathBuf, done: impl FnOnce(io::Result<()>) + Send + 'static) {
         let PendingSnapshot { node, guard } = self;
         tokio::task::spawn_blocking(move || {
-            let outcome = node.engine.take_snapshot(&dir);
+            let outcome = node.engine.take_snapshot(&dir, |part| node.linear.add_to_snapshot(part));
             match &outcome {
                 Ok(()) => tracing::info!(folder = %dir.display(), "snapshot written"),
                 Err(error) => tracing::error!(%error, "snapshot failed"),
@@ -39,12 +40,42 @@ impl Node {
         Some(PendingSnapshot { node: self.clone(), guard })
     }
 
-    /// Starts a full WAL compaction on a blocking thread. Returns `false` if one is in progress.
+    /// Starts a full compaction of the node's WAL and those of its groups, on a blocking thread.
+    /// Returns `false` if one is in progress.
     pub fn begin_rewrite(self: &Arc<Node>) -> bool {
+        self.begin_rewrite_of(self.engines().collect())
+    }
+
+    /// Compacts the WALs that are idle and mostly dead. Call periodically.
+    pub(super) fn shrink_idle_logs(self: &Arc<Node>) {
+        if self.engine.rewrite.stats().running_since.is_none() {
+            let idle: Vec<_> = self.engines().filter(|one| one.should_shrink_log()).collect();
+            if !idle.is_empty() {
+                self.begin_rewrite_of(idle);
+            }
+        }
+    }
+
+    /// The node's engine, then those of its loaded groups.
+    fn engines(&self) -> impl Iterator<Item = Arc<Engine>> {
+        let groups = self.engine.attached().into_iter().filter(|group| !group.is_loading());
+        [self.engine.clone()].into_iter().chain(groups)
+    }
+
+    fn begin_rewrite_of(self: &Arc<Node>, engines: Vec<Arc<Engine>>) -> bool {
         let Some(guard) = self.engine.rewrite.begin(now()) else { return false };
         let node = self.clone();
         tokio::task::spawn_blocking(move || {
-            let outcome = node.engine.rewrite_log();
+            let rewrite = |engine: Arc<Engine>| match engine.rewrite_log() {
+                // The group was reloaded or dropped meanwhile, which is no failure of the disk.
+                Err(_)
+                    if !Arc::ptr_eq(&engine, &node.engine) && !node.engine.is_attached(&engine) =>
+                {
+                    Ok(())
+                }
+                outcome => outcome,
+            };
+            let outcome = engines.into_iter().map(rewrite).fold(Ok(()), Result::and);
             if let Err(error) = &outcome {
                 tracing::error!(%error, "WAL compaction failed");
             }

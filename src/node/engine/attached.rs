@@ -5,10 +5,12 @@
 //! larger ones spill.
 
 use std::io::{self, ErrorKind};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use crate::base::time::UnixMs;
+use crate::storage::compaction::snapshot::snapshot_group_log;
 use crate::storage::load::recover;
 use crate::storage::node_state::LastShutdown;
 
@@ -31,6 +33,18 @@ impl Engine {
     /// The engines of the groups.
     pub(crate) fn attached(&self) -> Vec<Arc<Engine>> {
         self.attached.read().clone()
+    }
+
+    /// Whether the engine of a group is still in use. It is detached before its WAL is changed for a
+    /// reload.
+    pub(in crate::node) fn is_attached(&self, group: &Arc<Engine>) -> bool {
+        self.attached.read().iter().any(|other| Arc::ptr_eq(other, group))
+    }
+
+    /// Writes the WAL of this group to the new directory `into`. Blocks on the disk.
+    pub(in crate::node) fn snapshot_group(&self, into: &Path) -> io::Result<()> {
+        let log = self.log.as_ref().expect("a group has a WAL");
+        snapshot_group_log(log, self.maintenance.compaction(), into)
     }
 
     /// Bytes that count against `maxmemory`, in all stores.

@@ -27,7 +27,7 @@ pub struct JobStats {
 pub(in crate::node) struct BackgroundJob(Mutex<JobStats>);
 
 impl BackgroundJob {
-    pub(super) fn stats(&self) -> JobStats {
+    pub(in crate::node) fn stats(&self) -> JobStats {
         *self.0.lock()
     }
 

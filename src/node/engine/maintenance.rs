@@ -237,13 +237,19 @@ impl Engine {
     }
 
     /// Hard-links the current WAL into `dir`, from which a node can start. An earlier snapshot
-    /// there is replaced once the new one is complete. Blocks on the disk.
-    pub(in crate::node) fn take_snapshot(&self, dir: &Path) -> io::Result<()> {
+    /// there is replaced once the new one is complete, with what `add_groups` writes into it. Blocks
+    /// on the disk.
+    pub(in crate::node) fn take_snapshot(
+        &self,
+        dir: &Path,
+        add_groups: impl FnOnce(&Path) -> io::Result<()>,
+    ) -> io::Result<()> {
         let Some(log) = &self.log else {
             return Err(io::Error::other("this node keeps no log"));
         };
         let compaction = self.maintenance.compaction();
-        let made = replace_snapshot(log, compaction, &self.node_state.state_file(), dir)?;
+        let made =
+            replace_snapshot(log, compaction, &self.node_state.state_file(), dir, add_groups)?;
         let (segments, megabytes) = (made.segments, made.bytes / 1_000_000);
         info!(segments, megabytes, copied = made.copied, "snapshot linked");
         Ok(())

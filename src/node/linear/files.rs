@@ -25,10 +25,7 @@ use crate::node::common::clock;
 use crate::raft::log::Term;
 use crate::raft::state_machine::HardState;
 use crate::ring::topology::groups::GroupId;
-use crate::storage::node_state::{machine_boot_id, replace};
-
-/// The directory of all groups, within the data directory.
-pub(crate) const GROUPS_DIR: &str = "linear";
+use crate::storage::node_state::{GROUPS_DIR, machine_boot_id, replace};
 
 const MAGIC: &[u8] = b"KVGROUP";
 const FORMAT: u16 = 1;
@@ -90,6 +87,11 @@ impl GroupFiles {
 
     pub(super) fn log_dir(&self) -> PathBuf {
         self.dir.join("log")
+    }
+
+    /// Whether there is a WAL, or a copy that is about to become it.
+    pub(super) fn has_log(&self) -> bool {
+        self.dir.join("copy").exists() || self.log_dir().exists()
     }
 
     fn create(&self) -> io::Result<()> {
@@ -178,6 +180,20 @@ impl GroupFiles {
     pub(super) fn has_log_aside(&self) -> bool {
         let mut entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
         entries.any(|entry| entry.file_name().to_string_lossy().starts_with(SET_ASIDE))
+    }
+
+    /// Writes this group of a snapshot: its WAL by `write_log`, and its state.
+    /// A replica that starts from it has lost its later entries and votes, so it is amnesiac.
+    pub(super) fn write_snapshot(
+        &self,
+        original: &GroupFiles,
+        write_log: impl FnOnce(&Path) -> io::Result<()>,
+    ) -> io::Result<()> {
+        self.remove_all()?;
+        self.create()?;
+        write_log(&self.log_dir())?;
+        // Read last, so that no entry has a later term.
+        self.write_state(ReplicaState { has_amnesia: true, ..original.read_state()? }, false)
     }
 
     /// Removes everything, for a group that was dropped.

@@ -6,6 +6,7 @@ mod catch_up;
 mod driver;
 pub(crate) mod files;
 mod link;
+mod snapshot;
 mod store;
 mod stored;
 mod upkeep;

@@ -7,6 +7,7 @@
 //!                    0000000008.seg   new: marks all before as durable, records its length
 //! TARGET/life                         unclean, incomplete, boot number far ahead
 //! TARGET/topology, group              the topology and the metadata Raft state
+//! TARGET/linear/<group>/              the WAL of each `linear` group: see `snapshot_group_log`
 //! ```
 //!
 //! Sealed segments never change, so a hard link is as good as a copy: no fork, no copying, and
@@ -38,6 +39,7 @@ use crate::base::id::{Boot, VnodeId};
 use crate::storage::load::key_file::key_file_name;
 use crate::storage::log::disk::copy;
 use crate::storage::log::frame::{self, FrameKind};
+use crate::storage::log::position::unpack_position;
 use crate::storage::log::segment::{durable_mark, lane_dir, length_mark, segment_name};
 use crate::storage::log::{Log, SegmentInfo};
 use crate::storage::node_state;
@@ -64,7 +66,8 @@ pub struct SnapshotSummary {
 }
 
 /// Takes a snapshot into `target`, which must not exist; its parent directory is created. `state`
-/// is the node's current state. Blocks on disk I/O.
+/// is the node's current state, and `add_groups` writes the `linear` groups into the unfinished
+/// snapshot. Blocks on disk I/O.
 ///
 /// # Errors
 /// `AlreadyExists`, or a WAL or disk error. The target is not created.
@@ -73,6 +76,7 @@ pub fn snapshot(
     compaction: &CompactionHandle,
     state: &NodeStateFile,
     target: &Path,
+    add_groups: impl FnOnce(&Path) -> io::Result<()>,
 ) -> io::Result<SnapshotSummary> {
     let began = Instant::now();
     let parent = parent_of(target);
@@ -86,6 +90,7 @@ pub fn snapshot(
         fs::remove_dir_all(&part)?;
     }
     let mut summary = link_segments(log, compaction, &part)?;
+    add_groups(&part)?;
     topology_file::copy(parent_of(log.dir()), &part)?;
     node_state::write(&part, &restored_state(state))?;
     fs::rename(&part, target)?;
@@ -110,6 +115,7 @@ pub fn replace_snapshot(
     compaction: &CompactionHandle,
     state: &NodeStateFile,
     target: &Path,
+    add_groups: impl FnOnce(&Path) -> io::Result<()>,
 ) -> io::Result<SnapshotSummary> {
     let (fresh, old) = (with_suffix(target, ".new"), with_suffix(target, ".old"));
     if !target.exists()
@@ -122,7 +128,7 @@ pub fn replace_snapshot(
             fs::remove_dir_all(left)?;
         }
     }
-    let summary = snapshot(log, compaction, state, &fresh)?;
+    let summary = snapshot(log, compaction, state, &fresh, add_groups)?;
     if target.exists() {
         fs::rename(target, &old)?;
     }
@@ -132,6 +138,32 @@ pub fn replace_snapshot(
         fs::remove_dir_all(&old)?;
     }
     Ok(summary)
+}
+
+/// Writes the WAL of a `linear` group, as far as it has been appended, to the new directory `into`.
+///
+/// Raft may still truncate that WAL after its stable position, and a replica that starts from the
+/// snapshot truncates it after the last seal. Neither may change a shared file, so the segments from
+/// the stable position on are copied, not linked.
+///
+/// # Errors
+/// A WAL or disk error.
+pub fn snapshot_group_log(log: &Log, compaction: &CompactionHandle, into: &Path) -> io::Result<()> {
+    let (disk, dir) = (&**log.disk(), into.join(lane_dir(0)));
+    let _stay = compaction.pause_removals();
+    let (stable, end) = (unpack_position(log.stable_position()), log.end_position());
+    log.sync().map_err(io::Error::other)?;
+    disk.create_dir(&dir)?;
+    for (number, file, len) in log.segments_until(end) {
+        if number < stable.segment {
+            link_or_copy(log, 0, number, &dir)?;
+        } else {
+            let read = |offset, buffer: &mut [u8]| file.read_at(offset, buffer);
+            copy(disk, read, &dir.join(segment_name(number)), len)?;
+        }
+    }
+    disk.sync_dir(&dir)?;
+    disk.sync_dir(into)
 }
 
 /// `target` with `suffix` appended to its name.

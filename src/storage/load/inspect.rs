@@ -130,6 +130,25 @@ impl LogInspector {
         Ok(LogInspector { log, in_use, layout, last_shutdown, segments })
     }
 
+    /// Opens the logs of the data directory's `linear` groups, in the order of their numbers.
+    ///
+    /// # Errors
+    /// One cannot be read, or was written by another program version.
+    pub fn open_groups(dir: &Path) -> io::Result<Vec<LogInspector>> {
+        let groups = dir.join(node_state::GROUPS_DIR);
+        let mut numbers: Vec<u64> = match groups.is_dir() {
+            true => names(&groups)?.iter().filter_map(|name| name.parse().ok()).collect(),
+            false => Vec::new(),
+        };
+        numbers.sort_unstable();
+        let in_use = node_state::is_in_use(dir);
+        let dirs = numbers.into_iter().map(|number| groups.join(number.to_string()));
+        // A member without a replica has no log.
+        dirs.filter(|group| group.join("log").is_dir())
+            .map(|group| Ok(LogInspector { in_use, ..LogInspector::open(&group)? }))
+            .collect()
+    }
+
     /// Bytes of all segments.
     pub fn bytes(&self) -> u64 {
         self.segments.iter().map(|segment| segment.len).sum()

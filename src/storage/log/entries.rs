@@ -60,7 +60,8 @@ impl Log {
         self.only_lane().buffer.lock().open_entry = Some(BytesMut::new());
     }
 
-    pub(super) fn has_entries(&self) -> bool {
+    /// Whether this is the log of a group.
+    pub(in crate::storage) fn has_entries(&self) -> bool {
         self.only_lane().buffer.lock().open_entry.is_some()
     }
 
@@ -126,6 +127,10 @@ impl Log {
         self.stable.store(position, Ordering::Release);
     }
 
+    pub(in crate::storage) fn stable_position(&self) -> u64 {
+        self.stable.load(Ordering::Acquire)
+    }
+
     /// Blocks until nothing appended so far can be truncated. Returns `false` if it `is_stopped`
     /// first.
     pub(in crate::storage) fn wait_until_stable(&self, is_stopped: impl Fn() -> bool) -> bool {
@@ -134,7 +139,7 @@ impl Log {
         }
         let wanted = self.end_position();
         while !is_stopped() {
-            if self.stable.load(Ordering::Acquire) >= wanted {
+            if self.stable_position() >= wanted {
                 return true;
             }
             // With `everysec` nothing else hurries. A failure reloads the group, which stops this.

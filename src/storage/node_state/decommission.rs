@@ -10,8 +10,8 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use super::{
-    FILE, GROUP, TOGETHER, lock, peer_addresses, peer_incarnations, peer_keys, topology_file,
-    with_path,
+    FILE, GROUP, GROUPS_DIR, TOGETHER, lock, peer_addresses, peer_incarnations, peer_keys,
+    topology_file, with_path,
 };
 
 /// Reads the persisted state of the metadata Raft group; see
@@ -66,6 +66,7 @@ pub fn wipe(dir: &Path) -> io::Result<()> {
         ignore_not_found(fs::remove_file(dir.join(name)))?;
     }
     ignore_not_found(fs::remove_dir_all(dir.join("log")))?;
+    ignore_not_found(fs::remove_dir_all(dir.join(GROUPS_DIR)))?;
     File::open(dir)?.sync_all()?;
     ignore_not_found(fs::remove_file(dir.join(GROUP)))?;
     ignore_not_found(fs::remove_file(dir.join(LEFT)))
@@ -119,7 +120,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
         wipe(dir.path()).unwrap();
-        for name in ["log/lane-00", "snapshot"] {
+        for name in ["log/lane-00", "linear/0/log/lane-00", "snapshot"] {
             fs::create_dir_all(path(name)).unwrap();
         }
         for name in

@@ -47,6 +47,9 @@ use state_file::{NodeStateFile, format, parse};
 
 const FILE: &str = "life";
 
+/// The directory of the `linear` groups, each of which has a numbered directory in it.
+pub(crate) const GROUPS_DIR: &str = "linear";
+
 /// An empty file whose presence says that the layout `together` is required.
 const TOGETHER: &str = "together";
 const GROUP: &str = "group";

@@ -48,7 +48,7 @@ fn node_state_file() -> NodeStateFile {
 }
 
 fn take_snapshot(rig: &StoreFixture, target: &Path) -> io::Result<SnapshotSummary> {
-    snapshot(&rig.log, &rig.shared, &node_state_file(), target)
+    snapshot(&rig.log, &rig.shared, &node_state_file(), target, |_| Ok(()))
 }
 
 fn reopened(target: &Path) -> StoreFixture {
@@ -196,7 +196,8 @@ fn old_snapshot_is_removed_only_after_new_one_exists() {
     write_large_values(&rig, 5, 20);
     let target = dir.path().join("snapshot");
     let named = |ending: &str| dir.path().join(format!("snapshot{ending}"));
-    let replace = || replace_snapshot(&rig.log, &rig.shared, &node_state_file(), &target);
+    let replace =
+        || replace_snapshot(&rig.log, &rig.shared, &node_state_file(), &target, |_| Ok(()));
     replace().unwrap();
     let before = rig.state();
     let in_the_way = named(".new.part");
