@@ -117,6 +117,11 @@ pub trait KeyReader {
         false
     }
 
+    /// Whether a key may have siblings. At level `linear` it may not.
+    fn allows_siblings(&self) -> bool {
+        true
+    }
+
     /// The signer for context tokens.
     fn token_signer(&self) -> TokenSigner {
         TokenSigner::new(HashSeed(0))

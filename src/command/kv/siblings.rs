@@ -92,9 +92,20 @@ pub fn clock(call: &mut CommandContext<'_, '_>) {
     call.reply.bulk(entry.context().to_string().as_bytes());
 }
 
+/// Rejects a write by context token to a key of level `linear`.
+fn check_level<'a>(call: &CommandContext<'a, '_>) -> Result<(), CommandError<'a>> {
+    match call.views.allows_siblings() {
+        true => Ok(()),
+        false => Err(CommandError::Custom(
+            "ERR keys of level linear have no siblings: use SET or DEL, with WATCH if needed",
+        )),
+    }
+}
+
 /// `KV.SET key value [CONTEXT token] [NX | XX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`.
 pub fn set(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
+        check_level(call)?;
         let (key, value) = (call.args[1], call.args[2]);
         let options = Options::parse(&call.args[3..], OptionsDialect::KvSet)?;
         let expire = options.expire(call.now, "kv.set")?;
@@ -116,6 +127,7 @@ pub fn set(call: &mut CommandContext<'_, '_>) {
 /// `KV.DEL key CONTEXT token`: replies 1 if a value was removed.
 pub fn del(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
+        check_level(call)?;
         let (key, token) = (call.args[1], call.args[3]);
         if !is_keyword(call.args[2], "CONTEXT") {
             return Err(CommandError::Syntax);

@@ -107,6 +107,10 @@ impl<V: KeyReader> KeyReader for CountingViews<'_, V> {
         found
     }
 
+    fn allows_siblings(&self) -> bool {
+        self.views.allows_siblings()
+    }
+
     fn token_signer(&self) -> TokenSigner {
         self.views.token_signer()
     }

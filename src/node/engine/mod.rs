@@ -356,9 +356,10 @@ impl Engine {
         self.log.as_ref()?.write_error()
     }
 
-    /// Waits until all writes so far are durable. Returns whether that succeeded.
+    /// Waits until all writes so far are durable, also the groups'. Returns whether that succeeded.
     pub fn sync(&self) -> bool {
         self.log.as_ref().is_some_and(|log| log.sync().is_ok())
+            && self.attached().iter().all(|group| !group.is_loading() && group.sync())
     }
 
     /// When the last snapshot was written, or else when the node was created.

@@ -125,6 +125,9 @@ impl DivergenceResult {
     }
 }
 
+const NOT_FOR_LINEAR: &str =
+    "ERR replicas of level linear follow one log and are not compared or repaired, see INFO linear";
+
 impl RepairService {
     /// Runs KV.REPAIR, KV.DIVERGENCE or KV.GIVEUP.
     pub(in crate::node) fn execute(
@@ -162,8 +165,13 @@ impl RepairService {
         };
         let mut parts: Vec<(MemberIndex, Vec<VnodeId>)> = Vec::new();
         let mut uncoordinated = DivergenceResult::default();
-        let all = self.cluster.vnodes();
-        for vnode in all.filter(|vnode| one.is_none_or(|one| one == *vnode)) {
+        let asked = self.cluster.vnodes().filter(|vnode| one.is_none_or(|one| one == *vnode));
+        let (linear, asked): (Vec<_>, Vec<_>) =
+            asked.partition(|vnode| self.executor.groups.contains(*vnode));
+        if asked.is_empty() && !linear.is_empty() {
+            return reply_error(out, NOT_FOR_LINEAR);
+        }
+        for vnode in asked {
             let Some(peer) = self.cluster.routes.route(vnode).coordinator else {
                 let replicas = self.cluster.routes.replicas(vnode).iter();
                 uncoordinated

@@ -26,7 +26,9 @@ pub struct KeyExplanation {
     pub keyspace: Vec<u8>,
     /// Its replicas in preference order, with their reachability.
     pub replicas: Vec<(NodeId, Reachability)>,
-    /// Its current coordinator.
+    /// Whether its keyspace is of level `linear`.
+    pub is_linear: bool,
+    /// Its current coordinator, or the leader of its group.
     pub coordinator: Option<NodeId>,
     /// Its local state, if this node is a replica.
     pub local: Option<LocalKeyState>,
@@ -64,7 +66,8 @@ impl Executor {
                 .iter()
                 .map(|&node| (node, self.cluster.reachability(node)))
                 .collect(),
-            coordinator: self.cluster.coordinator(vnode),
+            is_linear: self.groups.contains(vnode),
+            coordinator: self.leader_or_coordinator(vnode),
             local: is_replica.then(|| self.local_key_state(vnode, key)),
         }
     }
@@ -88,9 +91,11 @@ impl Executor {
     fn local_key_state(&self, vnode: VnodeId, key: &[u8]) -> LocalKeyState {
         let mut batch = self.batch();
         self.begin(&mut batch);
-        let tier = self.engine.store.read(vnode, batch.now, |keys| keys.tier(key));
-        let read = self.engine.run_loading_blocking(&mut batch, |batch| {
-            self.engine.store.read(vnode, batch.now, |keys| {
+        let engine = self.engine_of(vnode);
+        batch.now = self.read_time_of(vnode, batch.now);
+        let tier = engine.store.read(vnode, batch.now, |keys| keys.tier(key));
+        let read = engine.run_loading_blocking(&mut batch, |batch| {
+            engine.store.read(vnode, batch.now, |keys| {
                 let state = (keys.entry(key), keys.state_digest(key));
                 let cold = keys.missing();
                 if cold.is_empty() { Ok(state) } else { Err(cold) }

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Any node may have coordinated a write, so all are asked. A node that may lack data does not
-//! count.
+//! count. For `linear` groups only the majority that has acknowledged a write is counted, as by WAIT.
 //!
 //! Member indexes are local, so node sets are sent as bitmaps in id order, followed by the
 //! topology's epoch if it has ever changed: `+1 5` or `+1 5 7`. Each 64 members take one number:
@@ -18,6 +18,7 @@ use std::time::Duration;
 use smallvec::SmallVec;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::base::fsync::FsyncPolicy;
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::command::txn::specs;
 use crate::coordinator::member_set::MemberSet;
@@ -27,7 +28,9 @@ use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
 use crate::node::common::script_cache::{PeerLookup, PeerReplies};
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::{Protocol, Reply};
+use crate::ring::contract::majority;
 use crate::ring::topology::Epoch;
+use crate::ring::topology::groups::GroupSpec;
 
 use super::Executor;
 
@@ -106,13 +109,38 @@ impl Executor {
         }
     }
 
-    /// The minimum number of durable copies over all vnodes.
+    /// The number of disks that are sure to hold every acknowledged write of every `linear` group.
+    pub async fn count_durable_group_copies(&self, until: Option<Instant>) -> usize {
+        let groups = self.groups.all();
+        let synced = match groups.iter().all(|group| group.spec.fsync == FsyncPolicy::Always) {
+            true => Vec::new(),
+            false => self.query_all(DurabilityQuery::Synced, until).await,
+        };
+        let disks = |spec: &GroupSpec| {
+            let replicas = self.cluster.routes.replicas(spec.home());
+            // Any replica that has not synced may be one of the majority.
+            let unsynced = replicas.iter().filter(|&&node| {
+                spec.fsync != FsyncPolicy::Always && !synced.iter().any(|(_, of)| of.contains(node))
+            });
+            usize::from(majority(replicas.len() as u8)).saturating_sub(unsynced.count())
+        };
+        groups.iter().map(|group| disks(&group.spec)).min().unwrap_or(usize::MAX)
+    }
+
+    /// The minimum number of durable copies over all vnodes outside the groups.
     async fn count_durable_copies(
         &self,
         includes_keyspace_rings: bool,
         until: Option<Instant>,
     ) -> usize {
         let routes = &self.cluster.routes;
+        let counts = |vnode: &VnodeId| {
+            (includes_keyspace_rings || vnode.0 < routes.main_vnodes())
+                && !self.groups.contains(*vnode)
+        };
+        if !self.cluster.used_vnodes().any(|vnode| counts(&vnode)) {
+            return usize::MAX;
+        }
         let sent = self.query_all(DurabilityQuery::Sent, until).await;
         let mut holding: Vec<MemberIndex> = routes.all_members().collect();
         for node in routes.all_members() {
@@ -126,7 +154,6 @@ impl Executor {
         let synced = self.query_all(DurabilityQuery::Synced, until).await;
         holding.retain(|&one| synced.iter().any(|(_, nodes)| nodes.contains(one)));
         let disks = |vnode| holding.iter().filter(|&&node| routes.is_serving(vnode, node)).count();
-        let counts = |vnode: &VnodeId| includes_keyspace_rings || vnode.0 < routes.main_vnodes();
         self.cluster.used_vnodes().filter(counts).map(disks).min().unwrap_or_default()
     }
 

@@ -47,7 +47,7 @@ pub(in crate::server) fn run(
             &topology,
             viewpoint,
             |vnode| node.cluster.preference_list(vnode).collect(),
-            |vnode| node.cluster.coordinator(vnode),
+            |vnode| node.executor.leader_or_coordinator(vnode),
             |member| node.cluster.reachability(member),
         )
     };

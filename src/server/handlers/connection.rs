@@ -105,7 +105,7 @@ fn reset(session: &mut Session, out: &mut Reply) {
     session.reply_mode = ReplyMode::On;
     session.multi.clear();
     session.client.queued.store(-1, Ordering::Relaxed);
-    (session.min_w, session.wrote_keyspace_ring) = (None, false);
+    (session.min_w, session.wrote_keyspace_ring, session.wrote_linear) = (None, false, false);
     let mut attributes = session.client.attributes.lock();
     attributes.name.clear();
     attributes.protocol = 2;

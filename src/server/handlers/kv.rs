@@ -87,6 +87,9 @@ fn quorum(server: &Server, session: &mut Session, args: &[&[u8]], out: &mut Repl
         Ok(read) => read,
         Err(fault) => return out.error(fault.line()),
     };
+    if names_linear_key(server, command) {
+        return out.error("ERR KV.QUORUM does not apply to keys of level linear, nothing was done");
+    }
     let merged = overrides.or(session.quorum_override);
     if let Err(error) = server.node.cluster.check_quorum_override(merged) {
         return out.error(error.to_string());
@@ -103,6 +106,17 @@ fn quorum(server: &Server, session: &mut Session, args: &[&[u8]], out: &mut Repl
         Ok(spec) => session.run(server, spec, command, None, merged, out),
         Err(error) => error.write(command, out),
     }
+}
+
+/// Whether a command, as the client has sent it, names a key of level `linear`.
+fn names_linear_key(server: &Server, command: &[&[u8]]) -> bool {
+    if command.is_empty() || !server.node.executor.groups.is_any() {
+        return false;
+    }
+    let topology = server.node.cluster.topology();
+    let is_linear = |at: usize| topology.is_linear(topology.keyspaces().ring_of(command[at]));
+    let positions = resolve(command).ok().and_then(|spec| spec.key_positions(command).ok());
+    positions.is_some_and(|positions| positions.into_iter().any(is_linear))
 }
 
 fn write_quorum(server: &Server, overrides: QuorumOverride, out: &mut Reply) {
@@ -124,7 +138,8 @@ fn write_quorum(server: &Server, overrides: QuorumOverride, out: &mut Reply) {
 }
 
 /// KV.EXPLAIN key. The last field lists the replicas whose copy equals the local one, and waits for
-/// their replies. If this node does not replicate the key's vnode, there is nothing to compare.
+/// their replies. If this node does not replicate the key's vnode, there is nothing to compare. Nor
+/// are the replicas of a `linear` key compared: they apply one log.
 fn explain(
     server: &Server,
     session: &mut Session,
@@ -142,6 +157,10 @@ fn explain(
         return write_fields(fields, out);
     };
     fields.push(("held", entry_fields(held)));
+    if explanation.is_linear {
+        fields.push(("confirmed", RespValue::Null));
+        return write_fields(fields, out);
+    }
     write_fields(fields, out);
     out.bulk(b"confirmed");
     let request = session.request(spec, args, None);
@@ -164,7 +183,7 @@ fn text_or_null(text: Option<String>) -> RespValue {
 }
 
 fn placement_fields(explanation: &KeyExplanation) -> Vec<(&'static str, RespValue)> {
-    let KeyExplanation { slot, vnode, keyspace, replicas, coordinator, local: _ } = explanation;
+    let KeyExplanation { slot, vnode, keyspace, replicas, coordinator, .. } = explanation;
     let replicas = replicas.iter().map(|(node, reach)| {
         RespValue::Map(vec![
             (RespValue::bulk("node"), RespValue::bulk(node.to_string())),

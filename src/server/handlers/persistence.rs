@@ -79,14 +79,21 @@ pub(in crate::server) fn waitaof<'a>(
     let timeout_ms = parse_strict_integer(args[3]).filter(|&ms| ms > 0).map(|ms| ms as u64);
     let until = timeout_ms.and_then(|ms| Instant::now().checked_add(Duration::from_millis(ms)));
     let in_keyspace_ring = session.wrote_keyspace_ring;
+    let counts_groups = session.may_have_written_linear(server);
     let (deferred, node) = (DeferredReply::new(&session.replies), server.node.clone());
     tokio::spawn(async move {
         // Once the connection has ended, only this task holds the reply queue.
         let is_disconnected = || Arc::strong_count(&deferred.replies) == 1;
+        // Waiting would not raise this bound.
+        let most = match counts_groups {
+            true => node.executor.count_durable_group_copies(until).await,
+            false => usize::MAX,
+        };
         let disks = node
             .executor
-            .wait_for_durable_copies(wanted, in_keyspace_ring, until, is_disconnected)
-            .await as i64;
+            .wait_for_durable_copies(wanted.min(most), in_keyspace_ring, until, is_disconnected)
+            .await
+            .min(most) as i64;
         deferred.complete(|reply| {
             reply.array(2);
             reply.integer(disks.min(1));

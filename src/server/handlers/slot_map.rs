@@ -2,7 +2,8 @@
 //!
 //! Those clients expect masters and replicas. Here any node serves any key, so the map only tells
 //! them where a request needs no forwarding: the "master" of a slot is its *current* coordinator,
-//! and after a coordinator fails the next map shows its successor.
+//! and after a coordinator fails the next map shows its successor. At level `linear` it is the
+//! group's leader.
 //!
 //! If one node coordinates all slots, the others appear as its replicas; otherwise every node is a
 //! master.

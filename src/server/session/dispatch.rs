@@ -123,6 +123,15 @@ impl Session {
         let w = server.node.cluster.min_w_for(request);
         self.wrote_keyspace_ring |= server.node.cluster.uses_keyspace_ring(request);
         self.min_w = Some(self.min_w.map_or(w, |least| least.min(w)));
+        self.wrote_linear = self.wrote_linear
+            || server.node.executor.is_linear(request)
+            || matches!(request.spec.run, ExecKind::FanOut(_))
+                && server.node.executor.groups.is_any();
+    }
+
+    /// Whether WAITAOF must count the disks of the `linear` groups.
+    pub(in crate::server) fn may_have_written_linear(&self, server: &Server) -> bool {
+        self.wrote_linear || server.node.cluster.is_default_linear()
     }
 
     /// Whether `CLIENT REPLY` suppresses this command's reply.
@@ -319,6 +328,13 @@ impl Session {
 
     /// Whether a request must wait until the earlier ones are answered.
     pub(in crate::server) fn conflicts(&self, server: &Server, args: &[&[u8]]) -> bool {
+        // It counts on the earlier writes being committed.
+        if self.pending > 0
+            && is_keyword(args[0], "waitaof")
+            && self.may_have_written_linear(server)
+        {
+            return true;
+        }
         if self.pending == 0 || self.order.is_empty() && !self.multi.is_open() {
             return false;
         }

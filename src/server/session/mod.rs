@@ -117,6 +117,8 @@ pub(super) struct Session {
     pub(super) min_w: Option<u8>,
     /// Whether it has written to a keyspace ring.
     pub(super) wrote_keyspace_ring: bool,
+    /// Whether it has written to a key of level `linear`.
+    pub(super) wrote_linear: bool,
     pub(super) replies: Arc<ReplyQueue>,
     pub(super) batch: Batch,
     /// Positions reserved in `replies` and not yet drained.
@@ -274,6 +276,7 @@ impl Session {
             closing: false,
             min_w: None,
             wrote_keyspace_ring: false,
+            wrote_linear: false,
             replies: client.replies.clone(),
             blocked: None,
             batch: server.node.executor.batch_for_session(&client.replies),

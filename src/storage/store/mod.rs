@@ -435,6 +435,11 @@ impl Store {
         self.seed
     }
 
+    /// Whether its keys may have siblings: not those of a `linear` group.
+    fn allows_siblings(&self) -> bool {
+        !self.log.as_ref().is_some_and(|log| log.has_entries())
+    }
+
     /// The signer of context tokens.
     pub fn token_signer(&self) -> &TokenSigner {
         &self.token_signer

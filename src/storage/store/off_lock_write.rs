@@ -37,6 +37,7 @@ pub struct KeySnapshot {
     keys: SmallVec<[SnapshotEntry; 3]>,
     seed: HashSeed,
     token_signer: TokenSigner,
+    allows_siblings: bool,
     now: UnixMs,
     /// Whether a key outside the snapshot was requested.
     is_incomplete: Cell<bool>,
@@ -130,6 +131,10 @@ impl KeyReader for KeySnapshot {
         self.find(key).cloned()
     }
 
+    fn allows_siblings(&self) -> bool {
+        self.allows_siblings
+    }
+
     fn token_signer(&self) -> TokenSigner {
         self.token_signer
     }
@@ -170,6 +175,7 @@ impl Store {
             keys: vnode_keys.map(capture).collect::<Option<_>>()?,
             seed: self.seed(),
             token_signer: *self.token_signer(),
+            allows_siblings: self.allows_siblings(),
             now: self.clamp_now(now),
             is_incomplete: Cell::new(false),
         })

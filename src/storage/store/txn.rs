@@ -505,6 +505,10 @@ impl KeyReader for TxnGuard<'_> {
         self.sees_all
     }
 
+    fn allows_siblings(&self) -> bool {
+        self.store.allows_siblings()
+    }
+
     fn token_signer(&self) -> TokenSigner {
         *self.store.token_signer()
     }

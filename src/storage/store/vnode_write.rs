@@ -104,6 +104,10 @@ impl KeyReader for VnodeWrite<'_> {
         self.vnode.is_only_replica
     }
 
+    fn allows_siblings(&self) -> bool {
+        self.store.allows_siblings()
+    }
+
     fn token_signer(&self) -> TokenSigner {
         *self.store.token_signer()
     }
