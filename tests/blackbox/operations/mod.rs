@@ -7,6 +7,7 @@ pub(crate) mod config_changes;
 pub(crate) mod containers;
 pub(crate) mod hostile_clients;
 pub(crate) mod hostile_peers;
+pub(crate) mod linear;
 pub(crate) mod package;
 pub(crate) mod passwords;
 pub(crate) mod resource_limits;
