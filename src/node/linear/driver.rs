@@ -93,6 +93,11 @@ impl DriverHandle {
         self.loader.group.inbox.wake.notify_one();
     }
 
+    pub(super) fn stop(&self) {
+        self.is_stopped.store(true, Ordering::Release);
+        self.post(GroupEvent::Stop);
+    }
+
     /// Repeats work on the disk until it succeeds. `None` if the group is stopped first.
     async fn retry<T: Send + 'static>(
         self: &Arc<Self>,

@@ -83,11 +83,13 @@ impl LinearService {
     /// Registers the groups of `topology`, before the node routes by it.
     pub(super) fn prepare(&self, topology: &Topology) {
         let (mut drivers, specs) = (self.drivers.write(), topology.groups());
-        for (_, dropped) in drivers.extract_if(.., |id, _| specs.iter().all(|spec| spec.id != *id))
-        {
-            dropped.is_stopped.store(true, Ordering::Release);
-            dropped.post(GroupEvent::Stop);
-        }
+        drivers.retain(|id, driver| {
+            let is_kept = specs.iter().any(|spec| spec.id == *id);
+            if !is_kept {
+                driver.stop();
+            }
+            is_kept
+        });
         for spec in specs {
             drivers.entry(spec.id).or_insert_with(|| {
                 let files = GroupFiles::new(self.executor.engine.node_state.dir(), spec.id);
@@ -280,10 +282,7 @@ impl LinearService {
 
     /// Stops all groups and closes their logs.
     pub(super) async fn shut_down(&self) {
-        for driver in self.all() {
-            driver.is_stopped.store(true, Ordering::Release);
-            driver.post(GroupEvent::Stop);
-        }
+        self.all().iter().for_each(|driver| driver.stop());
         let tasks = std::mem::take(&mut *self.tasks.lock());
         for task in tasks.into_values() {
             let _ = task.await;
