@@ -360,7 +360,9 @@ impl Executor {
         run_admin: AdminHandler<'_>,
     ) -> RequestOutcome {
         let mode = forward.options.mode;
-        if self.is_linear(request) && request.spec.accepts_arg_count(request.args.len()) {
+        // MOVE arrives with more arguments than its arity: the target's stored key was added.
+        let is_complete = request.args.len() >= request.spec.arity.unsigned_abs() as usize;
+        if is_complete && self.is_linear(request) {
             let origin = RequestOrigin::Peer(forward.peer, forward.id);
             let execute =
                 |batch: &mut Batch| self.execute(batch, request, out, || forward.reply_to());
