@@ -27,6 +27,7 @@ const EXPIRY_WORK_MAX: Duration = Duration::from_millis(20);
 pub(super) async fn keep_up(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
     let StoreLoader { node, group, .. } = &handle.loader;
     let (mut batch, mut served_term, mut next_tick) = (node.batch(), None, Instant::now());
+    let (mut last_route, mut handed_over) = (group.route(), None);
     loop {
         let is_stopped =
             handle.is_stopped.load(Ordering::Acquire) && group.route() == GroupRoute::Down;
@@ -39,9 +40,16 @@ pub(super) async fn keep_up(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
             node.reroute_group_blocked(&mut batch, group);
         }
         let (heard_at, now) = (links.heard_at(), links.now());
-        let is_silent = |peer| {
-            heard_at.get(&peer).is_none_or(|at| now.since(*at) >= TIMING.election_timeout_ms)
-        };
+        let silence_ms = |peer| heard_at.get(&peer).map_or(u64::MAX, |at| now.since(*at));
+        let route = group.route();
+        if let GroupRoute::Forward(former) = std::mem::replace(&mut last_route, route)
+            && route != GroupRoute::Forward(former)
+        {
+            // One that hands over sends no more keepalives, but still answers what it was sent.
+            handed_over = (silence_ms(former) < TIMING.election_timeout_ms / 2).then_some(former);
+        }
+        let is_silent =
+            |peer| handed_over != Some(peer) && silence_ms(peer) >= TIMING.election_timeout_ms;
         node.abandon_forwards(&mut batch, group, is_silent);
         // On failure, waiting requests are answered at their next deadline.
         let _ = node.commit_batch(&mut batch).await;
