@@ -182,7 +182,8 @@ pub fn parse_contract(
             _ => return Err(KeyspaceOptionError::Syntax),
         }
     }
-    let inherited = current.linear_fsync().filter(|_| (level, r, w) == (None, None, None));
+    let keeps_level = (level, r, w) == (None, None, None) && !options.is_empty();
+    let inherited = current.linear_fsync().filter(|_| keeps_level);
     if level == Some(ConsistencyLevel::Linear) || inherited.is_some() {
         let contract = Contract::linear(n, fsync.or(inherited).unwrap_or(FsyncPolicy::Always));
         return match (r.or(w), layout) {
