@@ -5,6 +5,7 @@
 mod commands;
 mod durability;
 mod faults;
+mod linear;
 mod operations;
 mod released;
 mod replication;

@@ -117,7 +117,7 @@ fn scripts_on_a_single_node() {
     );
 }
 
-fn replay_scripts(cluster: &Cluster, nodes: usize, node_choice: NodeChoice) {
+pub(crate) fn replay_scripts(cluster: &Cluster, nodes: usize, node_choice: NodeChoice) {
     let mut differences = Vec::new();
     for transcript in transcript::under("tests/lua/transcripts") {
         differences

@@ -19,6 +19,7 @@ use tempfile::TempDir;
 
 use super::client::{Client, Value};
 use super::links::Link;
+use super::machine::{self, Machine};
 use super::permits::{self, Permit};
 use super::poll::until;
 
@@ -46,6 +47,8 @@ pub(crate) struct Options {
     pub(crate) phantom_member: Option<String>,
     /// Whether peer links pass through relays that a test can cut.
     pub(crate) are_links_cuttable: bool,
+    /// Whether each node runs on a [`Machine`], which clock jumps and power cuts need.
+    pub(crate) uses_machines: bool,
     /// Whether one node coordinates all keys. Most tests need several coordinators.
     pub(crate) is_together: bool,
     /// Extra arguments for every node.
@@ -71,6 +74,7 @@ impl Options {
             lists_only_initial_members: false,
             phantom_member: None,
             are_links_cuttable: false,
+            uses_machines: false,
             is_together: false,
             args: vec![],
             data_root: None,
@@ -118,6 +122,10 @@ impl Options {
         Options { is_together: true, ..self }
     }
 
+    pub(crate) fn on_machines(self) -> Options {
+        Options { uses_machines: true, ..self }
+    }
+
     pub(crate) fn cuttable(self) -> Options {
         Options { are_links_cuttable: true, ..self }
     }
@@ -131,6 +139,8 @@ pub(crate) struct Cluster {
     nodes: Vec<Node>,
     /// Source node, target node (both from 0) and their relay. Empty unless links are cuttable.
     links: Vec<(usize, usize, Link)>,
+    /// One for each node, or none.
+    machines: Vec<Machine>,
     dir: TempDir,
     _permit: Permit,
 }
@@ -196,8 +206,14 @@ impl Cluster {
             }
         }
         let dir = TempDir::with_prefix("kvorum-").expect("a directory for the nodes");
-        let initial_members = options.nodes;
-        Cluster { options: options.clone(), initial_members, nodes, links, dir, _permit: permit }
+        let mut machines = Vec::new();
+        if options.uses_machines {
+            let library = machine::compile_library(dir.path());
+            let new = |node| Machine::new(&library, dir.path().join(format!("machine-{node}")));
+            machines.extend((1..=count).map(new));
+        }
+        let (options, initial_members) = (options.clone(), options.nodes);
+        Cluster { options, initial_members, nodes, links, machines, dir, _permit: permit }
     }
 
     /// The `--members` value of node `i` (from 0): the initial members and the node itself.
@@ -267,6 +283,9 @@ impl Cluster {
         }
         if let Some((soft, hard)) = self.options.fd_limit {
             command = wrap_command("prlimit", &format!("--nofile={soft}:{hard}"), &command);
+        }
+        if let Some(machine) = self.machines.get(node - 1) {
+            machine.host(&mut command);
         }
         command.arg("server").arg("--node-id").arg(node.to_string());
         command.arg("--port").arg(self.nodes[node - 1].port.to_string());
@@ -407,6 +426,23 @@ impl Cluster {
         let mut child = self.nodes[node - 1].child.take().expect("the node runs");
         child.kill().expect("a child of ours can be killed");
         child.wait().expect("a killed child ends");
+    }
+
+    /// The machine of `node`.
+    pub(crate) fn machine(&self, node: usize) -> &Machine {
+        let machine = self.machines.get(node - 1).expect("start the cluster on machines");
+        assert!(machine.has_hosted(), "the node has not loaded the machine's library");
+        machine
+    }
+
+    /// Cuts the power of these nodes together: they die, and lose writes that were not synced.
+    pub(crate) fn cut_power(&mut self, nodes: &[usize]) {
+        nodes.iter().for_each(|&node| self.signal(node, Signal::KILL));
+        for &node in nodes {
+            self.kill(node);
+            let data_dir = self.data_dir(node);
+            self.machines[node - 1].cut_power(&data_dir, &mut fastrand::Rng::new());
+        }
     }
 
     /// Freezes the process with SIGSTOP: its sockets stay open and silent. The signal reaches one

@@ -21,6 +21,7 @@ struct control {
     int64_t clock_offset_s;
     int64_t sync_delay_ms;
     int64_t starts;
+    int64_t monotonic_lag_s;
 };
 
 static volatile struct control *control;
@@ -65,6 +66,8 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
     int result = libc_clock_gettime(clock, now);
     if (result == 0 && (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE)) {
         now->tv_sec += control->clock_offset_s;
+    } else if (result == 0 && clock == CLOCK_MONOTONIC) {
+        now->tv_sec -= control->monotonic_lag_s;
     }
     return result;
 }

@@ -5,7 +5,7 @@
 //!
 //! | file | |
 //! |---|---|
-//! | `control` | three native `i64`: clock offset, delay of each sync, count of starts |
+//! | `control` | native `i64`: clock offset, delay of each sync, count of starts, monotonic lag |
 //! | `journal` | lines of `synced INODE LENGTH` and `truncated INODE LENGTH` |
 //! | `boot_id` | what the node reads instead of the kernel's boot id |
 //!
@@ -24,6 +24,7 @@ use fastrand::Rng;
 const CLOCK_OFFSET: u64 = 0;
 const SYNC_DELAY: u64 = 8;
 const STARTS: u64 = 16;
+const MONOTONIC_LAG: u64 = 24;
 
 /// Compiles the preloaded library into `dir`, and returns its path.
 pub(crate) fn compile_library(dir: &Path) -> PathBuf {
@@ -50,7 +51,7 @@ impl Machine {
     pub(crate) fn new(library: &Path, dir: PathBuf) -> Machine {
         fs::create_dir(&dir).expect("a directory");
         let control = File::create_new(dir.join("control")).expect("a file");
-        control.set_len(STARTS + 8).expect("a file");
+        control.set_len(MONOTONIC_LAG + 8).expect("a file");
         let mut machine = Machine { library: library.to_owned(), dir, control, boots: 0 };
         machine.boot("");
         machine
@@ -78,6 +79,12 @@ impl Machine {
     /// Sets the wall clock relative to the real one. The monotonic clock is not affected.
     pub(crate) fn set_clock_offset_s(&self, offset_s: i64) {
         self.control.write_all_at(&offset_s.to_ne_bytes(), CLOCK_OFFSET).expect("the control file");
+    }
+
+    /// Sets the monotonic clock back, as if the machine had been suspended for this long. The node
+    /// must have been frozen for at least as long, or its clock would run backwards.
+    pub(crate) fn set_monotonic_lag_s(&self, lag_s: i64) {
+        self.control.write_all_at(&lag_s.to_ne_bytes(), MONOTONIC_LAG).expect("the control file");
     }
 
     /// Slows down every sync, until the next power cut.

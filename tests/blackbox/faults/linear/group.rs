@@ -1,35 +1,15 @@
 //! The Raft group of a linear keyspace, as `INFO linear` shows it.
 
-use std::collections::BTreeMap;
-
 use crate::faults::nodes::Nodes;
+use crate::linear::group::GroupView;
 
-/// One node's view of the cluster's only group.
-#[derive(Debug)]
-struct View(BTreeMap<String, String>);
-
-impl View {
-    fn of(nodes: &Nodes, id: usize) -> Result<View, String> {
-        let line = nodes.info(id, "linear", "linear_group0")?;
-        if line.is_empty() {
-            return Err(format!("n{id} knows no linear group"));
-        }
-        let fields = line.split(',').filter_map(|field| field.split_once('='));
-        Ok(View(fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()))
-    }
-
-    fn text(&self, field: &str) -> &str {
-        self.0.get(field).unwrap_or_else(|| panic!("INFO linear lacks {field}: {self:?}"))
-    }
-
-    fn number(&self, field: &str) -> u64 {
-        self.text(field).parse().unwrap_or_else(|_| panic!("{field} is no number: {self:?}"))
-    }
+fn view_of(nodes: &Nodes, id: usize) -> Result<GroupView, String> {
+    GroupView::parse(id, &nodes.info(id, "linear", "linear_group0")?)
 }
 
 /// The node that leads in the highest term, among those that answer.
 pub(super) fn leader(nodes: &Nodes) -> Option<usize> {
-    let views = nodes.ids().into_iter().filter_map(|id| Some((id, View::of(nodes, id).ok()?)));
+    let views = nodes.ids().into_iter().filter_map(|id| Some((id, view_of(nodes, id).ok()?)));
     let leaders = views.filter(|(_, view)| view.text("role") == "leader");
     leaders.max_by_key(|(_, view)| view.number("term")).map(|(id, _)| id)
 }
@@ -38,11 +18,11 @@ pub(super) fn leader(nodes: &Nodes) -> Option<usize> {
 /// committed entries and are not amnesiac.
 pub(super) fn check_health(nodes: &Nodes, n: usize) -> Result<(), String> {
     let leader = leader(nodes).ok_or("there is no leader")?;
-    let leading = View::of(nodes, leader)?;
+    let leading = view_of(nodes, leader)?;
     let voters: Vec<&str> = leading.text("voters").split('+').collect();
     let mut healthy_voters = 0;
     for id in nodes.ids() {
-        let view = View::of(nodes, id)?;
+        let view = view_of(nodes, id)?;
         let is_voter = voters.contains(&format!("n{id}").as_str());
         let is_healthy = match view.text("role") {
             "none" => !is_voter,
