@@ -88,6 +88,14 @@ impl Cluster {
         self.topology().epoch() > epoch || self.peers().any(|peer| epoch_of(peer) > epoch.0)
     }
 
+    /// Whether the cluster may have a later topology than this node: a peer has one, or this node's
+    /// data directory is new and it has met no peer.
+    pub(in crate::node) fn may_lack_topology(&self) -> bool {
+        self.is_behind()
+            || self.is_outdated(self.topology().epoch())
+            || self.unsettled.read(|pending| pending.has_met_no_peer())
+    }
+
     /// Advances the fence to the lowest applied epoch of this node and its linked peers. Returns
     /// whether it moved.
     pub(in crate::node) fn advance_fence(&self, is_linked: impl Fn(MemberIndex) -> bool) -> bool {

@@ -7,6 +7,7 @@ use crate::support::machine::segments;
 use crate::support::poll::until;
 
 use super::group::{WITHIN, await_health, call, connect, others, run};
+use super::lost_data::wipe;
 
 const LIBRARY: &str = "#!lua name=tally\n\
     redis.register_function('tally', function(keys) return redis.call('INCR', keys[1]) end)";
@@ -182,6 +183,31 @@ fn isolated_node_serves_eventual_keys_but_no_linear_ones() {
     });
     cluster.heal();
     assert_eq!(run(&cluster, leader, "GET l:key"), Value::bulk("new"));
+}
+
+/// Until it meets a peer, it has the initial topology, in which `l:` is sharded like other keys.
+#[test]
+fn wiped_node_does_not_answer_from_the_initial_topology() {
+    let mut cluster = start(Options::new(4, 3, 1, 1));
+    assert_eq!(run(&cluster, 4, "MSET l:a 1 l:b 2"), Value::ok());
+    (1..=3).for_each(|node| cluster.kill(node));
+    wipe(&mut cluster, 4);
+    cluster.launch(4);
+    let mut client = until("the node has started", WITHIN, || {
+        let mut client = Client::connect(cluster.address(4)).map_err(|why| why.to_string())?;
+        let loading = client.info("persistence", "loading").map_err(|why| why.to_string())?;
+        if loading == "0" { Ok(client) } else { Err(loading) }
+    });
+    for words in ["GET l:a", "SET l:a 3", "WATCH l:a l:b", "RENAME l:a l:b"] {
+        let reply = client.run(words).expect("a reply");
+        assert!(
+            matches!(reply.error_code(), Some("TRYAGAIN" | "CLUSTERDOWN")),
+            "{words}: {reply:?}"
+        );
+    }
+    (1..=3).for_each(|node| cluster.launch(node));
+    cluster.await_all();
+    assert_eq!(line(&run(&cluster, 4, "MGET l:a l:b")), r#"*2 "1" "2""#);
 }
 
 /// A member counts as an older release until it has announced the level in a handshake.

@@ -58,6 +58,8 @@ pub(super) const SIZE_MAX: usize = PEER_FRAME_SIZE_MAX / 4;
 
 /// The error for keys in several slots.
 const CROSSSLOT: &str = "CROSSSLOT Keys in request don't hash to the same slot";
+const TOPOLOGY_AWAITED: &str =
+    "TRYAGAIN this node does not have the cluster's topology yet, nothing was done";
 
 /// The error for a transaction that would span WAL lanes.
 const CROSS_LANE_ERROR: &str = "CROSSSLOT the keys lie in several lanes of this node's log, which a crash may tear apart: \
@@ -101,7 +103,11 @@ impl Executor {
             [first, .., last] if homes.ring_at(first) != homes.ring_at(last) => {
                 Err(CROSS_RING_ERROR)
             }
-            [first, ..] if !self.cluster.is_together_at(first) => Err(CROSSSLOT),
+            [first, ..] if !self.cluster.is_together_at(first) => {
+                // The keys may be in a keyspace that this node does not know yet.
+                let is_unsure = self.engine.is_loading() || self.cluster.may_lack_topology();
+                Err(if is_unsure { TOPOLOGY_AWAITED } else { CROSSSLOT })
+            }
             _ => Ok(()),
         }
     }
