@@ -180,6 +180,8 @@ impl<'a> Worker<'a> {
         let watch = command(&format!("WATCH {}", requests::names(set, keys)));
         let is_watching = self.unrecorded(&watch)? == Value::ok();
         let reads = is_watching.then(|| self.call(requests::mget(set, keys.to_vec()))).flatten();
+        // A write at another level that follows the reads may close the connection.
+        let reads = reads.filter(|_| self.connection.is_some());
         if reads.is_none() {
             self.unrecorded(&command("UNWATCH"));
         }
