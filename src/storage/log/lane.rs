@@ -580,6 +580,12 @@ impl Lane {
         {
             context.wake_maintenance();
         }
+        // If that thread lags, the writer does its work, so that a full disk is noticed while the
+        // writes that were already admitted still fit.
+        let is_overdue = run.end() > run.size - run.size / 4;
+        if is_overdue && self.prepared.load(Ordering::Acquire) == 0 && context.fault().is_none() {
+            self.preallocate(context);
+        }
         Ok(())
     }
 

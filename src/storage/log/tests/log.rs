@@ -359,6 +359,16 @@ fn full_disk_is_detected_before_a_write_fails() {
 }
 
 #[test]
+fn full_disk_is_detected_by_the_writer_without_the_maintenance_thread() {
+    let disk = SimDisk::default();
+    let log = started(&disk, FsyncPolicy::No);
+    disk.set_space(Some(100));
+    put(&log, 0, &[1; 750]).unwrap();
+    assert_eq!(log.write_error().as_deref(), Some("No space left on device"));
+    put(&log, 0, b"under way").unwrap();
+}
+
+#[test]
 fn reservation_by_writer_clears_space_fault() {
     let disk = SimDisk::default();
     let log = started(&disk, FsyncPolicy::No);
