@@ -230,7 +230,14 @@ fn five_nodes_bootstrapped_together_stay_so_until_spread_is_committed() {
     await_layout(cluster, &[1, 3, 4, 5], "spread");
     await_status(cluster, 1, |line| line.starts_with("n5 ") && line.ends_with("holds 24 vnodes"));
     assert!(has_warned(cluster, 1, "from together to spread"), "{}", cluster.log_text(1));
-    assert_eq!(increment_both(&mut cluster.client(1)).error_code(), Some("CROSSSLOT"));
+    // While a peer has a later topology, the node answers TRYAGAIN instead.
+    let reply = until("the transaction is rejected for good", WITHIN, || {
+        match increment_both(&mut cluster.client(1)) {
+            reply if reply.is_rejection() => Err(format!("{reply:?}")),
+            reply => Ok(reply),
+        }
+    });
+    assert_eq!(reply.error_code(), Some("CROSSSLOT"));
     check_keys(cluster, 5, 0);
 
     commit(cluster, 1, "LAYOUT TOGETHER");
