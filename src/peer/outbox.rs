@@ -451,7 +451,6 @@ impl Outbox {
     }
 
     /// Whether the link is down and accepts nothing more.
-    #[cfg(test)]
     pub fn is_closed(&self) -> bool {
         self.queue.lock().closed.is_some()
     }

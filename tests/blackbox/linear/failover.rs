@@ -1,5 +1,7 @@
 //! Changes of the leader: by a crash, a network partition, a restart or an operator.
 
+use std::sync::Barrier;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Instant;
 
@@ -46,6 +48,37 @@ fn first_reads_after_a_restart_of_all_nodes_are_current() {
                 scope.spawn(move || assert_eq!(run(cluster, node, "GET key"), expected, "n{node}"));
             }
         });
+    }
+}
+
+/// A read that meets the broken link is queued again. That must not keep the only worker thread from
+/// noticing that the link is down.
+#[test]
+fn followers_that_forward_reads_survive_the_death_of_the_leader() {
+    let (mut cluster, _) = start(options(3, "--threads 1"));
+    for _ in 0..6 {
+        let (leader, is_over) = (await_health(&cluster, &ALL), &AtomicBool::new(false));
+        let clients = others(leader).repeat(8).into_iter().map(|node| connect(&cluster, node));
+        let (clients, started) = (clients.collect::<Vec<_>>(), &Barrier::new(17));
+        thread::scope(|scope| {
+            for mut client in clients {
+                scope.spawn(move || {
+                    started.wait();
+                    while !is_over.load(Ordering::SeqCst) {
+                        client.run("GET key").expect("a reply");
+                    }
+                    assert!(call(&mut client, &["GET", "key"]).is_nil());
+                });
+            }
+            started.wait();
+            // The followers go on in the middle of their work, and write to the link before they
+            // read from it.
+            [leader].into_iter().chain(others(leader)).for_each(|node| cluster.freeze(node));
+            cluster.kill(leader);
+            others(leader).into_iter().for_each(|node| cluster.resume(node));
+            is_over.store(true, Ordering::SeqCst);
+        });
+        cluster.restart(leader);
     }
 }
 

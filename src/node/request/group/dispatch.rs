@@ -112,11 +112,8 @@ impl Executor {
             GroupRoute::Down => Some(self.cluster_down(out, NO_LEADER)),
             GroupRoute::Forward(leader) => {
                 // What is sent without a link would be uncertain for no reason.
-                let peer = self
-                    .cluster
-                    .routes
-                    .index(leader)
-                    .filter(|peer| self.replication.is_linked(*peer))?;
+                let peer = self.cluster.routes.index(leader)?;
+                self.replication.outbox(peer).filter(|link| !link.is_closed())?;
                 let reply_to = take();
                 if reply_to.peer().is_some() && request.spec.flags.has(Flag::Blocking) {
                     // The client's node owns the timeout, so it must know where the request waits.
@@ -140,7 +137,12 @@ impl Executor {
 
     /// Dispatches a group's waiting requests, in order, until one must wait longer.
     pub(in crate::node) async fn dispatch_waiting(&self, batch: &mut Batch, group: &LinearGroup) {
-        loop {
+        for pass in 0u64.. {
+            if pass > 1 {
+                // A read that cannot be sent comes back at once, and only another task can notice
+                // that its link is down.
+                tokio::task::yield_now().await;
+            }
             let mut waiting = group.queue.take();
             if waiting.is_empty() {
                 return;
