@@ -14,9 +14,9 @@
 //!
 //! Invariant (canonical form, so that equal contexts have equal bytes): the vector is sorted by
 //! actor, the cloud by dot, and the vector covers no cloud dot. The cloud does not store the
-//! predecessors of its dots. While a context stays in memory it tracks them separately, and moves a
-//! dot into the vector when its predecessor arrives. Otherwise a merge with a full state, or the GC
-//! watermark, does that.
+//! predecessors of its dots. While a context stays decoded it tracks them separately, and moves a
+//! run of writes into the vector once the write before it is known. Otherwise only a full state or
+//! the GC watermark does that, and neither ever catches up with a key that is written constantly.
 //!
 //! All writes below the vnode's *GC watermark* are known (`storage::store::gc_watermark`). A
 //! context may be [given a watermark](CausalContext::set_gc_watermark) for the duration of a merge;
@@ -61,9 +61,17 @@ pub enum CausalRelation {
     Concurrent,
 }
 
-/// Maximum number of out-of-order writes to track. More than that means a write is missing, which
-/// repair must bring.
+/// Maximum number of out-of-order runs to track. Beyond it the oldest is forgotten, and its dots
+/// wait for repair or the GC watermark.
 const OUT_OF_ORDER_MAX: usize = 256;
+
+/// Consecutive writes of one author that arrived before the write that precedes them.
+#[derive(Clone, Copy, Debug)]
+struct OutOfOrderRun {
+    /// The timestamp of the missing write.
+    prev: Hlc,
+    last: CountedDot,
+}
 
 /// The set of known writes to a key: a version vector plus single dots.
 #[derive(Clone, Debug, Default)]
@@ -74,8 +82,8 @@ pub struct CausalContext {
     cloud: Vec<CountedDot>,
     /// All writes up to this timestamp are known, by any actor.
     gc_watermark: Hlc,
-    /// Writes that arrived before their predecessor, with the predecessor's timestamp.
-    out_of_order: Vec<(CountedDot, Hlc)>,
+    /// The runs that the vector does not cover. Those of one author neither overlap nor touch.
+    out_of_order: Vec<OutOfOrderRun>,
 }
 
 /// Compares the vector and the cloud only; the GC watermark is ignored.
@@ -134,19 +142,20 @@ impl CausalContext {
         self.vector.iter().any(is_below) || self.cloud.first().is_some_and(is_below)
     }
 
+    /// Whether writes wait for an earlier one. Encoding the context would forget which.
+    pub fn has_out_of_order_writes(&self) -> bool {
+        !self.out_of_order.is_empty()
+    }
+
     /// Moves single dots at or below `watermark` into the vector, since all writes there are known.
-    pub fn compact_cloud_below(&mut self, watermark: Hlc) {
-        if self.cloud.first().is_none_or(|mark| mark.dot.hlc > watermark) {
-            return;
+    /// Returns whether there were any.
+    pub fn compact_cloud_below(&mut self, watermark: Hlc) -> bool {
+        let count = self.cloud.iter().take_while(|mark| mark.dot.hlc <= watermark).count();
+        if count > 0 {
+            (0..count).for_each(|at| self.raise(self.cloud[at]));
+            self.drop_covered();
         }
-        for mark in std::mem::take(&mut self.cloud) {
-            if mark.dot.hlc <= watermark {
-                self.raise(mark);
-            } else {
-                self.cloud.push(mark);
-            }
-        }
-        self.drop_covered();
+        count > 0
     }
 
     /// Drops history at or below `watermark` that has no live data. Given a dot, `last_live`
@@ -199,19 +208,26 @@ impl CausalContext {
     ///
     /// The vector advances only if it already covers `prev`; otherwise the dot waits in the cloud.
     pub fn advance(&mut self, dot: Dot, n: u32, prev: Option<Hlc>) {
-        let mark = CountedDot { dot, n };
-        match prev {
-            Some(prev) if prev <= self.known_up_to(dot.actor) => {
-                self.raise(mark);
-                self.absorb_out_of_order();
-                self.drop_covered();
+        let Some(prev) = prev else { return self.insert(dot, n) };
+        let mut run = OutOfOrderRun { prev, last: CountedDot { dot, n } };
+        self.out_of_order.retain(|other| {
+            let is_joined = other.last.dot.actor == dot.actor
+                && other.prev <= dot.hlc
+                && prev <= other.last.dot.hlc;
+            if is_joined {
+                (run.prev, run.last) = (run.prev.min(other.prev), run.last.max(other.last));
             }
-            Some(prev) if self.out_of_order.len() < OUT_OF_ORDER_MAX => {
-                self.insert(dot, n);
-                self.out_of_order.push((mark, prev));
-            }
-            _ => self.insert(dot, n),
+            !is_joined
+        });
+        if run.prev <= self.known_up_to(dot.actor) {
+            self.raise(run.last);
+            return self.drop_covered();
         }
+        self.insert(dot, n);
+        if self.out_of_order.len() == OUT_OF_ORDER_MAX {
+            self.out_of_order.remove(0);
+        }
+        self.out_of_order.push(run);
     }
 
     /// Adds the next write of an author whose earlier writes are all known. Returns its write count
@@ -235,21 +251,8 @@ impl CausalContext {
     /// The write count of `dot`; zero if it is no longer known.
     #[inline]
     pub fn n_at(&self, dot: Dot) -> u32 {
-        let mut known = self.vector.iter().chain(&self.cloud);
-        known.find(|mark| mark.dot == dot).map_or(0, |mark| mark.n)
-    }
-
-    /// Moves out-of-order writes whose predecessor has arrived into the vector.
-    fn absorb_out_of_order(&mut self) {
-        let next = |context: &CausalContext| {
-            let is_next =
-                |(mark, prev): &(CountedDot, Hlc)| *prev <= context.known_up_to(mark.dot.actor);
-            context.out_of_order.iter().position(is_next)
-        };
-        while let Some(at) = next(self) {
-            let (mark, _) = self.out_of_order.swap_remove(at);
-            self.raise(mark);
-        }
+        let single = || self.cloud_index(dot).ok().map(|at| &self.cloud[at]);
+        self.vector.iter().find(|mark| mark.dot == dot).or_else(single).map_or(0, |mark| mark.n)
     }
 
     /// Adds all writes that `other` knows.
@@ -260,7 +263,9 @@ impl CausalContext {
         for mark in &other.cloud {
             self.insert(mark.dot, mark.n);
         }
-        self.drop_covered();
+        if !other.vector.is_empty() {
+            self.drop_covered();
+        }
     }
 
     /// Whether everything that `other` knows is known here too.
@@ -309,11 +314,13 @@ impl CausalContext {
     }
 
     fn drop_covered(&mut self) {
-        let CausalContext { vector, cloud, .. } = self;
-        cloud.retain(|mark| {
+        let CausalContext { vector, cloud, out_of_order, .. } = self;
+        let is_uncovered = |mark: &CountedDot| {
             let held = vector.binary_search_by_key(&mark.dot.actor, |held| held.dot.actor);
             held.map_or(true, |at| vector[at].dot.hlc < mark.dot.hlc)
-        });
+        };
+        cloud.retain(is_uncovered);
+        out_of_order.retain(|run| is_uncovered(&run.last));
     }
 
     /// Appends the context's bytes.
@@ -508,6 +515,18 @@ mod tests {
         }
 
         #[test]
+        fn vector_covers_exactly_the_writes_before_the_first_gap(hlcs in vec(1u64..12, 0..30)) {
+            let mut context = CausalContext::new();
+            for &hlc in &hlcs {
+                context.advance(dot(hlc, 1), hlc as u32, Some(Hlc(hlc - 1)));
+            }
+            let complete = (1..).take_while(|hlc| hlcs.contains(hlc)).count();
+            prop_assert_eq!(context.known_up_to(Actor(1)), Hlc(complete as u64));
+            prop_assert_eq!(known(&context), hlcs.iter().map(|&hlc| dot(hlc, 1)).collect());
+            prop_assert_eq!(context.has_out_of_order_writes(), !context.cloud.is_empty());
+        }
+
+        #[test]
         fn hlc_max_covers_vector_and_cloud(context in contexts()) {
             let max = known(&context).last().map_or(Hlc::ZERO, |dot| dot.hlc);
             prop_assert_eq!(context.hlc_max(), max);
@@ -531,6 +550,19 @@ mod tests {
             context.advance(dot(hlc, 1), hlc as u32, Some(Hlc(prev)));
         }
         assert_eq!((context.known_up_to(Actor(1)), context.cloud().len()), (Hlc(6), 0));
+    }
+
+    #[test]
+    fn long_run_joins_the_vector_at_the_first_write_after_its_gap_is_repaired() {
+        let mut context = CausalContext::new();
+        let write = |context: &mut CausalContext, hlc: u64| {
+            context.advance(dot(hlc, 1), hlc as u32, Some(Hlc(hlc - 1)))
+        };
+        (10..5_000).for_each(|hlc| write(&mut context, hlc));
+        context.merge(&CausalContext::up_to(dot(20, 1), 20));
+        write(&mut context, 5_000);
+        assert_eq!(context, CausalContext::up_to(dot(5_000, 1), 5_000));
+        assert!(!context.has_out_of_order_writes());
     }
 
     #[test]

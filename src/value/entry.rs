@@ -341,9 +341,14 @@ impl Entry {
         self.sizes().1
     }
 
-    /// Whether the entry is kept decoded in memory, because re-encoding it on every change would
-    /// cost too much.
+    /// Whether the entry is kept decoded in memory: encoding it on every change would cost too
+    /// much, or forget the order of the writes that wait for an earlier one.
     pub fn is_large(&self) -> bool {
+        self.has_large_collection() || self.context.has_out_of_order_writes()
+    }
+
+    /// Whether a collection exceeds the limits of a small one.
+    pub fn has_large_collection(&self) -> bool {
         let large = |collection: &Collection| {
             collection.size() > SMALL_SIZE_MAX || collection.len() > SMALL_LEN_MAX
         };
@@ -564,7 +569,7 @@ impl Entry {
 
     /// Merges a fragment. Fragments may arrive in any order and more than once.
     pub fn merge_delta(&mut self, fragment: &Fragment) {
-        let (our, part) = (self.context.clone(), fragment.entry());
+        let (our, part) = (std::mem::take(&mut self.context), fragment.entry());
         let their = &part.context;
         merge_dots(&mut self.meta, &our, &part.meta, their, |_, _| {});
         self.string.merge(&our, &part.string, their);
@@ -582,6 +587,7 @@ impl Entry {
             }
         }
         self.drop_empty();
+        self.context = our;
         self.context.merge(their);
         // The fragment has its own dot as a single dot; the version vector absorbs it if it covers
         // `prev`.
@@ -647,6 +653,13 @@ impl Entry {
         let terms = TermHasher { seed, key_hash };
         let context = terms.context(self.context.vector(), self.context.cloud());
         self.digest(seed, key_hash).plus(context)
+    }
+
+    /// A digest that a merge changes exactly if it changes the [state digest](Self::state_digest).
+    /// It only counts the single dots: one leaves the cloud only when the vector covers it.
+    pub fn merge_digest(&self, seed: HashSeed, key_hash: u64) -> (Digest, usize) {
+        let vector = TermHasher { seed, key_hash }.context(self.context.vector(), &[]);
+        (self.digest(seed, key_hash).plus(vector), self.context.cloud().len())
     }
 
     // ---- encoding -----------------------------------------------------------------------------

@@ -30,32 +30,34 @@ impl Entry {
         if !self.context.has_dots_below(watermark) {
             return false;
         }
-        let before = self.context.clone();
-        if self.collections.is_empty() && self.hlc_max() <= watermark {
-            if self.has_no_value() {
-                // Metadata without a value is invisible.
-                self.meta.clear();
-            }
-            let mut alive: Vec<Dot> = self.meta.iter().map(|meta| meta.dot).collect();
-            for value in self.string.siblings() {
-                alive.push(value.dot);
-                alive.extend(value.increments.iter().map(|added| added.dot()));
-            }
-            let last = |upto: Dot| {
-                let own = alive.iter().filter(|dot| dot.actor == upto.actor && **dot <= upto);
-                own.max().copied()
-            };
-            self.context.collect_below(watermark, last);
-        } else {
-            self.context.compact_cloud_below(watermark);
+        if !self.collections.is_empty() || self.hlc_max() > watermark {
+            return self.context.compact_cloud_below(watermark);
         }
+        let before = self.context.clone();
+        if self.has_no_value() {
+            // Metadata without a value is invisible.
+            self.meta.clear();
+        }
+        let mut alive: Vec<Dot> = self.meta.iter().map(|meta| meta.dot).collect();
+        for value in self.string.siblings() {
+            alive.push(value.dot);
+            alive.extend(value.increments.iter().map(|added| added.dot()));
+        }
+        let last = |upto: Dot| {
+            let own = alive.iter().filter(|dot| dot.actor == upto.actor && **dot <= upto);
+            own.max().copied()
+        };
+        self.context.collect_below(watermark, last);
         self.context != before
     }
 
     /// Whether the entry has history that garbage collection will remove.
     pub fn has_collectable_history(&self) -> bool {
         let marks = self.context.vector().len() + self.context.cloud().len();
-        self.has_no_value() || self.meta.len() > 1 || marks > 1 && self.collections.is_empty()
+        self.has_no_value()
+            || self.meta.len() > 1
+            || marks > 1 && self.collections.is_empty()
+            || self.context.has_out_of_order_writes() && !self.has_large_collection()
     }
 
     /// Whether the entry has neither live data nor a causal context.

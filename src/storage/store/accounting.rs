@@ -42,12 +42,18 @@ pub(in crate::storage) enum LastWrites {
     Empty,
     One(Dot),
     Two(Dot, Dot),
-    /// More than two actors, or the causal context is only on disk.
+    /// More than two actors, or the causal context is very long or only on disk.
     Unknown,
 }
 
+/// With more single dots than this, finding the last writes would slow down every change of a key.
+const CLOUD_SCAN_LEN_MAX: usize = 1_024;
+
 impl LastWrites {
     fn of(entry: &Entry) -> LastWrites {
+        if entry.context().cloud().len() > CLOUD_SCAN_LEN_MAX {
+            return LastWrites::Unknown;
+        }
         let marks = entry.context().vector().iter().chain(entry.context().cloud());
         marks.map(|mark| mark.dot).fold(LastWrites::Empty, |last_writes, dot| match last_writes {
             LastWrites::Empty => LastWrites::One(dot),

@@ -296,8 +296,8 @@ impl VnodeWrite<'_> {
         let (seed, watermark) = (self.seed(), self.vnode.gc.watermark);
         let base = self.find(hash, key).map(|block| block.position().unwrap_or_default());
         let mut entry = self.take_entry(hash, key);
-        let changes =
-            entry.drop_expired(watermark) | (!entry.is_large() && entry.collect_below(watermark));
+        let changes = entry.drop_expired(watermark)
+            | (!entry.has_large_collection() && entry.collect_below(watermark));
         if !changes {
             self.put_back(hash, key, entry);
             return false;

@@ -103,7 +103,8 @@ impl VnodeWrite<'_> {
         // would be slow.
         let is_costly = |block: &&Block| block.is_cold() || block.large_ref().is_some();
         if let Some(block) = found.filter(is_costly) {
-            let same = digest_of(seed, hash, record) == Some(state_digest(seed, hash, block));
+            let same = digest_of(seed, hash, record)
+                .is_some_and(|digest| digest == state_digest(seed, hash, block));
             if same || block.is_cold() {
                 return if same { MergeOutcome::Done } else { MergeOutcome::Cold };
             }
@@ -111,7 +112,7 @@ impl VnodeWrite<'_> {
         let base = found.map(|block| block.position().unwrap_or_default());
         let mut entry = self.take_entry(hash, key);
         entry.set_seed(seed);
-        let before = entry.state_digest(seed, hash);
+        let before = entry.merge_digest(seed, hash);
         // The log may be replayed with another cluster secret, under which the hash ranges differ.
         let named = record.resolve_ranges(key, &entry);
         let (record, bytes) = named.as_ref().map_or((record, bytes), |(named, at)| (named, at));
@@ -124,7 +125,7 @@ impl VnodeWrite<'_> {
         if entry.is_large() && !entry.has_cached_digest() {
             entry.cache_digest(seed, hash);
         }
-        if entry.state_digest(seed, hash) == before {
+        if entry.merge_digest(seed, hash) == before {
             self.put_back(hash, key, entry);
             return MergeOutcome::Done;
         }

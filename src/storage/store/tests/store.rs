@@ -12,11 +12,12 @@ use crate::base::hash::{Digest, HashSeed};
 use crate::base::id::{Actor, Boot, NodeId, VnodeId};
 use crate::base::time::{Hlc, UnixMs};
 use crate::ring::database::Database;
-use crate::value::mutation::{Amount, Expire, Mutation};
+use crate::value::mutation::{Amount, Edit, Expire, Mutation};
 use crate::value::record;
-use crate::value::view::KeyReader;
+use crate::value::view::{KeyReader, ValueKind};
 
 use crate::storage::store::merge::MergeOutcome;
+use crate::storage::store::vnode_write::VnodeWrite;
 use crate::storage::store::{KeyCounts, Store, VnodeCounts};
 
 const VNODE: VnodeId = VnodeId(1);
@@ -136,6 +137,30 @@ fn fallback_writes_like_replica_until_it_drops_a_hint() {
     let put = Mutation::Put { value: Cow::Borrowed(b"7"), expire: Expire::Clear };
     write(&store, b"a", &put, 5);
     assert_eq!(context(b"a").as_deref(), Some("D([n9,3])"));
+}
+
+/// Batches of several connections reach a replica in any order. If a small entry forgot that order,
+/// each further write of a busy key would add a single dot, and cost more than the last.
+#[test]
+fn reordered_writes_of_a_small_entry_leave_no_single_dots() {
+    let edit = Edit::Add { name: Cow::Borrowed(b"f"), amount: Amount::Int(1) };
+    for change in [Mutation::Increment(Amount::Int(1)), Mutation::edit_one(ValueKind::Hash, edit)] {
+        let (author, replica) = (Store::new(2, SEED), Store::new(2, SEED));
+        let mut records = vec![BytesMut::new(); 1_000];
+        for record in &mut records {
+            let apply = |keys: &mut VnodeWrite<'_>| keys.apply(b"k", &change, Actor(1), record);
+            author.write(VNODE, UnixMs(1), apply).unwrap();
+        }
+        records[1..600].reverse();
+        for bytes in &records {
+            let (key, record) = record::decode_with_seed(bytes, SEED).unwrap();
+            let _ = replica.write(VNODE, UnixMs(1), |keys| keys.merge(key, &record, bytes));
+            check_sums(&replica);
+        }
+        let entry = |store: &Store| store.read(VNODE, UnixMs(1), |keys| keys.entry(b"k")).unwrap();
+        assert_eq!(entry(&replica).context(), entry(&author).context());
+        assert!(!entry(&replica).is_large());
+    }
 }
 
 /// Checks the store's counters and Merkle tree against a full scan.
