@@ -130,6 +130,18 @@ impl Raft {
         followers.into_iter().flatten().map(|(node, follower)| (*node, follower))
     }
 
+    /// Whether this member leads, and forms a majority with the followers that are ahead of `node`.
+    /// Nothing then waits for `node`, unless one of those falls behind it.
+    pub fn has_majority_ahead_of(&self, node: NodeId) -> bool {
+        let RaftRole::Leader(leader) = &self.role else { return false };
+        let rank = |node: NodeId| {
+            let follower = leader.followers.get(&node).filter(|follower| follower.is_counted)?;
+            Some((follower.matched, follower.round, node))
+        };
+        let own = rank(node);
+        self.members().is_majority(|other| other == self.me || rank(other) > own)
+    }
+
     /// Whether this member leads, and `node` is responsive and has acknowledged every committed
     /// entry. Only such a member is fit to be promoted (Ongaro's dissertation, 4.2.1).
     pub fn is_caught_up(&self, node: NodeId, now: MonotonicMs) -> bool {

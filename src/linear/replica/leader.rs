@@ -10,9 +10,10 @@ use crate::base::id::NodeId;
 use crate::base::time::{MonotonicMs, UnixMs};
 use crate::linear::held::{HeldBatch, HeldQueue, Outcome, Ticket};
 use crate::linear::lane::{StoredEntries, join_command};
-use crate::linear::message::{GroupRpc, MemberPhase};
+use crate::linear::message::{GroupRpc, MemberPhase, Message};
 use crate::linear::rules::Rule;
 use crate::raft::log::{LogEntry, LogId, LogIndex, Term};
+use crate::raft::message::RaftRpc;
 
 use super::{Environment, Replica};
 
@@ -88,6 +89,12 @@ impl<T> Replica<T> {
     pub fn follower_lag(&self) -> Option<u64> {
         let slowest = self.raft.followers().map(|(_, follower)| follower.matched).min()?;
         Some(self.last_seal.id.index.0 - slowest.0)
+    }
+
+    /// Whether a message may wait briefly for the next ones to `to`, because no reply needs it.
+    pub fn can_coalesce(&self, to: NodeId, message: &Message) -> bool {
+        matches!(&message.body, GroupRpc::Raft(raft) if matches!(raft.body, RaftRpc::Append { .. }))
+            && self.raft.has_majority_ahead_of(to)
     }
 
     pub(super) fn begin_leadership(&mut self, now: MonotonicMs) {

@@ -29,7 +29,7 @@ use crate::storage::log::entries::SegmentPart;
 use crate::storage::log::segment::{lane_dir, segment_name};
 
 use super::files::{GroupFiles, sync_dir};
-use super::link::{GroupChannel, GroupLinks};
+use super::link::{GroupChannel, GroupLinks, Urgency};
 use super::stored::{PlacedSeal, find_seal, read_entries};
 
 /// Bytes of entries, or of a file, in one message.
@@ -212,7 +212,9 @@ impl LaneCopies {
                         file_len,
                         bytes,
                     });
-                    links.send(to, group, GroupChannel::Copy, |out| chunk.encode(out));
+                    links.send(to, group, GroupChannel::Copy, Urgency::Immediate, |out| {
+                        chunk.encode(out)
+                    });
                 }
                 read => warn!(%to, segment, ?read, "cannot read a segment for a follower's copy"),
             }
@@ -261,7 +263,9 @@ async fn fetch_files(
     loop {
         let mut chunk = None;
         for _ in 0..CHUNK_ATTEMPTS {
-            links.send(from, group, GroupChannel::Copy, |out| CopyMessage::Request(at).encode(out));
+            links.send(from, group, GroupChannel::Copy, Urgency::Immediate, |out| {
+                CopyMessage::Request(at).encode(out)
+            });
             let next = async {
                 loop {
                     match received.recv().await {

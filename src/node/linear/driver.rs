@@ -36,7 +36,7 @@ use crate::raft::state_machine::RaftTiming;
 use crate::storage::log::group_commit::yield_to_queue;
 
 use super::catch_up::{CopyMessage, LaneCopies, read_stored};
-use super::link::{GroupChannel, GroupLinks};
+use super::link::{GroupChannel, GroupLinks, Urgency};
 use super::store::{GroupStore, StoreLoader};
 use super::stored::PlacedSeal;
 use super::view::GroupView;
@@ -373,7 +373,12 @@ impl GroupDriver {
             _ if self.handle.is_stopped.load(Ordering::Acquire) => {}
             Effect::Send(to, message) => {
                 let group = self.handle.loader.group.spec.id;
-                self.links.send(to, group, GroupChannel::Replica, |out| message.encode(out));
+                let urgency = match self.replica.can_coalesce(to, &message) {
+                    true => Urgency::Coalesced,
+                    false => Urgency::Immediate,
+                };
+                let encode = |out: &mut Vec<u8>| message.encode(out);
+                self.links.send(to, group, GroupChannel::Replica, urgency, encode);
             }
             Effect::ReadStored(to, after) => {
                 let Some(log) = self.store.as_ref().map(|store| store.log.clone()) else { return };

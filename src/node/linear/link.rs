@@ -38,6 +38,13 @@ pub(super) enum GroupChannel {
     Copy = 2,
 }
 
+/// Whether a message is sent at once, or may wait a few milliseconds to share a write with others.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Urgency {
+    Immediate,
+    Coalesced,
+}
+
 /// The groups' view of the links.
 pub(super) struct GroupLinks {
     cluster: Arc<Cluster>,
@@ -72,6 +79,7 @@ impl GroupLinks {
         to: NodeId,
         group: GroupId,
         channel: GroupChannel,
+        urgency: Urgency,
         encode: impl FnOnce(&mut Vec<u8>),
     ) {
         let Some(link) =
@@ -85,7 +93,12 @@ impl GroupLinks {
         let head = body.len();
         encode(&mut body);
         if body.len() <= PART_SIZE {
-            let _ = link.send(&Message::Linear { body: &body });
+            let mut frame = BytesMut::new();
+            Message::Linear { body: &body }.encode(&mut frame);
+            let _ = match urgency {
+                Urgency::Immediate => link.append(&frame, 0),
+                Urgency::Coalesced => link.append_coalesced(&frame, 0),
+            };
             return;
         }
         // One append, so that the parts are consecutive, and all are sent or none.

@@ -160,6 +160,19 @@ fn thousand_reads_in_one_batch_take_four_messages() {
 }
 
 #[test]
+fn follower_that_keeps_up_is_needed_once_the_other_falls_silent() {
+    let mut group = Group::new(None);
+    let spare = |group: &Group| -> Vec<NodeId> {
+        let is_spare = |node: &NodeId| group.member(LEADER).has_majority_ahead_of(*node);
+        NODES[1..].iter().copied().filter(is_spare).collect()
+    };
+    assert_eq!(spare(&group), [NODES[1]]);
+    group.silent = Some(NODES[2]);
+    group.heartbeat();
+    assert_eq!(spare(&group), [NODES[2]]);
+}
+
+#[test]
 fn reads_that_arrive_during_a_round_share_the_next() {
     let mut group = Group::new(None);
     for id in 0..1_000 {
