@@ -109,6 +109,12 @@ impl CausalContext {
         }
     }
 
+    /// A context of single dots, which are sorted and distinct.
+    pub fn from_cloud(cloud: Vec<CountedDot>) -> CausalContext {
+        debug_assert!(cloud.is_sorted_by(|a, b| a.dot < b.dot));
+        CausalContext { cloud, ..CausalContext::default() }
+    }
+
     /// Whether no write is known.
     pub fn is_empty(&self) -> bool {
         self.vector.is_empty() && self.cloud.is_empty()
@@ -196,6 +202,9 @@ impl CausalContext {
     pub fn insert(&mut self, dot: Dot, n: u32) {
         if dot.hlc <= self.known_up_to(dot.actor) {
             return;
+        }
+        if self.cloud.last().is_none_or(|last| last.dot < dot) {
+            return self.cloud.push(CountedDot { dot, n });
         }
         match self.cloud_index(dot) {
             Ok(at) => self.cloud[at].n = self.cloud[at].n.max(n),

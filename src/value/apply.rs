@@ -26,7 +26,7 @@ use super::collection::cell::register_of;
 use super::collection::leaf::CellUpdate;
 use super::entry::{Entry, KeyMeta};
 use super::expiry::ExpiredData;
-use super::fragment::Fragment;
+use super::fragment::{Fragment, RemovedElements};
 use super::mutation::{Amount, ContextWrite, Expire, Mutation, PrebuiltCollection};
 use super::register::{CounterBase, PackedBuf, Register, Sibling};
 use super::view::ValueKind;
@@ -410,10 +410,10 @@ impl Entry {
     }
 
     /// The names of all elements, of every type.
-    pub(super) fn element_names(&self) -> Vec<(ValueKind, Vec<u8>)> {
+    pub(super) fn element_names(&self) -> RemovedElements {
         let mut names = Vec::new();
         for body in &self.collections {
-            body.for_each_cell(|name, _| names.push((body.kind(), name.to_vec())));
+            body.for_each_cell(|name, _| names.push((body.kind(), name.into())));
         }
         names
     }
@@ -431,44 +431,21 @@ impl Entry {
         dot: Dot,
         prev: Option<Hlc>,
         mut referenced: Vec<Dot>,
-        removed: Vec<(ValueKind, Vec<u8>)>,
+        removed: RemovedElements,
     ) -> Fragment {
         referenced.push(dot);
         let mut part = Entry::new();
         part.meta.extend(self.meta.iter().filter(|meta| referenced.contains(&meta.dot)).copied());
-        part.string = self.filter_register(
-            &self.string,
+        part.string = self.string.filter(
             |dot| referenced.contains(&dot),
             |inc| inc == dot,
+            &self.context,
             &mut part.context,
         );
         for dot in referenced {
             part.context.insert(dot, self.context.n_at(dot));
         }
         Fragment::new(dot, prev, part, removed)
-    }
-
-    /// Selects the siblings of a register that a fragment carries. Of their increments it keeps the
-    /// fragment's own, and on a zero base those of the actor that created it. The dots of these
-    /// increments are added to `context`.
-    pub(super) fn filter_register(
-        &self,
-        register: &Register,
-        is_included: impl Fn(Dot) -> bool,
-        is_own: impl Fn(Dot) -> bool,
-        context: &mut CausalContext,
-    ) -> Register {
-        let mut filtered = Register::default();
-        for sibling in register.siblings().iter().filter(|sibling| is_included(sibling.dot)) {
-            let mut sibling = sibling.clone();
-            let (base, zero) = (sibling.dot, sibling.base == CounterBase::Zero);
-            sibling.increments.retain(|inc| is_own(inc.dot()) || (zero && inc.actor == base.actor));
-            for inc in &sibling.increments {
-                context.insert(inc.dot(), self.context.n_at(inc.dot()));
-            }
-            filtered.push(sibling);
-        }
-        filtered
     }
 }
 

@@ -18,7 +18,7 @@ use crate::base::time::UnixMs;
 
 use super::collection::cell::is_cell_visible;
 use super::collection::score_index::compare_members;
-use super::collection::{Collection, SCAN_SHIFT};
+use super::collection::{Collection, SCAN_SHIFT, ScoreOrder};
 use super::element::Element;
 use super::view::ValueKind;
 
@@ -30,7 +30,7 @@ pub struct CollectionView<'a> {
     /// Elements that have expired by this time are invisible.
     now: UnixMs,
     /// The members of a small sorted set, sorted by score on first use.
-    sorted: OnceCell<Vec<Element<'static>>>,
+    sorted: OnceCell<Vec<(f64, Range<usize>)>>,
     /// The stored indexes of the expired elements.
     expired: OnceCell<Vec<usize>>,
 }
@@ -59,6 +59,17 @@ enum ElementSource<'a> {
     List(Vec<Element<'a>>),
     Borrowed(&'a Collection),
     Owned(Box<Collection>),
+}
+
+/// How a view finds its elements by index.
+enum ElementOrder<'v> {
+    Listed(&'v [Element<'v>]),
+    /// A small sorted set: scores, and the ranges of the names in these bytes.
+    Sorted(&'v [(f64, Range<usize>)], &'v [u8]),
+    /// A large sorted set.
+    Indexed(ScoreOrder<'v>),
+    /// Storage order.
+    Stored(&'v Collection),
 }
 
 impl PartialEq for CollectionView<'_> {
@@ -114,27 +125,19 @@ impl<'a> CollectionView<'a> {
         }
     }
 
-    /// The elements as a slice in the type's order, if the view is a list or a small sorted set.
-    fn ordered(&self) -> Option<&[Element<'_>]> {
-        match self.collection() {
-            Err(listed) => Some(listed),
-            Ok(collection)
-                if self.kind == ValueKind::Zset && collection.score_index().is_none() =>
-            {
-                Some(self.sorted.get_or_init(|| {
-                    let mut all: Vec<Element<'static>> =
-                        collection.iter_from(0).map(Element::into_owned).collect();
-                    all.sort_by(compare_by_score);
-                    all
-                }))
+    fn order(&self) -> ElementOrder<'_> {
+        let collection = match self.collection() {
+            Ok(collection) => collection,
+            Err(listed) => return ElementOrder::Listed(listed),
+        };
+        match collection.score_index() {
+            Some(ranks) => ElementOrder::Indexed(ranks),
+            None if self.kind == ValueKind::Zset => {
+                let sorted = self.sorted.get_or_init(|| collection.sorted_members());
+                ElementOrder::Sorted(sorted, collection.small_bytes())
             }
-            Ok(_) => None,
+            None => ElementOrder::Stored(collection),
         }
-    }
-
-    /// The underlying collection, when `ordered` returns `None`.
-    fn stored_collection(&self) -> &Collection {
-        self.collection().expect("a view without an ordered slice has a collection")
     }
 
     /// A copy of a large collection whose elements have no real dots yet. `None` if it is small or
@@ -215,85 +218,82 @@ impl<'a> CollectionView<'a> {
     /// The rank of a sorted set member, counted from the lowest score.
     pub fn rank(&self, member: &[u8]) -> Option<usize> {
         let score = self.score(member)?;
-        let wanted = (score, member);
-        Some(match self.ordered() {
-            Some(all) => {
-                all.partition_point(|e| compare_members((e.score, &e.name), wanted).is_lt())
-            }
-            None => self.stored_collection().score_index()?.rank(score, member),
+        Some(match self.order() {
+            ElementOrder::Indexed(ranks) => ranks.rank(score, member),
+            _ => self.partition_point(|held, name| {
+                compare_members((held, name), (score, member)).is_lt()
+            }),
         })
     }
 
     /// The element at an index.
     pub fn at(&self, index: usize) -> Option<Element<'_>> {
-        match self.ordered() {
-            Some(all) => all.get(index).cloned(),
-            None => match self.stored_collection().score_index() {
-                Some(ranks) => {
-                    ranks.iter_from(index).next().map(|(score, name)| Element::scored(name, score))
-                }
-                None => {
-                    let collection = self.stored_collection();
-                    collection
-                        .iter_from(self.stored_index(collection, index))
-                        .find(self.unexpired_filter())
-                }
-            },
+        match self.order() {
+            ElementOrder::Listed(all) => all.get(index).cloned(),
+            ElementOrder::Sorted(all, bytes) => all.get(index).map(|one| member_of(one, bytes)),
+            ElementOrder::Indexed(ranks) => {
+                ranks.iter_from(index).next().map(|(score, name)| Element::scored(name, score))
+            }
+            ElementOrder::Stored(collection) => collection
+                .iter_from(self.stored_index(collection, index))
+                .find(self.unexpired_filter()),
         }
+    }
+
+    /// The part of an index range that has elements.
+    fn clamp(&self, indexes: Range<usize>) -> Range<usize> {
+        let end = indexes.end.min(self.len());
+        indexes.start.min(end)..end
     }
 
     /// The elements in an index range, in order. Out-of-range indexes are ignored.
     pub fn range(&self, indexes: Range<usize>) -> ElementIter<'_> {
-        let end = indexes.end.min(self.len());
-        let start = indexes.start.min(end);
-        if let Some(all) = self.ordered() {
-            return ElementIter(Box::new(all[start..end].iter().cloned()));
-        }
-        let collection = self.stored_collection();
-        match collection.score_index() {
-            Some(ranks) => {
-                let members = ranks.iter_from(start).take(end - start);
-                ElementIter(Box::new(members.map(|(score, name)| Element::scored(name, score))))
+        let indexes = self.clamp(indexes);
+        ElementIter(match self.order() {
+            ElementOrder::Listed(all) => Box::new(all[indexes].iter().cloned()),
+            ElementOrder::Sorted(all, bytes) => {
+                Box::new(all[indexes].iter().map(|one| member_of(one, bytes)))
             }
-            None => {
-                let held = collection.iter_from(self.stored_index(collection, start));
-                ElementIter(Box::new(held.filter(self.unexpired_filter()).take(end - start)))
+            ElementOrder::Indexed(ranks) => {
+                let members = ranks.iter_from(indexes.start).take(indexes.len());
+                Box::new(members.map(|(score, name)| Element::scored(name, score)))
             }
-        }
+            ElementOrder::Stored(collection) => {
+                let held = collection.iter_from(self.stored_index(collection, indexes.start));
+                Box::new(held.filter(self.unexpired_filter()).take(indexes.len()))
+            }
+        })
     }
 
     /// Visits the values of the list elements in an index range, in order. Out-of-range indexes are
     /// ignored.
     pub fn for_each_value(&self, indexes: Range<usize>, mut visit: impl FnMut(&[u8])) {
-        let end = indexes.end.min(self.len());
-        let start = indexes.start.min(end);
-        match self.ordered() {
-            Some(all) => all[start..end].iter().for_each(|element| visit(&element.value)),
-            None if self.stored_collection().has_expired(self.now) => {
-                self.range(start..end).for_each(|element| visit(&element.value));
+        let indexes = self.clamp(indexes);
+        match self.order() {
+            ElementOrder::Stored(collection) if !collection.has_expired(self.now) => {
+                collection.for_each_value(indexes.start, indexes.len(), visit)
             }
-            None => self.stored_collection().for_each_value(start, end - start, visit),
+            _ => self.range(indexes).for_each(|element| visit(&element.value)),
         }
     }
 
     /// Like `CollectionView::range`, in reverse order.
     pub fn range_rev(&self, indexes: Range<usize>) -> ElementIter<'_> {
-        let end = indexes.end.min(self.len());
-        let start = indexes.start.min(end);
-        if let Some(all) = self.ordered() {
-            return ElementIter(Box::new(all[start..end].iter().rev().cloned()));
-        }
-        let collection = self.stored_collection();
-        match collection.score_index() {
-            Some(ranks) => {
-                let members = ranks.iter_back_from(end).take(end - start);
-                ElementIter(Box::new(members.map(|(score, name)| Element::scored(name, score))))
+        let indexes = self.clamp(indexes);
+        ElementIter(match self.order() {
+            ElementOrder::Listed(all) => Box::new(all[indexes].iter().rev().cloned()),
+            ElementOrder::Sorted(all, bytes) => {
+                Box::new(all[indexes].iter().rev().map(|one| member_of(one, bytes)))
             }
-            None => {
-                let held = collection.iter_back_from(self.stored_index(collection, end));
-                ElementIter(Box::new(held.filter(self.unexpired_filter()).take(end - start)))
+            ElementOrder::Indexed(ranks) => {
+                let members = ranks.iter_back_from(indexes.end).take(indexes.len());
+                Box::new(members.map(|(score, name)| Element::scored(name, score)))
             }
-        }
+            ElementOrder::Stored(collection) => {
+                let held = collection.iter_back_from(self.stored_index(collection, indexes.end));
+                Box::new(held.filter(self.unexpired_filter()).take(indexes.len()))
+            }
+        })
     }
 
     /// All elements, in order.
@@ -302,12 +302,13 @@ impl<'a> CollectionView<'a> {
     }
 
     fn partition_point(&self, is_below: impl Fn(f64, &[u8]) -> bool) -> usize {
-        match self.ordered() {
-            Some(all) => all.partition_point(|element| is_below(element.score, &element.name)),
-            None => self
-                .stored_collection()
-                .score_index()
-                .map_or(0, |ranks| ranks.count_below(is_below)),
+        match self.order() {
+            ElementOrder::Listed(all) => all.partition_point(|one| is_below(one.score, &one.name)),
+            ElementOrder::Sorted(all, bytes) => {
+                all.partition_point(|(score, name)| is_below(*score, &bytes[name.clone()]))
+            }
+            ElementOrder::Indexed(ranks) => ranks.count_below(is_below),
+            ElementOrder::Stored(_) => 0,
         }
     }
 
@@ -339,6 +340,11 @@ impl<'a> CollectionView<'a> {
             _ => (self.iter().collect(), 0),
         }
     }
+}
+
+/// A member of [`ElementOrder::Sorted`].
+fn member_of<'v>((score, name): &(f64, Range<usize>), bytes: &'v [u8]) -> Element<'v> {
+    Element::scored(&bytes[name.clone()], *score)
 }
 
 /// An iterator over elements in order.

@@ -225,9 +225,9 @@ impl<'a> CompactDelta<'a> {
         match self.value {
             Some((value, expire_at)) => {
                 let new = CellUpdate::Single { dot: self.dot, value, expire_at };
-                part.collection_mut(self.kind).update(&self.name, |_| new);
+                part.collection_mut(self.kind).append(&self.name, &new);
             }
-            None => gone.push((self.kind, self.name.to_vec())),
+            None => gone.push((self.kind, self.name)),
         }
         Fragment::new(self.dot, Some(self.prev), part, gone)
     }

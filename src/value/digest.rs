@@ -29,7 +29,7 @@ pub(super) struct TermHasher {
     pub(super) key_hash: u64,
 }
 
-/// Stays on the stack unless a field name is long.
+/// Stays on the stack unless a context is long.
 type TermBuffer = SmallVec<[u8; 128]>;
 
 impl TermHasher {
@@ -65,23 +65,7 @@ impl TermHasher {
 
     /// The term of a live value of a collection element.
     pub(super) fn element(self, kind: ValueKind, name: &[u8], dot: Dot) -> Digest {
-        // Hot path: build the term in a stack buffer if it fits.
-        let mut short = [0; 96];
-        let len = 22 + name.len();
-        let Some(buffer) = short.get_mut(..len) else {
-            let mut out = self.begin(2);
-            Self::put_dot(&mut out, dot);
-            out.put_u8(tag(kind));
-            out.put(name);
-            return self.seed.digest(&out);
-        };
-        buffer[..8].copy_from_slice(&self.key_hash.to_le_bytes());
-        buffer[8] = 2;
-        buffer[9..17].copy_from_slice(&dot.hlc.0.to_le_bytes());
-        buffer[17..21].copy_from_slice(&dot.actor.0.to_le_bytes());
-        buffer[21] = tag(kind);
-        buffer[22..].copy_from_slice(name);
-        self.seed.digest(buffer)
+        self.named_term::<22>(2, [dot], kind, name)
     }
 
     /// The term of the increments by `inc`'s actor on `base`, a value of a collection element.
@@ -92,20 +76,45 @@ impl TermHasher {
         base: Dot,
         inc: Dot,
     ) -> Digest {
-        let mut out = self.begin(3);
-        Self::put_dot(&mut out, inc);
-        Self::put_dot(&mut out, base);
-        out.put_u8(tag(kind));
-        out.put(name);
-        self.seed.digest(&out)
+        self.named_term::<34>(3, [inc, base], kind, name)
     }
 
     /// The term of the increments by `inc`'s actor on `base`, a string.
     pub(super) fn increment(self, base: Dot, inc: Dot) -> Digest {
-        let mut out = self.begin(3);
-        Self::put_dot(&mut out, inc);
-        Self::put_dot(&mut out, base);
-        self.seed.digest(&out)
+        let mut term = [0; 33];
+        self.write_head(&mut term, 3, [inc, base]);
+        self.seed.digest(&term)
+    }
+
+    /// Writes the key hash, the kind of term and its dots.
+    #[inline]
+    fn write_head(self, out: &mut [u8], kind: u8, dots: impl IntoIterator<Item = Dot>) {
+        out[..8].copy_from_slice(&self.key_hash.to_le_bytes());
+        out[8] = kind;
+        for (out, dot) in out[9..].chunks_exact_mut(12).zip(dots) {
+            out[..8].copy_from_slice(&dot.hlc.0.to_le_bytes());
+            out[8..].copy_from_slice(&dot.actor.0.to_le_bytes());
+        }
+    }
+
+    /// A term of a collection element, whose name starts at offset `HEAD`.
+    #[inline]
+    fn named_term<const HEAD: usize>(
+        self,
+        term_kind: u8,
+        dots: impl IntoIterator<Item = Dot>,
+        kind: ValueKind,
+        name: &[u8],
+    ) -> Digest {
+        let (mut short, mut long) = ([0; 96], Vec::new());
+        let term = short.get_mut(..HEAD + name.len()).unwrap_or_else(|| {
+            long.resize(HEAD + name.len(), 0);
+            &mut long
+        });
+        self.write_head(&mut term[..HEAD - 1], term_kind, dots);
+        term[HEAD - 1] = tag(kind);
+        term[HEAD..].copy_from_slice(name);
+        self.seed.digest(term)
     }
 
     /// The term of a causal context. The display-only write counts are left out.

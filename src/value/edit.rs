@@ -17,12 +17,13 @@ use crate::base::time::{Dot, Hlc, UnixMs};
 use super::apply::{ApplyError, AuthorRole, Delta};
 use super::collection::Collection;
 use super::collection::cell::{for_each_cell_dot, register_of};
-use super::collection::leaf::{Cell, CellUpdate};
+use super::collection::leaf::CellUpdate;
 use super::compressed::pack;
 use super::element::{NameTooLong, name_between};
 use super::entry::{Entry, KeyMeta};
 use super::expiry::ExpiredData;
-use super::fragment::Fragment;
+use super::fragment::RemovedElements;
+use super::fragment_builder::{FragmentBuilder, FragmentDots};
 use super::mutation::{Amount, Edit, EditBatch, NewCollection, PrebuiltCollection};
 use super::register::Sibling;
 use super::view::ValueKind;
@@ -63,10 +64,9 @@ struct EditRun<'w> {
     dots: DotAllocator,
     /// Writes that were removed or built on.
     referenced: Vec<Dot>,
-    /// Names of the elements that were touched.
-    touched: Vec<Vec<u8>>,
+    fragment: FragmentBuilder,
     /// Removed elements outside the edits: expired, invisible or of other types.
-    other_removed: Vec<(ValueKind, Vec<u8>)>,
+    other_removed: RemovedElements,
     /// So much was removed that the full state is smaller than a fragment.
     sends_full_state: bool,
     now: UnixMs,
@@ -123,11 +123,11 @@ impl Entry {
         let n = self.context.n(dot.actor).saturating_add(1);
         let held = self.context.known_up_to(dot.actor);
         let mut run = EditRun {
+            fragment: FragmentBuilder::new(edits.kind, self.seed, edits.size()),
             entry: self,
             kind: edits.kind,
             dots: DotAllocator { next: dot, last: None },
             referenced: expired.dots,
-            touched: Vec::new(),
             other_removed: expired.names,
             sends_full_state: false,
             now,
@@ -146,7 +146,7 @@ impl Entry {
             Some(last) => last,
             None => run.dots.allocate(),
         };
-        let EditRun { mut referenced, touched, other_removed, sends_full_state, .. } = run;
+        let EditRun { mut referenced, fragment, other_removed, sends_full_state, .. } = run;
         referenced.sort_unstable();
         let dots = FragmentDots { first: dot, last, n, referenced };
         let prev = author.knows_own_writes().then_some(held);
@@ -154,13 +154,7 @@ impl Entry {
         if sends_full_state {
             return Ok(Delta::FullState);
         }
-        Ok(Delta::Fragment(self.build_edit_fragment(
-            edits.kind,
-            &dots,
-            prev,
-            touched,
-            other_removed,
-        )))
+        Ok(Delta::Fragment(fragment.finish(self, &dots, prev, other_removed)))
     }
 
     /// Checks that a name is available for a list element inserted before index `index`.
@@ -243,79 +237,6 @@ impl Entry {
         }
         self.context.advance(last, n, prev);
     }
-
-    /// Builds the fragment of a command: its result for the elements in `touched`, plus all live
-    /// data of the writes it built on or removed. See [`Fragment`].
-    pub(super) fn build_edit_fragment(
-        &self,
-        kind: ValueKind,
-        dots: &FragmentDots,
-        prev: Option<Hlc>,
-        touched: Vec<Vec<u8>>,
-        mut removed: Vec<(ValueKind, Vec<u8>)>,
-    ) -> Fragment {
-        let mut part = Entry { seed: self.seed, ..Entry::new() };
-        let metas = self.meta.iter().filter(|meta| dots.contains(meta.dot));
-        part.meta.extend(metas.copied());
-        for name in touched {
-            let new = match self.collection(kind).and_then(|body| body.cell(&name)) {
-                Some(Cell::Single { dot, value, expire_at }) if dots.contains(dot) => {
-                    CellUpdate::Single { dot, value, expire_at }
-                }
-                Some(cell @ Cell::Register(_)) => {
-                    let is_included = |dot| dots.contains(dot);
-                    let is_own = |dot| dots.is_own(dot);
-                    let register = register_of(&cell);
-                    CellUpdate::Register(self.filter_register(
-                        &register,
-                        is_included,
-                        is_own,
-                        &mut part.context,
-                    ))
-                }
-                _ => CellUpdate::Remove,
-            };
-            match new {
-                CellUpdate::Single { .. } => part.collection_mut(kind).update(&name, |_| new),
-                CellUpdate::Register(register) if !register.is_empty() => {
-                    part.collection_mut(kind).update(&name, |_| CellUpdate::Register(register));
-                }
-                _ => removed.push((kind, name)),
-            }
-        }
-        // An element that was removed and then recreated is not listed as removed.
-        removed.retain(|(kind, name)| {
-            part.collection(*kind).is_none_or(|body| body.cell(name).is_none())
-        });
-        for &dot in &dots.referenced {
-            part.context.insert(dot, self.context.n_at(dot));
-        }
-        for hlc in dots.first.hlc.0..=dots.last.hlc.0 {
-            part.context.insert(Dot::new(Hlc(hlc), dots.last.actor), dots.n);
-        }
-        Fragment::new(dots.last, prev, part, removed)
-    }
-}
-
-/// The writes that a fragment references.
-pub(super) struct FragmentDots {
-    /// The range of the command's own writes.
-    pub(super) first: Dot,
-    pub(super) last: Dot,
-    /// The author's write count; the whole command counts as one write.
-    pub(super) n: u32,
-    /// Earlier writes that it removed or built on, sorted.
-    pub(super) referenced: Vec<Dot>,
-}
-
-impl FragmentDots {
-    fn is_own(&self, dot: Dot) -> bool {
-        dot.actor == self.last.actor && self.first <= dot && dot <= self.last
-    }
-
-    fn contains(&self, dot: Dot) -> bool {
-        self.is_own(dot) || self.referenced.binary_search(&dot).is_ok()
-    }
 }
 
 impl EditRun<'_> {
@@ -342,7 +263,7 @@ impl EditRun<'_> {
         for body in self.entry.collections.iter().filter(|body| body.kind() != kind) {
             body.for_each_cell(|name, cell| {
                 for_each_cell_dot(cell, |dot| named.push(dot));
-                self.other_removed.push((body.kind(), name.to_vec()));
+                self.other_removed.push((body.kind(), name.into()));
             });
         }
         self.entry.collections.retain(|body| body.kind() == kind);
@@ -352,15 +273,15 @@ impl EditRun<'_> {
 
     fn apply_edit(&mut self, edit: &Edit<'_>) -> Result<(), ApplyError> {
         match edit {
-            Edit::Set { name, value, expire_at } => self.set(name.to_vec(), value, *expire_at),
-            Edit::Remove { name } => self.remove(name.to_vec()),
-            Edit::Add { name, amount } => self.add(name.to_vec(), *amount),
+            Edit::Set { name, value, expire_at } => self.set(name, value, *expire_at),
+            Edit::Remove { name } => self.remove(name),
+            Edit::Add { name, amount } => self.add(name, *amount),
             Edit::PushLeft(value) => self.insert(0, value)?,
             Edit::PushRight(value) => self.insert(usize::MAX, value)?,
             Edit::Insert { index, value } => self.insert(*index, value)?,
             Edit::SetAt { index, value } => {
                 if let Some(name) = self.list_names(*index, 1).pop() {
-                    self.set(name, value, None);
+                    self.set(&name, value, None);
                 }
             }
             Edit::RemoveRange { index, count } if self.is_full_state_smaller(*count) => {
@@ -370,9 +291,10 @@ impl EditRun<'_> {
                 self.sends_full_state = true;
             }
             Edit::RemoveRange { index, count } => {
-                for name in self.list_names(*index, *count) {
-                    self.remove(name);
-                }
+                self.entry.collection_mut(self.kind).remove_range(*index, *count, |name, cell| {
+                    for_each_cell_dot(cell, |dot| self.referenced.push(dot));
+                    self.fragment.remove(name);
+                });
             }
         }
         Ok(())
@@ -392,73 +314,77 @@ impl EditRun<'_> {
         self.entry.collection(self.kind).map_or_else(Vec::new, |body| body.names(index, count))
     }
 
-    fn set(&mut self, name: Vec<u8>, value: &[u8], expire_at: Option<UnixMs>) {
-        let dot = self.dots.allocate();
+    fn set(&mut self, name: &[u8], value: &[u8], expire_at: Option<UnixMs>) {
         let mut scratch = Vec::new();
-        let value = pack(value, &mut scratch);
-        let named = &mut self.referenced;
-        self.entry.collection_mut(self.kind).update(&name, |held| {
-            if let Some(held) = held {
-                for_each_cell_dot(held, |dot| named.push(dot));
-            }
-            CellUpdate::Single { dot, value, expire_at }
-        });
-        self.touched.push(name);
+        let (dot, value) = (self.dots.allocate(), pack(value, &mut scratch));
+        self.replace(name, CellUpdate::Single { dot, value, expire_at });
+        self.fragment.write(name, &CellUpdate::Single { dot, value, expire_at });
     }
 
-    fn remove(&mut self, name: Vec<u8>) {
-        let named = &mut self.referenced;
-        self.entry.collection_mut(self.kind).update(&name, |held| {
+    fn remove(&mut self, name: &[u8]) {
+        self.replace(name, CellUpdate::Remove);
+        self.fragment.remove(name);
+    }
+
+    fn replace(&mut self, name: &[u8], new: CellUpdate<'_>) {
+        self.entry.collection_mut(self.kind).update(name, |held| {
             if let Some(held) = held {
-                for_each_cell_dot(held, |dot| named.push(dot));
+                for_each_cell_dot(held, |dot| self.referenced.push(dot));
             }
-            CellUpdate::Remove
+            new
         });
-        self.touched.push(name);
     }
 
     /// Adds to the element's winning base, or to a new zero base if the element is not visible.
-    fn add(&mut self, name: Vec<u8>, amount: Amount) {
-        let (dot, now, author) = (self.dots.allocate(), self.now, self.author);
-        let named = &mut self.referenced;
-        self.entry.collection_mut(self.kind).update(&name, |held| {
+    fn add(&mut self, name: &[u8], amount: Amount) {
+        let dot = self.dots.allocate();
+        let known = std::mem::take(&mut self.entry.context);
+        self.entry.collection_mut(self.kind).update(name, |held| {
             let mut register = held.map(register_of).unwrap_or_default();
-            if !register.is_visible(now) {
-                named.extend(register.siblings().iter().map(|value| value.dot));
+            if !register.is_visible(self.now) {
+                self.referenced.extend(register.siblings().iter().map(|value| value.dot));
                 register = Default::default();
             }
-            match register.winner_mut() {
-                Some(winner) if author.knows_sum(winner.dot, dot) => {
+            let base = match register.winner_mut() {
+                Some(winner) if self.author.knows_sum(winner.dot, dot) => {
                     winner.add(dot, amount);
-                    named.push(winner.dot);
+                    self.referenced.push(winner.dot);
+                    winner.dot
                 }
                 // No base, or one on which this fallback replica does not know its own sum: add a
                 // zero base.
-                _ => register.push(Sibling::zero_base(dot, amount)),
-            }
+                _ => {
+                    register.push(Sibling::zero_base(dot, amount));
+                    dot
+                }
+            };
+            let increments = &mut self.fragment.increments;
+            let carried = register.filter(|one| one == base, |one| one == dot, &known, increments);
+            self.fragment.write(name, &CellUpdate::Register(carried));
             CellUpdate::Register(register)
         });
-        self.touched.push(name);
+        self.entry.context = known;
     }
 
     fn insert(&mut self, index: usize, value: &[u8]) -> Result<(), ApplyError> {
-        let len = self.entry.collection(self.kind).map_or(0, |body| body.len());
-        let index = index.min(len);
-        let names = match index {
-            0 => self.list_names(0, 1),
-            index => self.list_names(index - 1, 2),
-        };
-        let (left, right) = match index {
-            0 => (None, names.first()),
-            _ => (names.first(), names.get(1)),
-        };
-        let dot = self.dots.allocate();
-        let name = name_between(left.map(Vec::as_slice), right.map(Vec::as_slice), dot)?;
         let mut scratch = Vec::new();
-        let value = pack(value, &mut scratch);
+        let (dot, value) = (self.dots.allocate(), pack(value, &mut scratch));
         let new = CellUpdate::Single { dot, value, expire_at: None };
-        self.entry.collection_mut(self.kind).update(&name, |_| new);
-        self.touched.push(name.into_vec());
+        let list = self.entry.collection_mut(self.kind);
+        let is_at_end = index == 0 || index >= list.len();
+        let name = match list.len() {
+            0 => name_between(None, None, dot)?,
+            _ if is_at_end => list.name_for_push(index == 0, dot)?,
+            _ => {
+                let neighbours = list.names(index - 1, 2);
+                name_between(Some(&neighbours[0]), Some(&neighbours[1]), dot)?
+            }
+        };
+        self.fragment.write(&name, &new);
+        match is_at_end {
+            true => list.push(index == 0, &name, &new),
+            false => list.update(&name, |_| new),
+        }
         Ok(())
     }
 

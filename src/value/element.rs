@@ -146,7 +146,7 @@ pub(super) fn name_between(
     left: Option<&[u8]>,
     right: Option<&[u8]>,
     dot: Dot,
-) -> Result<ListName, NameTooLong> {
+) -> Result<OwnedName, NameTooLong> {
     let position = match (left.map(position_of), right.map(position_of)) {
         (None, None) => Some(MIDDLE),
         (Some(left), None) => left.checked_add(STEP).filter(|at| at >> (8 * POSITION_SIZE) == 0),
@@ -171,8 +171,8 @@ pub(super) fn name_between(
     if name.len() > NAME_SIZE_MAX { Err(NameTooLong) } else { Ok(name) }
 }
 
-/// The name of a list element; most fit inline.
-pub(super) type ListName = SmallVec<[u8; 32]>;
+/// The name of an element; most fit inline.
+pub(super) type OwnedName = SmallVec<[u8; 32]>;
 
 /// Too many elements were inserted at one position of a list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -180,7 +180,7 @@ pub struct NameTooLong;
 
 /// The left name without its dot and with greater digits, if it has digits that leave room. With
 /// any suffix, the result sorts between `left` and `right`.
-fn name_at_same_depth(left: &[u8], right: &[u8]) -> Option<ListName> {
+fn name_at_same_depth(left: &[u8], right: &[u8]) -> Option<OwnedName> {
     let stem =
         left.len().checked_sub(DOT_SIZE + DIGITS_SIZE).filter(|&stem| stem >= BASIC_NAME_SIZE)?;
     let own = leading_digits(&left[stem..]);
@@ -189,15 +189,15 @@ fn name_at_same_depth(left: &[u8], right: &[u8]) -> Option<ListName> {
         // The right name is already greater before these digits, so any digits will do.
         None => own.checked_add(GAP)?,
     };
-    let mut name = ListName::from_slice(&left[..stem]);
+    let mut name = OwnedName::from_slice(&left[..stem]);
     name.extend_from_slice(&next.to_be_bytes());
     (next > own).then_some(name)
 }
 
 /// The left name extended by digits. It sorts after `left` because it is longer, and before `right`
 /// with any suffix.
-fn name_one_level_deeper(left: &[u8], right: &[u8]) -> ListName {
-    let mut name = ListName::from_slice(left);
+fn name_one_level_deeper(left: &[u8], right: &[u8]) -> OwnedName {
+    let mut name = OwnedName::from_slice(left);
     let Some(mut right) = right.strip_prefix(left) else {
         name.extend_from_slice(&(1u64 << 63).to_be_bytes());
         return name;

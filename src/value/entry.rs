@@ -34,9 +34,9 @@ use crate::base::time::{Dot, Hlc, UnixMs};
 use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::causality::context::CausalContext;
 
-use super::collection::Collection;
 use super::collection::cell::{for_each_cell_dot, register_of};
 use super::collection::leaf::{Cell, CellUpdate};
+use super::collection::{Collection, Trust};
 use super::collection_view::CollectionView;
 use super::digest::TermHasher;
 use super::element::tag;
@@ -252,6 +252,9 @@ impl Entry {
         }
         let (kind, expire_at) = self.visible(now)?;
         let collection = match kind {
+            ValueKind::String if self.string.siblings().len() > 1 => {
+                ViewValue::Computed(self.string.view_value()?.string().into_owned())
+            }
             ValueKind::String => self.string.view_value()?,
             kind => ViewValue::Collection(CollectionView::borrowed(self.collection(kind)?, now)),
         };
@@ -262,7 +265,6 @@ impl Entry {
     pub fn into_view(mut self, now: UnixMs) -> Option<KeyView<'static>> {
         self.take_expired(now);
         let (kind, expire_at) = self.visible(now)?;
-        let memory = self.memory();
         let collection = match kind {
             ValueKind::String => match self.string.view_value()? {
                 ViewValue::Stored(packed) => ViewValue::Computed(
@@ -277,7 +279,7 @@ impl Entry {
                 ViewValue::Collection(CollectionView::owned(self.collections.remove(at), now))
             }
         };
-        Some(KeyView { kind, expire_at, memory, value: collection })
+        Some(KeyView { kind, expire_at, memory: 0, value: collection })
     }
 
     /// The collection of a type.
@@ -371,7 +373,7 @@ impl Entry {
     fn sizes(&self) -> (usize, usize) {
         let (vector, cloud) = (self.context.vector(), self.context.cloud());
         let string = self.string.memory();
-        let size = 18 * (vector.len() + cloud.len()) + 22 * self.meta.len() + string;
+        let size = 18 * (vector.len() + cloud.len()) + 22 * self.meta.len() + self.string.size();
         let context = size_of_val(vector) + size_of_val(cloud);
         let memory = size_of::<Entry>() + context + size_of_val(&self.meta[..]) + string;
         self.collections.iter().fold((size, memory), |(size, memory), collection| {
@@ -391,6 +393,25 @@ impl Entry {
         self.collections
             .iter_mut()
             .for_each(|collection| collection.cache_digest(TermHasher { seed, key_hash }));
+    }
+
+    /// Makes [`Entry::digest`] leave out the elements that a single collection has now, and count
+    /// only their changes. The difference between two digests is then known without hashing every
+    /// element, provided that the digest [is still relative](Self::has_relative_digest).
+    pub fn start_relative_digest(&mut self, seed: HashSeed, key_hash: u64) {
+        if let [collection] = &mut self.collections[..] {
+            collection.start_relative_digest(TermHasher { seed, key_hash });
+        }
+    }
+
+    /// Whether the digest is relative. That ends if the collection is removed or rebuilt.
+    pub fn has_relative_digest(&self) -> bool {
+        self.collections.iter().any(Collection::has_relative_digest)
+    }
+
+    /// Makes [`Entry::digest`] cover all elements again.
+    pub fn end_relative_digest(&mut self) {
+        self.collections.iter_mut().for_each(Collection::end_relative_digest);
     }
 
     /// Whether all collections have a cached digest.
@@ -567,8 +588,10 @@ impl Entry {
         self.context.merge(&other.context);
     }
 
-    /// Merges a fragment. Fragments may arrive in any order and more than once.
-    pub fn merge_delta(&mut self, fragment: &Fragment) {
+    /// Merges a fragment. Fragments may arrive in any order and more than once. Returns whether
+    /// one of its elements may now have concurrent values.
+    pub fn merge_delta(&mut self, fragment: &Fragment) -> bool {
+        let mut has_registers = false;
         let (our, part) = (std::mem::take(&mut self.context), fragment.entry());
         let their = &part.context;
         merge_dots(&mut self.meta, &our, &part.meta, their, |_, _| {});
@@ -577,7 +600,15 @@ impl Entry {
         for theirs in &part.collections {
             let ours = self.collection_mut(theirs.kind());
             theirs.for_each_cell(|name, cell| {
-                ours.update(name, |current| merge_cell(current, &our, Some(cell), their));
+                ours.update(name, |current| {
+                    let merged = merge_cell(current, &our, Some(cell), their);
+                    has_registers |= match &merged {
+                        CellUpdate::Register(register) => register.siblings().len() > 1,
+                        CellUpdate::Keep => matches!(current, Some(Cell::Register(_))),
+                        CellUpdate::Single { .. } | CellUpdate::Remove => false,
+                    };
+                    merged
+                });
             });
         }
         for (kind, name) in fragment.removed() {
@@ -592,6 +623,7 @@ impl Entry {
         // The fragment has its own dot as a single dot; the version vector absorbs it if it covers
         // `prev`.
         self.context.advance(fragment.dot(), fragment.n(), fragment.prev());
+        has_registers
     }
 
     /// Drops the losing set values of collection elements. This is a local mutation, run after a
@@ -657,9 +689,10 @@ impl Entry {
 
     /// A digest that a merge changes exactly if it changes the [state digest](Self::state_digest).
     /// It only counts the single dots: one leaves the cloud only when the vector covers it.
-    pub fn merge_digest(&self, seed: HashSeed, key_hash: u64) -> (Digest, usize) {
+    pub fn merge_digest(&self, seed: HashSeed, key_hash: u64) -> (Digest, usize, bool) {
         let vector = TermHasher { seed, key_hash }.context(self.context.vector(), &[]);
-        (self.digest(seed, key_hash).plus(vector), self.context.cloud().len())
+        let digest = self.digest(seed, key_hash).plus(vector);
+        (digest, self.context.cloud().len(), self.has_relative_digest())
     }
 
     // ---- encoding -----------------------------------------------------------------------------
@@ -689,13 +722,13 @@ impl Entry {
         self.collections.iter().for_each(|collection| collection.encode(out));
     }
 
-    /// Decodes an entry from all of `bytes`, rejecting malformed input. Consistency is not checked:
-    /// see [`Entry::verify`].
+    #[cfg(test)]
     pub fn decode(bytes: &[u8]) -> Result<Entry, WireError> {
         Entry::decode_with_seed(bytes, HashSeed(0))
     }
 
-    /// Like `Entry::decode`, with elements ordered by `seed`. Data encoded in that order is not
+    /// Decodes an entry from all of `bytes`, rejecting malformed input. Consistency is not checked:
+    /// see [`Entry::verify`]. Elements are ordered by `seed`; data encoded in that order is not
     /// sorted again.
     pub fn decode_with_seed(bytes: &[u8], seed: HashSeed) -> Result<Entry, WireError> {
         let mut cursor = Cursor::new(bytes);
@@ -705,6 +738,19 @@ impl Entry {
         Ok(entry)
     }
 
+    /// Decodes bytes that this process has encoded and kept in memory, without validating the
+    /// elements.
+    ///
+    /// # Panics
+    /// If they are malformed: only a bug or faulty hardware corrupts memory, and continuing would
+    /// spread the corruption.
+    pub fn decode_trusted(bytes: &[u8]) -> Entry {
+        let (mut cursor, mut entry) = (Cursor::new(bytes), Entry::new());
+        entry.context = CausalContext::decode(&mut cursor).expect("a stored context decodes");
+        entry.read_store(&mut cursor, Trust::Trusted).expect("a stored entry decodes");
+        entry
+    }
+
     /// Decodes the live data.
     pub(super) fn decode_store(
         cursor: &mut Cursor<'_>,
@@ -712,29 +758,34 @@ impl Entry {
         seed: HashSeed,
     ) -> Result<Entry, WireError> {
         let mut entry = Entry { context, seed, ..Entry::default() };
+        entry.read_store(cursor, Trust::Untrusted)?;
+        Ok(entry)
+    }
+
+    fn read_store(&mut self, cursor: &mut Cursor<'_>, trust: Trust) -> Result<(), WireError> {
         for _ in 0..cursor.varint()? {
             let meta = decode_meta(cursor)?;
-            if entry.meta.last().is_some_and(|last| last.dot >= meta.dot) {
+            if self.meta.last().is_some_and(|last| last.dot >= meta.dot) {
                 return Err(WireError::Malformed("order of metas"));
             }
-            entry.meta.push(meta);
+            self.meta.push(meta);
         }
         let parts = cursor.u8()?;
         if parts & HAS_STRING > 0 {
-            entry.string = Register::decode(cursor)?;
+            self.string = Register::decode(cursor)?;
         }
         for _ in 0..parts & !HAS_STRING {
-            let collection = Collection::decode(cursor, seed)?;
-            if entry
+            let collection = Collection::decode(cursor, self.seed, trust)?;
+            if self
                 .collections
                 .last()
                 .is_some_and(|last| tag(last.kind()) >= tag(collection.kind()))
             {
                 return Err(WireError::Malformed("order of types"));
             }
-            entry.collections.push(collection);
+            self.collections.push(collection);
         }
-        Ok(entry)
+        Ok(())
     }
 
     /// Validates untrusted input: every live dot is in the context, and every LZ4 block

@@ -20,13 +20,13 @@ use crate::causality::context::CausalContext;
 use super::collection::cell::{for_each_cell_dot, register_of};
 use super::collection::leaf::CellUpdate;
 use super::entry::{Entry, KeyMeta};
-use super::view::ValueKind;
+use super::fragment::RemovedElements;
 
 /// Data removed because it expired: its writes and the names of its elements.
 #[derive(Default)]
 pub(super) struct ExpiredData {
     pub(super) dots: Vec<Dot>,
-    pub(super) names: Vec<(ValueKind, Vec<u8>)>,
+    pub(super) names: RemovedElements,
 }
 
 /// The TTLs of an entry that have elapsed.
@@ -39,6 +39,11 @@ struct ElapsedTtls {
 }
 
 impl Entry {
+    #[inline]
+    fn has_elapsed_ttl(&self, now: UnixMs) -> bool {
+        self.meta.iter().any(|meta| meta.expire_at.is_some_and(|at| at <= now))
+    }
+
     /// The TTLs for which `is_elapsed` returns true, given the expiry time and the greatest
     /// timestamp that expires with it.
     fn elapsed_ttls(&self, is_elapsed: impl Fn(UnixMs, Hlc) -> bool) -> ElapsedTtls {
@@ -67,6 +72,9 @@ impl Entry {
 
     /// Whether at `now` part of the entry has expired and part has not.
     pub fn is_partly_expired(&self, now: UnixMs) -> bool {
+        if !self.has_elapsed_ttl(now) {
+            return false;
+        }
         let last = self.elapsed_ttls(|expire_at, _| expire_at <= now).last;
         last.is_some_and(|last| self.hlc_max() > last)
     }
@@ -75,6 +83,9 @@ impl Entry {
     /// expired key is cleared anyway by the write that recreates it, unless that write keeps values
     /// its client has `not_seen`.
     pub(super) fn needs_expired_removal(&self, now: UnixMs, not_seen: bool) -> bool {
+        if !self.has_elapsed_ttl(now) {
+            return false;
+        }
         let ElapsedTtls { last, replaced } = self.elapsed_ttls(|expire_at, _| expire_at <= now);
         last.is_some_and(|last| not_seen || self.hlc_max() > last) || !replaced.is_empty()
     }
@@ -89,6 +100,9 @@ impl Entry {
 
     /// Removes and returns the data that has expired at `now`.
     pub(super) fn take_expired(&mut self, now: UnixMs) -> ExpiredData {
+        if !self.has_elapsed_ttl(now) {
+            return ExpiredData::default();
+        }
         self.take_elapsed(|expire_at, _| expire_at <= now)
     }
 
@@ -137,7 +151,7 @@ impl Entry {
                 if all {
                     return CellUpdate::Keep;
                 }
-                names.push((kind, name.to_vec()));
+                names.push((kind, name.into()));
                 if left.is_empty() {
                     return CellUpdate::Remove;
                 }

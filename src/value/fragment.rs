@@ -34,10 +34,13 @@ use crate::base::time::{Dot, Hlc};
 use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::causality::context::{CausalContext, CountedDot, decode_cloud, decode_n, encode_cloud};
 
-use super::element::{kind_of, tag};
+use super::element::{OwnedName, kind_of, tag};
 use super::entry::Entry;
 use super::register::{decode_dot, encode_dot};
 use super::view::ValueKind;
+
+/// The types and names of removed elements.
+pub(super) type RemovedElements = Vec<(ValueKind, OwnedName)>;
 
 /// The part of an entry that one write changed: a delta that merges like an entry.
 #[derive(Clone, PartialEq, Debug)]
@@ -47,7 +50,7 @@ pub struct Fragment {
     /// Its context has only single dots, including `dot`.
     entry: Entry,
     /// Elements whose referenced dots have no live data left.
-    removed: Vec<(ValueKind, Vec<u8>)>,
+    removed: RemovedElements,
 }
 
 impl Fragment {
@@ -55,7 +58,7 @@ impl Fragment {
         dot: Dot,
         prev: Option<Hlc>,
         entry: Entry,
-        mut removed: Vec<(ValueKind, Vec<u8>)>,
+        mut removed: RemovedElements,
     ) -> Fragment {
         // Canonical order, independent of the in-memory layout.
         removed.sort_unstable();
@@ -101,7 +104,7 @@ impl Fragment {
     }
 
     /// Elements whose referenced dots have no live data left.
-    pub(super) fn removed(&self) -> &[(ValueKind, Vec<u8>)] {
+    pub(super) fn removed(&self) -> &[(ValueKind, OwnedName)] {
         &self.removed
     }
 
@@ -156,7 +159,7 @@ impl Fragment {
         let mut removed = Vec::new();
         for _ in 0..cursor.varint()? {
             let kind = kind_of(cursor.u8()?).ok_or(WireError::Malformed("type"))?;
-            removed.push((kind, cursor.bytes()?.to_vec()));
+            removed.push((kind, OwnedName::from_slice(cursor.bytes()?)));
         }
         cursor.end()?;
         Ok(Fragment { dot, prev, entry, removed })

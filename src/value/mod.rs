@@ -15,6 +15,7 @@ pub mod element_op_batch;
 pub mod entry;
 pub mod expiry;
 pub mod fragment;
+mod fragment_builder;
 pub mod gc;
 pub mod mutation;
 pub mod number;

@@ -134,8 +134,9 @@ impl Record<'_> {
                 return !entry.prune_losers() && is_replaced && entry.context() == whole.context();
             }
             Record::Delta(fragment) => {
-                entry.merge_delta(fragment);
-                entry.prune_losers_among(fragment.entry());
+                if entry.merge_delta(fragment) {
+                    entry.prune_losers_among(fragment.entry());
+                }
             }
             // If the delta cannot be merged, the next exchange finds what is missing.
             Record::RangeDelta(part) => {

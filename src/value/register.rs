@@ -113,15 +113,15 @@ pub struct Sibling {
     /// The base value.
     pub base: CounterBase,
     /// Its increments, sorted by actor.
-    pub increments: Vec<Increment>,
+    pub increments: SmallVec<[Increment; 1]>,
     /// When it expires. Hash fields only; otherwise the key's metadata has the TTL.
     pub expire_at: Option<UnixMs>,
 }
 
 impl Sibling {
     /// A value without increments.
-    pub const fn new(dot: Dot, base: CounterBase) -> Sibling {
-        Sibling { dot, base, increments: Vec::new(), expire_at: None }
+    pub fn new(dot: Dot, base: CounterBase) -> Sibling {
+        Sibling { dot, base, increments: SmallVec::new(), expire_at: None }
     }
 
     /// A zero base with the increment of the write that created it.
@@ -215,7 +215,8 @@ impl Sibling {
 
     /// Heap bytes.
     fn memory(&self) -> usize {
-        self.stored_len() + size_of_val(&self.increments[..])
+        let spilled = self.increments.spilled().then(|| size_of_val(&self.increments[..]));
+        self.stored_len() + spilled.unwrap_or(0)
     }
 }
 
@@ -353,6 +354,29 @@ impl Register {
         merge_dots(&mut self.siblings, our, &theirs.siblings, their, Sibling::merge);
     }
 
+    /// Selects the siblings that a fragment carries. Of their increments it keeps the fragment's
+    /// own, and on a zero base those of the actor that created it. The dots of these increments are
+    /// added to `context`, with the write counts that `known` has.
+    pub(super) fn filter(
+        &self,
+        is_included: impl Fn(Dot) -> bool,
+        is_own: impl Fn(Dot) -> bool,
+        known: &CausalContext,
+        context: &mut CausalContext,
+    ) -> Register {
+        let mut filtered = Register::default();
+        for sibling in self.siblings.iter().filter(|sibling| is_included(sibling.dot)) {
+            let mut sibling = sibling.clone();
+            let (base, zero) = (sibling.dot, sibling.base == CounterBase::Zero);
+            sibling.increments.retain(|inc| is_own(inc.dot()) || (zero && inc.actor == base.actor));
+            for inc in &sibling.increments {
+                context.insert(inc.dot(), known.n_at(inc.dot()));
+            }
+            filtered.siblings.push(sibling);
+        }
+        filtered
+    }
+
     /// Adds a sibling.
     pub(super) fn push(&mut self, sibling: Sibling) {
         let at = self.siblings.partition_point(|other| other.dot < sibling.dot);
@@ -377,6 +401,12 @@ impl Register {
     pub(super) fn memory(&self) -> usize {
         let spilled = if self.siblings.spilled() { size_of_val(&self.siblings[..]) } else { 0 };
         spilled + self.siblings.iter().map(Sibling::memory).sum::<usize>()
+    }
+
+    /// Estimates the size of [`Register::encode`]'s output.
+    pub(super) fn size(&self) -> usize {
+        let size = |sibling: &Sibling| 18 + sibling.stored_len() + 16 * sibling.increments.len();
+        self.siblings.iter().map(size).sum()
     }
 
     /// Appends the register's bytes.
@@ -409,6 +439,12 @@ impl Register {
                 encode_amount(out, inc.sum);
             }
         }
+    }
+
+    /// Whether a value in this valid encoding may have an expiry time.
+    pub(super) fn may_expire(encoded: &[u8]) -> bool {
+        const FIRST_FORM: usize = 1 + size_of::<u64>() + size_of::<u32>();
+        encoded[0] != 1 || encoded[FIRST_FORM] & EXPIRES != 0
     }
 
     /// Decodes a register, rejecting non-canonical input.

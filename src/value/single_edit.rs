@@ -14,8 +14,8 @@ use super::collection::cell::for_each_cell_dot;
 use super::collection::leaf::CellUpdate;
 use super::compact_delta::CompactDelta;
 use super::compressed::pack;
-use super::edit::FragmentDots;
 use super::entry::Entry;
+use super::fragment_builder::FragmentDots;
 use super::mutation::{Edit, EditBatch};
 
 impl Entry {
@@ -73,8 +73,7 @@ impl Entry {
         if replaced.contains(&meta.dot) {
             // A fragment must carry all live data of the dots it references, here the metadata.
             let dots = FragmentDots { first: dot, last: dot, n, referenced: replaced.to_vec() };
-            let touched = vec![name.into_vec()];
-            let fragment = self.build_edit_fragment(kind, &dots, Some(prev), touched, Vec::new());
+            let fragment = self.look_up_fragment(kind, &dots, Some(prev), vec![name], Vec::new());
             return Some(Delta::Fragment(fragment));
         }
         let replaced: SmallVec<[CountedDot; 2]> =

@@ -131,9 +131,9 @@ pub trait KeyReader {
 /// The value of a visible key.
 #[derive(Clone, PartialEq, Debug)]
 pub enum ViewValue<'a> {
-    /// A string as it is stored.
+    /// A string as it is stored, which has no siblings.
     Stored(PackedBytes<'a>),
-    /// A computed string: a counter's sum.
+    /// Any other string, such as a counter's sum.
     Computed(Vec<u8>),
     /// A collection.
     Collection(CollectionView<'a>),

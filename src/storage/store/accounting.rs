@@ -36,6 +36,32 @@ pub(in crate::storage) struct BlockStats {
     pub(super) last_writes: LastWrites,
 }
 
+/// The statistics of a small entry that is being changed. They save decoding the old block again,
+/// and hashing the elements that stay.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct StatsBeforeChange {
+    stats: BlockStats,
+    is_digest_relative: bool,
+}
+
+impl StatsBeforeChange {
+    /// Starts a change of `entry`, which was just taken from `block`. `None` unless that holds an
+    /// encoded entry. The entry must then be stored by [`VnodeWrite::log_entry`].
+    ///
+    /// [`VnodeWrite::log_entry`]: super::vnode_write::VnodeWrite::log_entry
+    pub(super) fn new(seed: HashSeed, hash: u64, block: &Block, entry: &mut Entry) -> Option<Self> {
+        let Encoding::Entry(bytes) = block.encoding() else { return None };
+        entry.start_relative_digest(seed, hash);
+        let stats = BlockStats::of_entry(seed, hash, block.key(), entry, bytes.len(), block);
+        Some(StatsBeforeChange { stats, is_digest_relative: entry.has_relative_digest() })
+    }
+
+    /// The old statistics, if their digest is comparable with that of the changed entry.
+    pub(super) fn comparable_with(self, entry: &Entry) -> Option<BlockStats> {
+        (self.is_digest_relative == entry.has_relative_digest()).then_some(self.stats)
+    }
+}
+
 /// The last known write to a key by each of its actors.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::storage) enum LastWrites {
@@ -201,8 +227,8 @@ pub(super) fn earliest(one: Option<UnixMs>, other: Option<UnixMs>) -> Option<Uni
     one.into_iter().chain(other).min()
 }
 
-/// Decodes a stored entry, or panics: only a bug or faulty hardware corrupts memory, and continuing
-/// would spread the corruption.
+/// Decodes a stored entry.
+#[inline]
 pub(super) fn decoded(bytes: &[u8]) -> Entry {
-    Entry::decode(bytes).expect("a stored entry decodes")
+    Entry::decode_trusted(bytes)
 }

@@ -45,7 +45,7 @@ use super::accounting::decoded;
 use super::block::{Block, Encoding};
 use super::table::PREFETCH_BATCH;
 use super::vnode_read::{first_expiry_of, last_written};
-use super::vnode_write::{LoggableRecord, VnodeWrite};
+use super::vnode_write::{LoggableRecord, PreviousBlock, VnodeWrite};
 
 /// Width, in milliseconds, of the time slices that tombstones are listed in. Watermarks are at
 /// slice boundaries.
@@ -305,7 +305,7 @@ impl VnodeWrite<'_> {
         if entry.is_large() && !entry.has_cached_digest() {
             entry.cache_digest(seed, hash);
         }
-        self.log_merged(hash, key, entry, base, LoggableRecord::Insufficient);
+        self.log_merged(hash, key, entry, PreviousBlock::at(base), LoggableRecord::Insufficient);
         true
     }
 

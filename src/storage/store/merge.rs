@@ -5,14 +5,13 @@ use crate::base::hash::{Digest, HashSeed};
 use crate::base::time::Hlc;
 use crate::causality::context::CausalContext;
 use crate::storage::log::frame::FrameKind;
-use crate::storage::log::position::LogPosition;
 use crate::value::entry::Entry;
 use crate::value::plain_string::{PlainMerge, merge_plain};
 use crate::value::record::{Record, encode_plain};
 
 use super::block::{Block, Encoding};
 use super::vnode_read::state_digest;
-use super::vnode_write::{LoggableRecord, VnodeWrite};
+use super::vnode_write::{LoggableRecord, PreviousBlock, VnodeWrite, encode_if_small};
 
 /// The result of merging a peer's record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -109,9 +108,8 @@ impl VnodeWrite<'_> {
                 return if same { MergeOutcome::Done } else { MergeOutcome::Cold };
             }
         }
-        let base = found.map(|block| block.position().unwrap_or_default());
         let mut entry = self.take_entry(hash, key);
-        entry.set_seed(seed);
+        let previous = self.begin_change(hash, key, &mut entry);
         let before = entry.merge_digest(seed, hash);
         // The log may be replayed with another cluster secret, under which the hash ranges differ.
         let named = record.resolve_ranges(key, &entry);
@@ -122,14 +120,14 @@ impl VnodeWrite<'_> {
             false => LoggableRecord::new(coverage, bytes),
         };
         self.vnode.hlc = self.vnode.hlc.max(entry.hlc_max());
-        if entry.is_large() && !entry.has_cached_digest() {
+        if entry.is_large() && !entry.has_cached_digest() && !entry.has_relative_digest() {
             entry.cache_digest(seed, hash);
         }
         if entry.merge_digest(seed, hash) == before {
             self.put_back(hash, key, entry);
             return MergeOutcome::Done;
         }
-        self.log_merged(hash, key, entry, base, sender_watermark);
+        self.log_merged(hash, key, entry, previous, sender_watermark);
         MergeOutcome::Changed
     }
 
@@ -137,8 +135,8 @@ impl VnodeWrite<'_> {
         &mut self,
         hash: u64,
         key: &[u8],
-        entry: Entry,
-        base: Option<LogPosition>,
+        mut entry: Entry,
+        previous: PreviousBlock,
         logged: LoggableRecord<'_>,
     ) {
         if self.vnode.is_only_replica && entry.is_tombstone() || entry.is_absent() {
@@ -150,11 +148,8 @@ impl VnodeWrite<'_> {
             self.release(hash, key);
             return self.store_plain(hash, key, &plain, position);
         }
-        let mut encoded = Vec::new();
-        if !entry.is_large() {
-            entry.encode(&mut encoded);
-        }
-        self.log_entry(hash, key, entry, &encoded, base, logged);
+        let encoded = encode_if_small(&entry);
+        self.log_entry(hash, key, &mut entry, &encoded, previous, logged);
     }
 }
 

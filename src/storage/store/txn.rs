@@ -21,7 +21,7 @@ use smallvec::SmallVec;
 
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
-use crate::ring::database::{Database, vnode_of_key};
+use crate::ring::database::{Database, StoredKey, vnode_of_key};
 use crate::ring::slot::slot_of;
 use crate::storage::log::Log;
 use crate::storage::log::frame::{self, FrameKind, HEADER_SIZE, WalFrameHeader};
@@ -39,6 +39,9 @@ use super::{Store, VnodeLog, VnodeState};
 
 /// The segment number in provisional positions. No lane ever reaches it.
 const STAGED_SEGMENT: u32 = u32::MAX;
+
+/// Enough for the frames of most transactions, in bytes.
+const STAGED_SIZE_INITIAL: usize = 1 << 10;
 
 /// The provisional position of the prewritten frame, which precedes the others.
 const PREWRITTEN_POSITION: LogPosition = LogPosition { segment: STAGED_SEGMENT, offset: u32::MAX };
@@ -83,6 +86,9 @@ impl StagedFrames {
         write: impl FnOnce(&mut BytesMut),
     ) -> LogPosition {
         let mut frames = self.frames.borrow_mut();
+        if frames.is_empty() {
+            frames.reserve(STAGED_SIZE_INITIAL);
+        }
         let offset = frames.len() as u32;
         frame::append(&mut frames, kind, vnode, write);
         LogPosition { segment: STAGED_SEGMENT, offset }
@@ -130,6 +136,8 @@ pub struct TxnGuard<'a> {
     sees_all: bool,
     /// The vnodes that were requested but are not locked.
     unlocked_reads: RefCell<BTreeSet<VnodeId>>,
+    /// The last short key whose vnode was computed. Each command asks several times.
+    last_key: RefCell<(StoredKey, Option<VnodeId>)>,
 }
 
 impl Store {
@@ -162,6 +170,7 @@ impl Store {
             locked: vnodes.iter().map(|&vnode| LockedVnode::lock(self, vnode, now)).collect(),
             sees_all: false,
             unlocked_reads: RefCell::default(),
+            last_key: RefCell::default(),
         })
     }
 
@@ -185,9 +194,25 @@ impl Store {
 }
 
 impl TxnGuard<'_> {
+    fn vnode_of(&self, key: &[u8]) -> VnodeId {
+        match &mut *self.last_key.borrow_mut() {
+            (last, Some(vnode)) if **last == *key => *vnode,
+            (last, _) if key.len() > last.inline_size() => self.store.vnode_of(key),
+            (last, vnode) => {
+                *last = StoredKey::from_slice(key);
+                *vnode.insert(self.store.vnode_of(key))
+            }
+        }
+    }
+
+    /// Whether a locked vnode has a cold key.
+    pub fn has_cold(&mut self) -> bool {
+        self.locked.iter_mut().any(|locked| locked.state(self.store).has_cold())
+    }
+
     /// Write access to the vnode of `key`; `None` if it is not locked.
     pub fn write_key(&mut self, key: &[u8]) -> Option<VnodeWrite<'_>> {
-        self.write_vnode(self.store.vnode_of(key))
+        self.write_vnode(self.vnode_of(key))
     }
 
     /// Write access to a vnode; `None` if it is not locked.
@@ -206,7 +231,7 @@ impl TxnGuard<'_> {
 
     /// Read access to the vnode of `key`; `None` if it is not locked.
     pub fn read(&self, key: &[u8]) -> Option<VnodeRead<'_>> {
-        self.read_vnode(self.store.vnode_of(key))
+        self.read_vnode(self.vnode_of(key))
     }
 
     /// Read access to a vnode; `None` if it is not locked.
@@ -245,6 +270,9 @@ impl TxnGuard<'_> {
 
     /// Takes the list of vnodes whose keys were read without being locked.
     pub fn unlocked_reads(&self) -> Vec<VnodeId> {
+        if self.unlocked_reads.borrow().is_empty() {
+            return Vec::new();
+        }
         self.unlocked_reads.take().into_iter().collect()
     }
 

@@ -24,7 +24,7 @@ use crate::ring::database::{Database, flush_marker_scope};
 use crate::storage::log::frame::FrameKind;
 use crate::storage::log::position::LogPosition;
 use crate::value::apply::{ApplyError, Delta};
-use crate::value::compressed::pack;
+use crate::value::compressed::{PackedBytes, pack};
 use crate::value::context_token::TokenSigner;
 use crate::value::entry::Entry;
 use crate::value::gc::RecordCoverage;
@@ -35,7 +35,7 @@ use crate::value::record::{
 };
 use crate::value::view::{ColdMisses, KeyReader, KeyView};
 
-use super::accounting::{BlockStats, decoded};
+use super::accounting::{BlockStats, StatsBeforeChange, decoded};
 use super::block::{Block, Encoding, Generation};
 use super::cold_read::block_of;
 use super::concurrent_rewrite::capture_change;
@@ -63,6 +63,20 @@ enum LocalRole {
     Replica,
     /// A fallback replica, which may have dropped its own writes up to this time.
     Fallback(Option<Hlc>),
+}
+
+/// What a key's block was before its entry was changed.
+#[derive(Clone, Copy, Default)]
+pub(super) struct PreviousBlock {
+    /// The position of its State frame; `None` if there was no block.
+    pub(super) base: Option<LogPosition>,
+    pub(super) stats: Option<StatsBeforeChange>,
+}
+
+impl PreviousBlock {
+    pub(super) fn at(base: Option<LogPosition>) -> PreviousBlock {
+        PreviousBlock { base, stats: None }
+    }
 }
 
 /// How much a record says about the entry that it produced.
@@ -223,6 +237,7 @@ impl VnodeWrite<'_> {
                 self.increment_plain(hash, key, *by, dot, out).is_some()
             }
             Mutation::Put { value, expire } => self.put(hash, key, value, *expire, dot, out),
+            Mutation::Expire(at) => self.expire_plain(hash, key, *at, dot, out),
             Mutation::Delete if self.vnode.is_only_replica => {
                 self.delete_without_tombstone(hash, key, || tombstone(dot, now));
                 true
@@ -251,10 +266,23 @@ impl VnodeWrite<'_> {
         dot: Dot,
         out: &mut BytesMut,
     ) -> bool {
+        self.put_packed(hash, key, pack(value, &mut Vec::new()), expire, dot, out)
+    }
+
+    /// The same for a value in its stored form.
+    #[inline]
+    pub(super) fn put_packed(
+        &mut self,
+        hash: u64,
+        key: &[u8],
+        value: PackedBytes<'_>,
+        expire: Expire,
+        dot: Dot,
+        out: &mut BytesMut,
+    ) -> bool {
         let (is_only_replica, seed, now, journal) =
             (self.vnode.is_only_replica, self.seed(), self.now, self.journal);
-        let mut scratch = Vec::new();
-        let (value, generation) = (pack(value, &mut scratch), self.generation());
+        let generation = self.generation();
         let found = self.table.find_mut(hash, key);
         let Some(block) = found else {
             let expire_at = expire_after(None, expire, now);
@@ -347,10 +375,8 @@ impl VnodeWrite<'_> {
         self.vnode.flush_summary.record_dot(dot);
         if let Some((base, no_deltas)) = shrunk {
             let entry = self.take_entry(hash, key);
-            let mut encoded = Vec::new();
-            entry.encode(&mut encoded);
             self.release(hash, key);
-            self.store_entry(hash, key, &entry, &encoded, base, no_deltas);
+            self.store_entry(hash, key, &entry, &encode_if_small(&entry), base, no_deltas);
         }
         true
     }
@@ -364,14 +390,12 @@ impl VnodeWrite<'_> {
         dot: Dot,
         out: &mut BytesMut,
     ) -> Result<Hlc, ApplyError> {
-        let found = self.find(hash, key);
-        let base = found.map(|block| block.position().unwrap_or_default());
-        if let Some(Encoding::ColdPlain(stub)) = found.map(Block::encoding) {
-            let needs = needs_value(&stub.plain, change, self.now);
-            assert!(!needs, "a cold key is loaded before a change that needs its value");
-        }
+        assert!(
+            !self.needs_load(key, change),
+            "a cold key is loaded before a change that needs it"
+        );
         let mut entry = self.take_entry(hash, key);
-        entry.set_seed(self.seed());
+        let previous = self.begin_change(hash, key, &mut entry);
         let applied = match role {
             LocalRole::Replica => entry.apply(change, dot, self.now),
             LocalRole::Fallback(forgotten) => {
@@ -395,13 +419,9 @@ impl VnodeWrite<'_> {
             self.store_plain(hash, key, &plain, position);
             return Ok(last);
         }
-        let mut encoded = Vec::new();
-        let is_large = entry.is_large();
-        if !is_large {
-            entry.encode(&mut encoded);
-        }
+        let encoded = encode_if_small(&entry);
         match &delta {
-            Delta::FullState if !is_large => encode_entry_bytes(out, key, &encoded),
+            Delta::FullState if !encoded.is_empty() => encode_entry_bytes(out, key, &encoded),
             delta => encode_write(out, key, delta, &entry),
         }
         if self.vnode.is_only_replica && entry.is_tombstone() {
@@ -412,26 +432,36 @@ impl VnodeWrite<'_> {
             Delta::FullState => LoggableRecord::State(&out[start..]),
             _ => LoggableRecord::Delta(&out[start..]),
         };
-        self.log_entry(hash, key, entry, &encoded, base, record_kind);
+        self.log_entry(hash, key, &mut entry, &encoded, previous, record_kind);
         Ok(last)
     }
 
-    /// Logs and stores the entry that a record produced from a state logged from `base` on. A Join
-    /// frame makes replay slower, so it is only used if it is shorter than a State frame. `encoded`
-    /// is empty for a large entry.
+    /// Prepares an entry that was just [taken](Self::take_entry) for a change.
+    pub(super) fn begin_change(&self, hash: u64, key: &[u8], entry: &mut Entry) -> PreviousBlock {
+        entry.set_seed(self.seed());
+        let Some(block) = self.find(hash, key) else { return PreviousBlock::default() };
+        PreviousBlock {
+            base: Some(block.position().unwrap_or_default()),
+            stats: StatsBeforeChange::new(self.seed(), hash, block, entry),
+        }
+    }
+
+    /// Logs and stores the entry that a record produced from the `previous` block. A Join frame
+    /// makes replay slower, so it is only used if it is shorter than a State frame. `encoded` is
+    /// empty for a large entry, which is moved out of `entry`.
     pub(super) fn log_entry(
         &mut self,
         hash: u64,
         key: &[u8],
-        entry: Entry,
+        entry: &mut Entry,
         encoded: &[u8],
-        base: Option<LogPosition>,
+        previous: PreviousBlock,
         record_kind: LoggableRecord<'_>,
     ) {
         let is_large = encoded.is_empty();
         let size = || if is_large { entry.size() } else { encoded.len() };
         let is_shorter = |record: &[u8]| record.len() < encoded_size(key.len(), size());
-        let (base, no_deltas) = match (record_kind, base) {
+        let (base, no_deltas) = match (record_kind, previous.base) {
             (LoggableRecord::State(record), _) => {
                 (self.journal.append_bytes(FrameKind::State, record), true)
             }
@@ -443,7 +473,7 @@ impl VnodeWrite<'_> {
                 (base, false)
             }
             _ if is_large => {
-                let write = |out: &mut BytesMut| encode_full_state(out, key, &entry);
+                let write = |out: &mut BytesMut| encode_full_state(out, key, entry);
                 (self.journal.append(FrameKind::State, write), true)
             }
             _ => {
@@ -451,11 +481,23 @@ impl VnodeWrite<'_> {
                 (self.journal.append(FrameKind::State, write), true)
             }
         };
+        if !is_large && let Some(old) = previous.stats.and_then(|old| old.comparable_with(entry)) {
+            let (seed, fresh) = (self.seed(), Block::entry(hash, key, encoded, base, no_deltas));
+            let new = BlockStats::of_entry(seed, hash, key, entry, encoded.len(), &fresh);
+            debug_assert_eq!(
+                self.find(hash, key)
+                    .map(|block| BlockStats::of(seed, hash, block).digest.minus(old.digest)),
+                Some(BlockStats::of(seed, hash, &fresh).digest.minus(new.digest)),
+                "both digests leave out the same elements"
+            );
+            return self.store_over(hash, key, fresh, &new, |_| old);
+        }
+        entry.end_relative_digest();
         if is_large {
-            self.store_large(hash, key, entry, base, no_deltas);
+            self.store_large(hash, key, std::mem::take(entry), base, no_deltas);
         } else {
             self.release(hash, key);
-            self.store_entry(hash, key, &entry, encoded, base, no_deltas);
+            self.store_entry(hash, key, entry, encoded, base, no_deltas);
         }
     }
 
@@ -599,10 +641,23 @@ impl VnodeWrite<'_> {
         fresh: Block,
         new: &BlockStats,
     ) {
-        let (seed, tracks_access) = (self.seed(), self.tracks_access);
+        let seed = self.seed();
+        self.store_over(hash, key, fresh, new, |block| BlockStats::of(seed, hash, block));
+    }
+
+    /// The same, where `stats_of` gives the statistics of the old block.
+    fn store_over(
+        &mut self,
+        hash: u64,
+        key: &[u8],
+        fresh: Block,
+        new: &BlockStats,
+        stats_of: impl FnOnce(&Block) -> BlockStats,
+    ) {
+        let tracks_access = self.tracks_access;
         let old = match self.table.find_mut(hash, key) {
             Some(block) => {
-                let old = BlockStats::of(seed, hash, block);
+                let old = stats_of(block);
                 let was_hot = tracks_access && !block.is_cold();
                 *block = fresh;
                 if was_hot {
@@ -731,6 +786,18 @@ impl VnodeWrite<'_> {
         self.account_table();
         self.vnode.clear(position);
     }
+}
+
+/// The bytes of an entry, or none if it is kept decoded.
+pub(super) fn encode_if_small(entry: &Entry) -> Vec<u8> {
+    /// More than [`Entry::size`] commonly leaves out.
+    const HEADERS_SIZE: usize = 96;
+    if entry.is_large() {
+        return Vec::new();
+    }
+    let mut encoded = Vec::with_capacity(entry.size() + HEADERS_SIZE);
+    entry.encode(&mut encoded);
+    encoded
 }
 
 /// Logs a plain string and appends its record for the other replicas, if there are any.

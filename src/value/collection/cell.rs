@@ -45,6 +45,7 @@ pub(in crate::value) fn for_each_cell_dot(cell: &Cell<'_>, mut visit: impl FnMut
 pub(super) fn expiry_of(cell: &Cell<'_>) -> Option<UnixMs> {
     match cell {
         Cell::Single { expire_at, .. } => *expire_at,
+        Cell::Register(bytes) if !Register::may_expire(bytes) => None,
         Cell::Register(_) => register_of(cell).expire_at(),
     }
 }
@@ -122,8 +123,5 @@ fn text_of<'a>(cell: &Cell<'a>) -> Cow<'a, [u8]> {
 
 /// Whether the cell is visible at `now`.
 pub(in crate::value) fn is_cell_visible(cell: &Cell<'_>, now: UnixMs) -> bool {
-    match cell {
-        Cell::Single { expire_at, .. } => expire_at.is_none_or(|at| at > now),
-        Cell::Register(_) => register_of(cell).is_visible(now),
-    }
+    expiry_of(cell).is_none_or(|at| at > now)
 }

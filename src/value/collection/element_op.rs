@@ -1,7 +1,7 @@
 //! Collection support for [element operations](crate::value::element_op), each of which looks up
 //! its element only once.
 
-use crate::value::element::ListName;
+use crate::value::element::OwnedName;
 use crate::value::element_op::{CollectionEnd, ElementOp};
 
 use super::cell::score_of;
@@ -55,8 +55,8 @@ impl Collection {
     }
 
     /// The name of a large sorted set's first member, or of its last.
-    pub(in crate::value) fn end_member(&self, first: bool) -> Option<ListName> {
-        self.score_index.as_ref()?.end_member(first).map(ListName::from_slice)
+    pub(in crate::value) fn end_member(&self, first: bool) -> Option<OwnedName> {
+        self.score_index.as_ref()?.end_member(first).map(OwnedName::from_slice)
     }
 
     /// Replaces the named element with `new` if `accept`, called with the current cell, returns
@@ -100,11 +100,11 @@ impl Collection {
         &mut self,
         first: bool,
         accept: impl FnOnce(&Cell<'_>) -> Option<T>,
-    ) -> Option<(ListName, T)> {
+    ) -> Option<(OwnedName, T)> {
         let (position, at) = self.locate_pop(first);
         let item = self.chunks.run(position).item(self.leaf_context(), at);
         let accepted = accept(&item.cell)?;
-        let name = ListName::from_slice(item.name.bytes());
+        let name = OwnedName::from_slice(item.name.bytes());
         self.put(&name, position, at, Some(&self.old_element(&name, &item)), &CellUpdate::Remove);
         Some((name, accepted))
     }

@@ -22,7 +22,9 @@ use std::ops::Range;
 use crate::base::id::Actor;
 use crate::base::prefetch::prefetch_all;
 use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::base::wire::{Cursor, STACK_BUFFER_SIZE, StackBuffer, WireError, WireWrite};
+use crate::base::wire::{
+    ByteCounter, Cursor, STACK_BUFFER_SIZE, StackBuffer, WireError, WireWrite,
+};
 use crate::value::compressed::PackedBytes;
 use crate::value::element::{BASIC_NAME_SIZE, list_name, split_list_name};
 use crate::value::register::{Register, decode_packed};
@@ -361,6 +363,7 @@ impl Leaf {
     }
 
     /// The offset of the element after the one at `at`.
+    #[inline]
     fn next_offset(&self, kind: ValueKind, mut at: usize) -> usize {
         let bytes = &self.bytes[..];
         let head = bytes[at];
@@ -489,6 +492,7 @@ impl Leaf {
             {
                 (self.encode(context, name, new, &mut inline), inline.bytes())
             } else {
+                heap.reserve(2 * ELEMENT_OVERHEAD_MAX + name.len());
                 (self.encode(context, name, new, &mut heap), &heap[..])
             };
             splice(&mut self.bytes, start..end, head, value);
@@ -499,6 +503,28 @@ impl Leaf {
         if self.bytes.len() < len && !(is_pop && self.bytes.capacity() <= COMMON_SIZE_MAX) {
             shrink_if_sparse(&mut self.bytes);
         }
+    }
+
+    /// Removes the `count` elements in this byte range.
+    pub(super) fn remove_run(&mut self, run: Range<usize>, count: usize) {
+        self.bytes.drain(run);
+        self.count -= count as u32;
+        self.offset_hint = OffsetHint::default();
+        if self.bytes.capacity() > COMMON_SIZE_MAX {
+            shrink_if_sparse(&mut self.bytes);
+        }
+    }
+
+    /// Whether an element may have an expiry time. Cheaper than decoding them.
+    pub(super) fn may_have_expiring(&self, kind: ValueKind) -> bool {
+        let mut at = 0;
+        while let Some(head) = self.bytes.get(at) {
+            if head & EXPIRES != 0 || head & FORM == REGISTER {
+                return true;
+            }
+            at = self.next_offset(kind, at);
+        }
+        false
     }
 
     /// Appends all elements of another leaf of the same collection. Timestamps and positions are
@@ -684,9 +710,10 @@ fn encode_register(kind: ValueKind, name: &[u8], register: &Register, out: &mut 
     let special = if kind == ValueKind::List { SPECIAL } else { 0 };
     out.put_u8(REGISTER | special | (ACTORS_MAX as u8) << ACTOR_SHIFT);
     out.put_bytes(name);
-    let mut bytes = Vec::with_capacity(ELEMENT_OVERHEAD_MAX);
-    register.encode(&mut bytes);
-    out.put_bytes(&bytes);
+    let mut size = ByteCounter::default();
+    register.encode(&mut size);
+    out.put_varint(size.0 as u64);
+    register.encode(out);
 }
 
 fn check_item(cursor: &mut Cursor<'_>, context: LeafContext<'_>) -> Result<(), WireError> {

@@ -22,6 +22,7 @@
 //!         │ elements, varint-prefixed (see `leaf`)
 //! ```
 
+mod append;
 mod bulk_build;
 mod capacity;
 pub(super) mod cell;
@@ -38,7 +39,9 @@ mod update;
 #[cfg(test)]
 mod tests;
 
+use std::cmp::Ordering;
 use std::collections::HashMap;
+use std::ops::Range;
 
 use smallvec::SmallVec;
 
@@ -52,12 +55,12 @@ use super::element::Element;
 use super::register::Sibling;
 use super::view::ValueKind;
 
-use cell::{digest_of, expiry_of, is_cell_visible, register_of, to_element};
+use cell::{digest_of, expiry_of, is_cell_visible, register_of, score_of, to_element};
 use chunk_list::{BatchVec, ChunkList, ChunkPosition};
 use expiry::FieldExpiryIndex;
 use layout::ONLY_LEAF_SIZE_MAX;
 use leaf::{ACTORS_MAX, Cell, ElementName, Leaf, LeafContext, LeafItem, LeafOrigin};
-use score_index::ScoreIndex;
+use score_index::{ScoreIndex, compare_members};
 use split::empty_leaf_for;
 
 /// Number of low hash bits that a scan cursor omits.
@@ -74,6 +77,17 @@ const PREFETCH_DISTANCE: usize = 4;
 struct CachedDigest {
     hasher: TermHasher,
     sum: Digest,
+    /// The sum leaves out the elements that the collection had when it began.
+    is_relative: bool,
+}
+
+/// Whether encoded bytes must be validated.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Trust {
+    /// They come from outside the process.
+    Untrusted,
+    /// This process has encoded them, and kept them in memory.
+    Trusted,
 }
 
 /// A lookup hint: the leaf that a name recently belonged to.
@@ -169,14 +183,16 @@ impl Collection {
             return self.chunks.find_hash(hash);
         }
         let context = self.leaf_context();
-        // Most writes are pushes, so try the last leaf first.
-        let last = self.chunks.last();
-        let begins = |leaf: &Leaf| leaf.count > 0 && leaf.item(context, 0).name.bytes() <= name;
-        if begins(self.chunks.run(last)) { last } else { self.chunks.find(begins) }
+        self.chunks.find(|leaf| leaf.count > 0 && leaf.item(context, 0).name.bytes() <= name)
     }
 
     /// An element's leaf and offset, or the offset at which to insert it.
     fn find(&self, name: &[u8]) -> (ChunkPosition, Result<usize, usize>) {
+        if self.kind == ValueKind::List
+            && let Some(found) = self.find_at_list_end(name)
+        {
+            return found;
+        }
         let position = self.find_leaf(name);
         let leaf = self.chunks.run(position);
         let found = match self.kind {
@@ -184,6 +200,26 @@ impl Collection {
             kind => leaf.find(kind, name).ok_or(leaf.bytes.len()),
         };
         (position, found)
+    }
+
+    /// The same for a name at or beyond an end of a list, where most writes are.
+    fn find_at_list_end(&self, name: &[u8]) -> Option<(ChunkPosition, Result<usize, usize>)> {
+        let (context, first, last) = (self.leaf_context(), self.chunks.first(), self.chunks.last());
+        if self.is_empty() {
+            return None;
+        }
+        match name.cmp(self.chunks.run(first).item(context, 0).name.bytes()) {
+            Ordering::Less => return Some((first, Err(0))),
+            Ordering::Equal => return Some((first, Ok(0))),
+            Ordering::Greater => {}
+        }
+        let at = self.last_offset();
+        let item = self.chunks.run(last).item(context, at);
+        match name.cmp(item.name.bytes()) {
+            Ordering::Less => None,
+            Ordering::Equal => Some((last, Ok(at))),
+            Ordering::Greater => Some((last, Err(item.end))),
+        }
     }
 
     /// Prefetches the leaves of these elements, which are scattered in memory: first the leaf
@@ -234,12 +270,51 @@ impl Collection {
 
     /// Visits each element's name and cell, in storage order.
     pub(super) fn for_each_cell(&self, mut visit: impl FnMut(&[u8], &Cell<'_>)) {
-        self.items().for_each(|item| visit(item.name.bytes(), &item.cell));
+        self.all_items(|item| {
+            visit(item.name.bytes(), &item.cell);
+            true
+        });
     }
 
     /// Whether the predicate holds for all cells.
     pub(super) fn all_cells(&self, mut predicate: impl FnMut(&Cell<'_>) -> bool) -> bool {
-        self.items().all(|item| predicate(&item.cell))
+        self.all_items(|item| predicate(&item.cell))
+    }
+
+    /// Like `items().all`, in plain loops: nested iterators cost more than decoding an element.
+    #[inline]
+    fn all_items(&self, mut predicate: impl FnMut(&LeafItem<'_>) -> bool) -> bool {
+        let (context, mut next) = (self.leaf_context(), Some(self.chunks.first()));
+        while let Some(position) = next {
+            let (leaf, mut at) = (self.chunks.run(position), 0);
+            while at < leaf.bytes.len() {
+                let item = leaf.item(context, at);
+                if !predicate(&item) {
+                    return false;
+                }
+                at = item.end;
+            }
+            next = self.chunks.next(position);
+        }
+        true
+    }
+
+    /// The scores of a small sorted set's members, in order, and where each member's name is in
+    /// [`Collection::small_bytes`].
+    pub(super) fn sorted_members(&self) -> Vec<(f64, Range<usize>)> {
+        let (bytes, mut members) = (self.small_bytes(), Vec::with_capacity(self.len()));
+        self.for_each_cell(|name, cell| {
+            let start = name.as_ptr().addr() - bytes.as_ptr().addr();
+            members.push((score_of(cell), start..start + name.len()));
+        });
+        let member = |(score, name): &(f64, Range<usize>)| (*score, &bytes[name.clone()]);
+        members.sort_unstable_by(|a, b| compare_members(member(a), member(b)));
+        members
+    }
+
+    /// The encoded elements of a small collection.
+    pub(super) fn small_bytes(&self) -> &[u8] {
+        &self.only_leaf().expect("a small collection has one leaf").bytes
     }
 
     /// The elements from an index on, in storage order, which for a list is list order.
@@ -367,21 +442,40 @@ impl Collection {
     pub(super) fn digest(&self, hasher: TermHasher) -> Digest {
         match &self.cached_digest {
             Some(cached) if cached.hasher == hasher => cached.sum,
-            _ => self.items().fold(Digest::NONE, |sum, item| {
-                sum.plus(digest_of(hasher, self.kind, item.name.bytes(), &item.cell))
-            }),
+            _ => {
+                let mut sum = Digest::NONE;
+                self.for_each_cell(|name, cell| {
+                    sum = sum.plus(digest_of(hasher, self.kind, name, cell))
+                });
+                sum
+            }
         }
     }
 
-    /// Whether the digest is cached.
-    pub(super) const fn has_cached_digest(&self) -> bool {
-        self.cached_digest.is_some()
+    /// Whether the digest of all elements is cached.
+    pub(super) fn has_cached_digest(&self) -> bool {
+        self.cached_digest.as_ref().is_some_and(|cached| !cached.is_relative)
     }
 
     /// Maintains the digest incrementally from now on.
     pub(super) fn cache_digest(&mut self, hasher: TermHasher) {
+        self.end_relative_digest();
         let sum = self.digest(hasher);
-        self.cached_digest = Some(Box::new(CachedDigest { hasher, sum }));
+        self.cached_digest = Some(Box::new(CachedDigest { hasher, sum, is_relative: false }));
+    }
+
+    /// See [`Entry::start_relative_digest`](super::entry::Entry::start_relative_digest).
+    pub(super) fn start_relative_digest(&mut self, hasher: TermHasher) {
+        let cached = CachedDigest { hasher, sum: Digest::NONE, is_relative: true };
+        self.cached_digest = Some(Box::new(cached));
+    }
+
+    pub(super) fn has_relative_digest(&self) -> bool {
+        self.cached_digest.as_ref().is_some_and(|cached| cached.is_relative)
+    }
+
+    pub(super) fn end_relative_digest(&mut self) {
+        self.cached_digest.take_if(|cached| cached.is_relative);
     }
 
     /// Approximate memory use in bytes.
@@ -404,11 +498,11 @@ impl Collection {
         out.put_u8(self.actors.len() as u8);
         self.actors.iter().for_each(|actor| out.put_u32(actor.0));
         let only_leaf = self.only_leaf();
-        let origin = match (only_leaf, self.items().next()) {
+        let origin = match only_leaf.map_or_else(|| self.items().next(), |_| None) {
             // Use the first element's timestamp as the origin, so that decoding and re-encoding
             // gives the same bytes.
-            (None, Some(first)) => empty_leaf_for(&first).origin(),
-            _ => self.chunks.run(self.chunks.first()).origin(),
+            Some(first) => empty_leaf_for(&first).origin(),
+            None => self.chunks.run(self.chunks.first()).origin(),
         };
         out.put_u64(origin.hlc);
         if self.kind == ValueKind::List {
@@ -437,7 +531,11 @@ impl Collection {
     }
 
     /// Decodes a collection. LZ4 blocks are not checked: see [`Collection::verify`].
-    pub(super) fn decode(cursor: &mut Cursor<'_>, seed: HashSeed) -> Result<Collection, WireError> {
+    pub(super) fn decode(
+        cursor: &mut Cursor<'_>,
+        seed: HashSeed,
+        trust: Trust,
+    ) -> Result<Collection, WireError> {
         let kind = super::element::kind_of(cursor.u8()?).ok_or(WireError::Malformed("type"))?;
         let mut collection = Collection::new(kind, seed);
         let actors = usize::from(cursor.u8()?);
@@ -455,18 +553,22 @@ impl Collection {
             return Err(WireError::Malformed("empty collection"));
         }
         let leaf = Leaf { bytes, hlc, lower, count, ..Leaf::default() };
-        leaf.check(collection.leaf_context())?;
+        if trust == Trust::Untrusted {
+            leaf.check(collection.leaf_context())?;
+        }
+        // Only hash fields expire.
+        let may_expire = kind == ValueKind::Hash && leaf.may_have_expiring(kind);
         (collection.used_bytes, collection.capacity_bytes) =
             (leaf.bytes.len(), leaf.bytes.capacity());
         collection.chunks = ChunkList::from_run(leaf);
         let (mut expiring, mut next) = (0, UnixMs(u64::MAX));
-        // Only hash fields expire.
-        let fields = (kind == ValueKind::Hash).then(|| collection.items());
-        for item in fields.into_iter().flatten() {
-            if let Some(at) = expiry_of(&item.cell) {
-                expiring += 1;
-                next = next.min(at);
-            }
+        if may_expire {
+            collection.for_each_cell(|_, cell| {
+                if let Some(at) = expiry_of(cell) {
+                    expiring += 1;
+                    next = next.min(at);
+                }
+            });
         }
         (collection.expiring, collection.next_expiry) = (expiring, next);
         if collection.used_bytes > ONLY_LEAF_SIZE_MAX && count > 1 {
@@ -500,12 +602,10 @@ impl Collection {
 
     /// Whether names are unique. In a large collection, names with the same hash share a leaf.
     fn has_unique_names(&self) -> bool {
-        if !self.is_large() {
-            return self.cells_by_name().len() == self.len();
-        }
         let mut names: Vec<(u64, &[u8])> = Vec::new();
         // A list's names were already checked to be ascending.
         self.kind == ValueKind::List
+            || self.len() == 1
             || self.chunks.iter().all(|leaf| {
                 names.clear();
                 leaf.for_each_name(self.kind, |name, _| {

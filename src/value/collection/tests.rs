@@ -124,7 +124,7 @@ fn assert_consistent(collection: &Collection) -> Result<(), TestCaseError> {
     }
     if !collection.is_empty() {
         let mut cursor = Cursor::new(&bytes);
-        let back = Collection::decode(&mut cursor, HashSeed(77));
+        let back = Collection::decode(&mut cursor, HashSeed(77), Trust::Untrusted);
         prop_assert!(cursor.is_empty());
         prop_assert!(back.as_ref() == Ok(collection) && back.expect("above").verify(|_| true));
     }
@@ -363,7 +363,7 @@ proptest! {
             bytes[at] = value;
         }
         for end in (0..bytes.len()).step_by(3).chain([bytes.len()]) {
-            if let Ok(collection) = Collection::decode(&mut Cursor::new(&bytes[..end]), HashSeed(1))
+            if let Ok(collection) = Collection::decode(&mut Cursor::new(&bytes[..end]), HashSeed(1), Trust::Untrusted)
                 && collection.verify(|_| true)
             {
                 prop_assert_eq!(collection.iter_from(0).count(), collection.len());

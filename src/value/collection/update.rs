@@ -4,7 +4,7 @@
 use crate::base::hash::Digest;
 use crate::base::id::Actor;
 use crate::base::time::{Dot, UnixMs};
-use crate::value::element::{ListName, NameTooLong, list_name, name_between, position_in_steps};
+use crate::value::element::{NameTooLong, OwnedName, list_name, name_between, position_in_steps};
 use crate::value::view::ValueKind;
 
 use super::cell::{
@@ -51,7 +51,50 @@ impl Collection {
             },
             new => new,
         };
+        // Pushes arrive at a replica by name.
+        if self.kind == ValueKind::List && old.is_none() {
+            let is_first = position == self.chunks.first() && start == 0;
+            let is_last =
+                position == self.chunks.last() && start == self.chunks.run(position).bytes.len();
+            if is_first || is_last {
+                return self.push(is_first, name, &new);
+            }
+        }
         self.put(name, position, start, old.as_ref(), &new);
+    }
+
+    /// Removes up to `count` list elements from `index` on, and visits each.
+    pub(in crate::value) fn remove_range(
+        &mut self,
+        index: usize,
+        mut count: usize,
+        mut visit: impl FnMut(&[u8], &Cell<'_>),
+    ) {
+        while let Some((position, within)) = self.chunks.locate(index).filter(|_| count > 0) {
+            let (leaf, start) = (self.chunks.run(position), self.offset(position, within));
+            let context = LeafContext { kind: self.kind, actors: &self.actors };
+            let (taken, mut end) = (count.min(leaf.count as usize - within), start);
+            for _ in 0..taken {
+                let LeafItem { name, cell, end: next } = leaf.item(context, end);
+                if let Some(cached) = &mut self.cached_digest {
+                    let term = digest_of(cached.hasher, self.kind, name.bytes(), &cell);
+                    cached.sum = cached.sum.minus(term);
+                }
+                self.expiring -= u32::from(expiry_of(&cell).is_some());
+                visit(name.bytes(), &cell);
+                end = next;
+            }
+            self.tail_offsets.clear();
+            self.used_bytes -= end - start;
+            self.chunks.update(position, |leaf| {
+                self.capacity_bytes -= leaf.bytes.capacity();
+                leaf.remove_run(start..end, taken);
+                self.capacity_bytes += leaf.bytes.capacity();
+            });
+            self.rebalance(position, start);
+            count -= taken;
+        }
+        self.refresh_next_expiry();
     }
 
     /// The name for an element that `dot` pushes at the front or back of a list. The list must not
@@ -60,13 +103,13 @@ impl Collection {
         &self,
         first: bool,
         dot: Dot,
-    ) -> Result<ListName, NameTooLong> {
+    ) -> Result<OwnedName, NameTooLong> {
         let position = if first { self.chunks.first() } else { self.chunks.last() };
         let (leaf, at) = (self.chunks.run(position), if first { 0 } else { self.last_offset() });
         if let Some(step) = leaf.list_position(at) {
             let step = if first { step.checked_sub(1) } else { step.checked_add(1) };
             if let Some(step) = step {
-                return Ok(ListName::from_slice(&list_name(step, dot)));
+                return Ok(OwnedName::from_slice(&list_name(step, dot)));
             }
         }
         let end = leaf.item(self.leaf_context(), at).name;
@@ -97,10 +140,10 @@ impl Collection {
 
     /// Removes a list's first or last element and returns its name. It must not be the only
     /// element.
-    pub(in crate::value) fn pop(&mut self, first: bool, visit: impl FnMut(Dot)) -> ListName {
+    pub(in crate::value) fn pop(&mut self, first: bool, visit: impl FnMut(Dot)) -> OwnedName {
         let (position, at) = self.locate_pop(first);
         let item = self.chunks.run(position).item(self.leaf_context(), at);
-        let name = ListName::from_slice(item.name.bytes());
+        let name = OwnedName::from_slice(item.name.bytes());
         let old = self.old_element(&name, &item);
         for_each_cell_dot(&item.cell, visit);
         self.put(&name, position, at, Some(&old), &CellUpdate::Remove);
@@ -125,6 +168,17 @@ impl Collection {
         self.actors.contains(&actor) || self.actors.len() < ACTORS_MAX
     }
 
+    /// Adds the author of a single value to the actor table, if there is space.
+    #[inline]
+    pub(super) fn index_actor(&mut self, new: &CellUpdate<'_>) {
+        if let CellUpdate::Single { dot, .. } = new
+            && !self.actors.contains(&dot.actor)
+            && self.actors.len() < ACTORS_MAX
+        {
+            self.actors.push(dot.actor);
+        }
+    }
+
     /// Captures what an element contributes to the digest and indexes.
     #[inline]
     pub(super) fn old_element(&self, name: &[u8], item: &LeafItem<'_>) -> OldElement {
@@ -147,12 +201,7 @@ impl Collection {
         old: Option<&OldElement>,
         new: &CellUpdate<'_>,
     ) {
-        if let CellUpdate::Single { dot, .. } = new
-            && !self.actors.contains(&dot.actor)
-            && self.actors.len() < ACTORS_MAX
-        {
-            self.actors.push(dot.actor);
-        }
+        self.index_actor(new);
         self.update_tail_offsets(position, start, new);
         let has_same_score = self.has_same_score(old, new);
         if let Some(old) = old {

@@ -11,6 +11,7 @@ use crate::base::hash::HashSeed;
 use crate::base::id::Actor;
 use crate::base::time::{Dot, Hlc};
 use crate::base::wire::Cursor;
+use crate::value::collection::Trust;
 use crate::value::collection::leaf::CellUpdate;
 use crate::value::compressed::PackedBytes;
 
@@ -59,7 +60,8 @@ impl ModelledCollection {
         }
         self.collection.encode(&mut bytes);
         let mut collection =
-            Collection::decode(&mut Cursor::new(&bytes), HashSeed(0)).expect("a body");
+            Collection::decode(&mut Cursor::new(&bytes), HashSeed(0), Trust::Untrusted)
+                .expect("a body");
         collection.set_seed(SEED);
         ModelledCollection { collection, ..self.clone() }
     }

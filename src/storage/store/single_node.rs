@@ -1,15 +1,18 @@
-//! Counters on a single node, stored as plain strings.
+//! Counters and TTLs on a single node, stored as plain strings.
 //!
 //! Normally an increment is bound to the value it was added to, so that concurrent increments on
 //! several nodes add up (a CRDT counter). That needs an entry, which is larger than a string and is
 //! decoded and encoded on every change. A single node has no concurrent increments: it stores the
-//! sum as SET would, and nodes that join later continue from it.
+//! sum as SET would, and nodes that join later continue from it. Likewise, a new TTL is stored by
+//! setting a short string again.
 
 use std::sync::atomic::Ordering;
 
 use bytes::BytesMut;
+use smallvec::SmallVec;
 
-use crate::base::time::Dot;
+use crate::base::time::{Dot, UnixMs};
+use crate::value::compressed::PackedBytes;
 use crate::value::mutation::Expire;
 use crate::value::number::parse_strict_integer;
 
@@ -29,7 +32,35 @@ impl Store {
     }
 }
 
+/// A longer string is not logged again for a new TTL.
+const REWRITE_SIZE_MAX: usize = 1 << 10;
+
 impl VnodeWrite<'_> {
+    /// Changes the TTL of a short plain string. `false` if nothing was done and the change needs an
+    /// entry.
+    pub(super) fn expire_plain(
+        &mut self,
+        hash: u64,
+        key: &[u8],
+        at: Option<UnixMs>,
+        dot: Dot,
+        out: &mut BytesMut,
+    ) -> bool {
+        if !self.vnode.is_only_replica || !self.store.is_single_node() {
+            return false;
+        }
+        let Some(Encoding::Plain(plain)) = self.find(hash, key).map(Block::encoding) else {
+            return false;
+        };
+        if !plain.is_visible(self.now) || plain.value.bytes.len() > REWRITE_SIZE_MAX {
+            return false;
+        }
+        let PackedBytes { raw_len, lz4, bytes } = plain.value;
+        let bytes = &SmallVec::<[u8; 128]>::from_slice(bytes);
+        let expire = at.map_or(Expire::Clear, Expire::At);
+        self.put_packed(hash, key, PackedBytes { raw_len, lz4, bytes }, expire, dot, out)
+    }
+
     /// Adds `by` to a plain string or a missing key, and returns the sum. `None` if nothing was
     /// done and the increment needs an entry.
     pub(super) fn increment_plain(

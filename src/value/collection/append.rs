@@ -1,0 +1,52 @@
+//! Append-only construction of a fragment's collection, which is only encoded or iterated. It stays
+//! one leaf of any size, so it needs no searches, splits or indexes.
+
+use crate::base::hash::HashSeed;
+use crate::value::element::position_in_steps;
+use crate::value::view::ValueKind;
+
+use super::Collection;
+use super::leaf::{CellUpdate, Leaf, LeafContext};
+
+impl Collection {
+    /// An empty collection with capacity for `size` bytes.
+    pub(in crate::value) fn for_appending(kind: ValueKind, seed: HashSeed, size: usize) -> Self {
+        let mut collection = Collection::new(kind, seed);
+        collection.chunks.update(collection.chunks.first(), |leaf| leaf.bytes.reserve(size));
+        collection
+    }
+
+    /// Appends an element, without looking for another of that name.
+    pub(in crate::value) fn append(&mut self, name: &[u8], new: &CellUpdate<'_>) {
+        self.index_actor(new);
+        let context = LeafContext { kind: self.kind, actors: &self.actors };
+        self.used_bytes = self.chunks.update(self.chunks.first(), |leaf| {
+            if leaf.count == 0 {
+                let lower =
+                    if context.kind == ValueKind::List { position_in_steps(name) } else { 0 };
+                (leaf.hlc, leaf.lower) = (new.hlc().unwrap_or_default().0, lower);
+                leaf.bytes.reserve(name.len() + new.size());
+            }
+            leaf.push(context, name, new);
+            leaf.bytes.len()
+        });
+    }
+
+    /// Puts the elements of a list in order.
+    pub(in crate::value) fn finish_appending(&mut self) {
+        if self.kind != ValueKind::List || self.len() < 2 {
+            return;
+        }
+        let context = LeafContext { kind: self.kind, actors: &self.actors };
+        self.chunks.update(self.chunks.first(), |leaf| {
+            let names = leaf.items(context).map(|(at, item)| (item.name, at..item.end));
+            let mut runs: Vec<_> = names.collect();
+            if !runs.is_sorted_by(|a, b| a.0.bytes() < b.0.bytes()) {
+                runs.sort_unstable_by(|a, b| a.0.bytes().cmp(b.0.bytes()));
+                let mut bytes = Vec::with_capacity(leaf.bytes.len());
+                runs.into_iter().for_each(|(_, run)| bytes.extend_from_slice(&leaf.bytes[run]));
+                *leaf = Leaf { bytes, ..*leaf };
+            }
+        });
+    }
+}
