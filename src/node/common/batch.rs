@@ -271,6 +271,13 @@ pub struct Batch {
 }
 
 impl Batch {
+    /// Frees the buffers that large requests have grown. Nothing may be waiting to be sent.
+    pub fn release_buffers(&mut self) {
+        debug_assert!(self.outgoing.iter().all(|peer| peer.frames.is_empty()));
+        self.records = CommandRecords::default();
+        self.outgoing = OutgoingByPeer::default();
+    }
+
     pub(in crate::node) fn new(grace_periods: &Arc<GracePeriods>) -> Batch {
         Batch {
             now: UnixMs(0),

@@ -70,8 +70,14 @@ use tracking::TrackingState;
 /// Bytes requested from one read(2).
 const READ_SIZE: usize = 16 << 10;
 
-/// A buffer that has grown beyond this is freed when it is empty.
-const KEEP_SIZE_MAX: usize = 64 << 10;
+/// A buffer that has grown beyond this is freed when the connection rests.
+const KEEP_SIZE_MAX: usize = 32 << 10;
+
+/// How long a connection must rest for that.
+const RELEASE_BUFFERS_AFTER: Duration = Duration::from_secs(1);
+
+/// A buffer that has grown beyond this is freed as soon as it is empty.
+const REUSE_SIZE_MAX: usize = 4 * WRITE_EARLY;
 
 /// How long a stopping node lets a connection finish its requests.
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -125,6 +131,8 @@ pub(super) struct Session {
     pub(super) pending: usize,
     /// Flow control for those requests.
     pub(super) window: FlowWindow,
+    /// The most bytes that a buffer has held since they were last freed.
+    buffer_size_max: usize,
     /// The size of the output buffer at which a batch stops to write it.
     pub(super) write_at: usize,
     /// Whether the client has closed its sending half. It may still read.
@@ -165,6 +173,8 @@ enum SessionEvent {
     Ready,
     /// The blocking command has timed out.
     BlockTimeout,
+    /// Nothing has happened for a while.
+    Rested,
 }
 
 pub(super) async fn run(server: Arc<Server>, mut stream: TcpStream, peer: SocketAddr) {
@@ -282,6 +292,7 @@ impl Session {
             batch: server.node.executor.batch_for_session(&client.replies),
             pending: 0,
             window: FlowWindow::default(),
+            buffer_size_max: 0,
             write_at: WRITE_EARLY,
             is_read_closed: false,
             order: KeyOrder::default(),
@@ -317,6 +328,8 @@ impl Session {
         let mut reason = StopReason::Drained;
         loop {
             if self.can_resume(server, reason, input.len(), out.bytes.len()) {
+                let input_size = input.len();
+                self.buffer_size_max = self.buffer_size_max.max(input_size);
                 reason = self.run_batch(server, &mut input, &mut scanner, &mut out);
                 server
                     .node
@@ -332,7 +345,7 @@ impl Session {
                 if reason == StopReason::Drained && self.exceeds_query_buffer(input.len()) {
                     reason = StopReason::Close;
                 }
-                if input.is_empty() && input.capacity() > KEEP_SIZE_MAX {
+                if input.is_empty() && input_size > REUSE_SIZE_MAX {
                     input = BytesMut::with_capacity(READ_SIZE);
                 }
                 continue;
@@ -348,6 +361,9 @@ impl Session {
             let backpressure_size =
                 if let StopReason::Backpressure(size) = reason { size } else { 0 };
             let idle = self.idle_limit();
+            let rest =
+                (self.buffer_size_max > KEEP_SIZE_MAX && input.is_empty() && out.bytes.is_empty())
+                    .then_some(RELEASE_BUFFERS_AFTER);
             let until = self.blocked.and_then(|blocked| blocked.until);
             let event = tokio::select! {
                 biased;
@@ -362,9 +378,15 @@ impl Session {
                 () = sleep_until(until), if until.is_some() => SessionEvent::BlockTimeout,
                 () = close_requested(&client) => return self.finish(&mut writer, &mut out).await,
                 () = idle_for(idle), if idle.is_some() => return Ok(()),
+                () = idle_for(rest), if rest.is_some() => SessionEvent::Rested,
             };
             match event {
                 SessionEvent::Resumed => {}
+                SessionEvent::Rested => {
+                    (input, out.bytes) = (BytesMut::new(), BytesMut::new());
+                    self.batch.release_buffers();
+                    self.buffer_size_max = 0;
+                }
                 SessionEvent::Writable => {
                     self.write(server, &writer, &mut out)?;
                     if out.bytes.is_empty() {
@@ -476,7 +498,14 @@ impl Session {
     }
 
     /// Writes what the socket takes at once; the rest stays in `out`.
-    fn write(&self, server: &Server, writer: &WriteHalf<'_>, out: &mut Reply) -> io::Result<()> {
+    fn write(
+        &mut self,
+        server: &Server,
+        writer: &WriteHalf<'_>,
+        out: &mut Reply,
+    ) -> io::Result<()> {
+        let size = out.bytes.len();
+        self.buffer_size_max = self.buffer_size_max.max(size);
         self.log_slow(server);
         let limits = self.settings.client_output_buffer_limit;
         let is_subscriber = self.subscriptions.is_any() || self.is_monitor;
@@ -505,7 +534,7 @@ impl Session {
             }
         }
         self.client.unread.store(out.bytes.len() as u64, Ordering::Relaxed);
-        if out.bytes.is_empty() && out.bytes.capacity() > 4 * WRITE_EARLY {
+        if out.bytes.is_empty() && size > REUSE_SIZE_MAX {
             out.bytes = BytesMut::new();
         }
         Ok(())
