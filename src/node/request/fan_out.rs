@@ -193,6 +193,9 @@ impl Executor {
         // Move the runtime's other tasks to another thread meanwhile.
         tokio::task::block_in_place(|| {
             for (&vnode, plan) in vnodes.iter().zip(plans) {
+                if only.is_some_and(|database| self.engine.store.live_in(vnode, database) == 0) {
+                    continue;
+                }
                 self.flush_vnode(batch, vnode, only);
                 if !batch.records.ends.is_empty() {
                     waiting.push((vnode, plan, std::mem::take(&mut batch.records)));

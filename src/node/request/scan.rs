@@ -96,7 +96,7 @@ pub(super) fn list(
 ) {
     let mut found = Reply::new(out.protocol);
     let mut count = 0;
-    for &vnode in vnodes {
+    for &vnode in vnodes.iter().filter(|&&vnode| source.live_in(vnode, database) > 0) {
         source.scan(vnode, 0..POSITIONS, |key, _| {
             if let Some(name) = database.name(key)
                 && glob::matches(pattern, name)
@@ -171,9 +171,13 @@ pub(super) fn scan(
     let end = vnodes.last().map_or(at.vnode.0, |last| last.0);
     while at.vnode.0 <= end && seen < scan.count && blocks < blocks_max {
         let live = source.live_in(at.vnode, database);
+        if live == 0 {
+            at = ScanCursor { vnode: VnodeId(at.vnode.0 + 1), position: 0 };
+            continue;
+        }
         let missing = (scan.count - seen) as u64;
         let wanted = missing.saturating_mul(u64::from(POSITIONS));
-        let step = wanted.div_ceil(live.max(1) as u64);
+        let step = wanted.div_ceil(live as u64);
         let step = if live > SCAN_BLOCKS_MIN { step.max(SCAN_STEP_MIN) } else { step };
         let upto = POSITIONS.min(at.position.saturating_add(step.min(1 << 16) as u32));
         // The whole table is walked, whichever part of it is wanted.
