@@ -7,6 +7,19 @@ use sha1::{Digest as _, Sha1};
 
 use super::flags::{ScriptFlags, parse_shebang};
 
+const DIGITS: &[u8; 16] = b"0123456789abcdef";
+
+/// The value of each byte as a hexadecimal digit; 255 if it is none.
+const DIGIT_VALUES: [u8; 256] = {
+    let (mut values, mut value) = ([u8::MAX; 256], 0);
+    while value < DIGITS.len() {
+        values[DIGITS[value] as usize] = value as u8;
+        values[DIGITS[value].to_ascii_uppercase() as usize] = value as u8;
+        value += 1;
+    }
+    values
+};
+
 /// The SHA-1 that identifies a script.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ScriptSha(pub [u8; 20]);
@@ -27,19 +40,27 @@ impl ScriptSha {
     /// Parses 40 hexadecimal digits, as given to EVALSHA.
     pub fn parse(digits: &[u8]) -> Option<ScriptSha> {
         let digits: &[u8; 40] = digits.try_into().ok()?;
-        let digit = |digit: u8| char::from(digit).to_digit(16);
-        let mut bytes = [0; 20];
+        let (mut bytes, mut all) = ([0; 20], 0);
         for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
-            *byte = (digit(pair[0])? << 4 | digit(pair[1])?) as u8;
+            let (high, low) =
+                (DIGIT_VALUES[usize::from(pair[0])], DIGIT_VALUES[usize::from(pair[1])]);
+            (*byte, all) = (high << 4 | low, all | high | low);
         }
-        Some(ScriptSha(bytes))
+        (all < 16).then_some(ScriptSha(bytes))
     }
 
     /// Its 40 hexadecimal digits, in lower case.
+    pub fn digits(&self) -> [u8; 40] {
+        let mut digits = [0; 40];
+        for (pair, byte) in digits.chunks_exact_mut(2).zip(self.0) {
+            (pair[0], pair[1]) = (DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 15)]);
+        }
+        digits
+    }
+
+    /// The same as a string.
     pub fn text(&self) -> String {
-        const DIGITS: &[u8; 16] = b"0123456789abcdef";
-        let digit = |half: u8| char::from(DIGITS[usize::from(half)]);
-        self.0.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect()
+        String::from_utf8_lossy(&self.digits()).into_owned()
     }
 }
 

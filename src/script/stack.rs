@@ -12,6 +12,7 @@ use std::ffi::{c_char, c_int};
 use std::slice;
 
 use mlua::ffi::{self, lua_State};
+use mlua::{Lua, Table};
 
 /// The bytes of the string at `index`. They stay valid while the string is on the stack.
 ///
@@ -42,4 +43,28 @@ pub(in crate::script) unsafe fn push_string(state: *mut lua_State, bytes: &[u8])
 /// The stack is not empty.
 pub(in crate::script) unsafe fn pop(state: *mut lua_State) {
     unsafe { ffi::lua_settop(state, -2) };
+}
+
+/// Sets fields of `table` to new tables of strings.
+pub(in crate::script) fn set_string_tables(
+    lua: &Lua,
+    table: &Table,
+    fields: [(&str, &[&[u8]]); 2],
+) -> mlua::Result<()> {
+    // SAFETY: the closure runs in a protected call with `table` at index 1. It pushes at most three
+    // values at a time, and holds nothing that needs a drop.
+    unsafe {
+        lua.exec_raw(table, |state| {
+            for (name, strings) in fields {
+                push_string(state, name.as_bytes());
+                ffi::lua_createtable(state, strings.len() as c_int, 0);
+                for (index, string) in (1..).zip(strings) {
+                    push_string(state, string);
+                    ffi::lua_rawseti(state, -2, index);
+                }
+                ffi::lua_rawset(state, 1);
+            }
+            ffi::lua_settop(state, 0);
+        })
+    }
 }

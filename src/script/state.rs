@@ -11,9 +11,7 @@
 
 use std::rc::Rc;
 
-use mlua::{
-    BString, Function, HookTriggers, Lua, LuaOptions, LuaString, StdLib, Table, Value, VmState,
-};
+use mlua::{BString, Function, HookTriggers, Lua, LuaOptions, StdLib, Table, Value, VmState};
 
 use smallvec::SmallVec;
 
@@ -24,6 +22,7 @@ use super::error::{PRELUDE, lua_error};
 use super::error_report::until_nul;
 use super::library::{FunctionRegistry, register_function};
 use super::run::RunContext;
+use super::stack::set_string_tables;
 use super::{bits, json, math_random, msgpack, strings, structs};
 
 /// Number of Lua instructions between two interrupt polls: some tens of microseconds.
@@ -46,7 +45,6 @@ pub(in crate::script) struct LuaSandbox {
     /// Collects the functions that a library registers while it is loaded.
     pub(in crate::script) registry: FunctionRegistry,
     loading_real: Table,
-    names: [LuaString; 2],
     /// Lua's own `xpcall`, and the message handler that records the error that ends a script.
     xpcall: Function,
     error_handler: Function,
@@ -165,7 +163,6 @@ impl LuaSandbox {
         lua.set_global_hook(triggers, move |_, _| {
             hook_run.poll_interrupt().map(|()| VmState::Continue)
         })?;
-        let names = [lua.create_string("KEYS")?, lua.create_string("ARGV")?];
         let (xpcall, error_handler, bind) = (
             globals.raw_get("xpcall")?,
             prelude_exports.raw_get("note")?,
@@ -183,7 +180,6 @@ impl LuaSandbox {
             functions_real,
             registry,
             loading_real,
-            names,
             xpcall,
             error_handler,
             bind,
@@ -197,8 +193,7 @@ impl LuaSandbox {
         keys: &[&[u8]],
         args: &[&[u8]],
     ) -> mlua::Result<(bool, Value)> {
-        self.eval_real.raw_set(&self.names[0], string_table(&self.lua, keys)?)?;
-        self.eval_real.raw_set(&self.names[1], string_table(&self.lua, args)?)?;
+        set_string_tables(&self.lua, &self.eval_real, [("KEYS", keys), ("ARGV", args)])?;
         self.call_with_limit(script)
     }
 

@@ -3,6 +3,8 @@
 use std::borrow::Cow;
 use std::collections::HashSet;
 
+use smallvec::SmallVec;
+
 use crate::base::limits::{RANDOM_SAMPLES_MAX, VALUE_SIZE_MAX};
 use crate::base::rng::SplitMix64;
 use crate::command::spec::CommandContext;
@@ -26,13 +28,33 @@ pub(in crate::command) fn elements<'v, 'a>(
     }
 }
 
+/// A set of names. Most commands have so few that comparing them is cheaper than hashing.
+#[derive(Default)]
+pub(in crate::command) struct SeenNames<'a> {
+    first: SmallVec<[&'a [u8]; 8]>,
+    rest: Option<HashSet<&'a [u8]>>,
+}
+
+impl<'a> SeenNames<'a> {
+    /// Adds a name, and returns whether it is new.
+    pub(in crate::command) fn insert(&mut self, name: &'a [u8]) -> bool {
+        if self.first.contains(&name) {
+            return false;
+        }
+        if self.first.len() < self.first.inline_size() {
+            self.first.push(name);
+            return true;
+        }
+        self.rest.get_or_insert_with(|| HashSet::with_capacity(100)).insert(name)
+    }
+}
+
 /// `names` without duplicates, in order of first occurrence.
 pub(in crate::command) fn distinct<'a>(
     names: impl Iterator<Item = &'a [u8]>,
 ) -> impl Iterator<Item = &'a [u8]> {
-    let is_single = names.size_hint().1 == Some(1);
-    let mut seen = HashSet::new();
-    names.filter(move |name| is_single || seen.insert(*name))
+    let mut seen = SeenNames::default();
+    names.filter(move |name| seen.insert(name))
 }
 
 /// Removes the named elements and replies with the number that existed (HDEL, SREM, ZREM).

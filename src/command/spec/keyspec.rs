@@ -235,7 +235,8 @@ pub struct KeyPositions {
 
 impl KeyPositions {
     /// No positions.
-    const NONE: KeyPositions = KeyPositions { next: 0, end: 0, step: 1, extra: (0, 0) };
+    /// No keys.
+    pub const NONE: KeyPositions = KeyPositions { next: 0, end: 0, step: 1, extra: (0, 0) };
 
     /// Appends the key that follows the keyword of `spec`, if there is one.
     #[must_use]

@@ -12,13 +12,15 @@
 
 use std::borrow::Cow;
 
+use smallvec::SmallVec;
+
 use crate::base::events::EventClass;
 use crate::base::time::UnixMs;
 use crate::command::spec::CommandContext;
 use crate::command::spec::error::{CommandError, reply_or_error};
 use crate::command::spec::event::{KeyEvent, KeyEvents, MISS, NO_EVENTS};
 use crate::value::mutation::{Expire, Mutation};
-use crate::value::view::{KeyReader, KeyView, ValueKind, WrongType};
+use crate::value::view::{KeyReader, KeyView, ValueKind, ViewValue, WrongType};
 
 use super::hyperloglog_sketch::{HllRegisters, HllSketch, RegisterUpdate, SketchEncoding};
 
@@ -26,26 +28,32 @@ const PFADD: KeyEvents = &[KeyEvent::new(EventClass::String, "pfadd")];
 
 /// The sibling sketches of one key as strings, the visible one last. Empty if the key does not
 /// exist.
-struct SketchSiblings(Vec<Vec<u8>>);
+struct SketchSiblings<'v>(SmallVec<[Cow<'v, [u8]>; 1]>);
 
-impl SketchSiblings {
+impl<'v> SketchSiblings<'v> {
     /// Loads the sketches at `key`. The visible value must be a sketch. Siblings that are not
     /// sketches are ignored, and PFADD overwrites them as SET would.
     fn load<'a>(
-        views: &dyn KeyReader,
+        views: &'v dyn KeyReader,
         key: &[u8],
         now: UnixMs,
-    ) -> Result<SketchSiblings, CommandError<'a>> {
+    ) -> Result<SketchSiblings<'v>, CommandError<'a>> {
         // Check the type first, to avoid decoding a large collection only to reject it.
-        match views.view(key).map(|view| view.kind) {
-            None => return Ok(SketchSiblings(Vec::new())),
-            Some(ValueKind::String) => {}
+        match views.view(key) {
+            None => return Ok(SketchSiblings(SmallVec::new())),
+            Some(KeyView { value: ViewValue::Stored(packed), .. }) => {
+                let string = packed.unpack().expect("stored LZ4 blocks are valid");
+                HllSketch::parse(&string)?;
+                return Ok(SketchSiblings(SmallVec::from_buf([string])));
+            }
+            Some(KeyView { kind: ValueKind::String, .. }) => {}
             Some(_) => return Err(CommandError::WrongType),
         }
         // A cold key has no history yet; the command runs again once it is loaded.
         let entry = views.history(key).unwrap_or_default().without_expired(now);
-        let mut strings: Vec<Vec<u8>> =
-            entry.values(now).iter().map(|value| value.string().into_owned()).collect();
+        let owned = |value: &ViewValue<'_>| Cow::Owned(value.string().into_owned());
+        let mut strings: SmallVec<[Cow<'v, [u8]>; 1]> =
+            entry.values(now).iter().map(owned).collect();
         let Some(visible) = strings.pop() else { return Ok(SketchSiblings(strings)) };
         HllSketch::parse(&visible)?;
         strings.retain(|string| HllSketch::parse(string).is_ok());
@@ -54,7 +62,7 @@ impl SketchSiblings {
     }
 
     fn sketches(&self) -> impl Iterator<Item = HllSketch<'_>> {
-        self.0.iter().map(|string| HllSketch::parse(string).expect("validated on load"))
+        self.0.iter().map(|string| HllSketch::of_valid(string))
     }
 
     /// The sketch, if there is exactly one.
@@ -128,17 +136,16 @@ fn put<'a>(value: Vec<u8>) -> Mutation<'a> {
 /// is not cached.
 pub fn pfcount(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
-        let keys = &call.args[1..];
+        let (views, now) = (call.views, call.now);
+        let first = SketchSiblings::load(views, call.args[1], now)?;
+        if let Some(sketch) = first.single().filter(|_| call.args.len() == 2) {
+            call.reply.integer(sketch.estimate() as i64);
+            return Ok(());
+        }
         let mut registers = HllRegisters::new();
-        for key in keys {
-            let siblings = SketchSiblings::load(call.views, key, call.now)?;
-            if let Some(cached) = siblings.single().and_then(|sketch| sketch.cached_estimate())
-                && keys.len() == 1
-            {
-                call.reply.integer(cached as i64);
-                return Ok(());
-            }
-            siblings.merge_into(&mut registers);
+        first.merge_into(&mut registers);
+        for key in &call.args[2..] {
+            SketchSiblings::load(views, key, now)?.merge_into(&mut registers);
         }
         call.reply.integer(registers.estimate() as i64);
         Ok(())

@@ -15,6 +15,10 @@
 //! bound for that register. Registers only increase, so the register-wise maximum of two sketches
 //! is the sketch of the union.
 
+use std::cmp::Reverse;
+
+use smallvec::SmallVec;
+
 use crate::command::spec::error::CommandError;
 
 /// Number of registers, which gives a standard error of 0.81 %.
@@ -26,6 +30,9 @@ const RANK_BITS: u32 = 64 - INDEX_BITS;
 
 /// The highest value of a register.
 const RANK_MAX: u32 = RANK_BITS + 1;
+
+/// Six bits can hold values that no hash produces. As in Redis, such registers are ignored.
+const RANKS: usize = 64;
 
 const HEADER_SIZE: usize = 16;
 const DENSE_SIZE: usize = HEADER_SIZE + REGISTERS * 6 / 8;
@@ -133,6 +140,29 @@ impl<'a> HllSketch<'a> {
         if count == Some(REGISTERS) { Ok(sketch) } else { Err(SketchError::Corrupted) }
     }
 
+    /// A string that [`HllSketch::parse`] has accepted.
+    pub fn of_valid(bytes: &'a [u8]) -> HllSketch<'a> {
+        let encoding = if bytes[4] == 0 { SketchEncoding::Dense } else { SketchEncoding::Sparse };
+        HllSketch { encoding, bytes }
+    }
+
+    /// Estimates the number of distinct elements added.
+    pub fn estimate(&self) -> u64 {
+        self.cached_estimate().unwrap_or_else(|| {
+            let mut counts = [0; RANKS];
+            match self.encoding {
+                SketchEncoding::Dense => {
+                    self.dense_registers().for_each(|rank| counts[usize::from(rank)] += 1)
+                }
+                SketchEncoding::Sparse => {
+                    let runs = self.runs().flatten();
+                    runs.for_each(|run| counts[usize::from(run.rank)] += run.count as u32)
+                }
+            }
+            estimate_from_counts(&counts)
+        })
+    }
+
     /// The encoding of the registers.
     pub const fn encoding(&self) -> SketchEncoding {
         self.encoding
@@ -174,15 +204,90 @@ impl<'a> HllSketch<'a> {
                     bytes
                 })
             }
-            SketchEncoding::Sparse => {
-                let mut registers = HllRegisters::new();
-                registers.merge(self);
-                // Apply every update; do not short-circuit.
-                let raised =
-                    updates.fold(false, |raised, update| registers.update(update) | raised);
-                raised.then(|| registers.encode(self.encoding))
-            }
+            SketchEncoding::Sparse => self.sparse_with_updates(updates.collect()),
         }
+    }
+
+    /// The same for a sparse sketch, in one pass over its runs.
+    fn sparse_with_updates(&self, mut updates: SmallVec<[RegisterUpdate; 4]>) -> Option<Vec<u8>> {
+        // Of several updates to one register, the first is the highest.
+        updates.sort_unstable_by_key(|update| (update.index, Reverse(update.rank)));
+        updates.dedup_by_key(|update| update.index);
+        let mut encoder = SparseEncoder::new(self.bytes.len() + 5 * updates.len());
+        let (mut left, mut at, mut is_raised) = (&updates[..], 0, false);
+        for SparseRun { rank, count } in self.runs().flatten() {
+            let end = at + count;
+            while let [update, rest @ ..] = left
+                && update.index < end
+            {
+                if update.rank > rank {
+                    encoder.push(rank, update.index - at);
+                    encoder.push(update.rank, 1);
+                    (at, is_raised) = (update.index + 1, true);
+                }
+                left = rest;
+            }
+            if left.is_empty() && !is_raised {
+                return None;
+            }
+            encoder.push(rank, end - at);
+            at = end;
+        }
+        encoder.finish().or_else(|| {
+            let mut registers = HllRegisters::new();
+            registers.merge(self);
+            updates.iter().for_each(|&update| _ = registers.update(update));
+            Some(registers.encode_dense())
+        })
+    }
+}
+
+/// Writes the shortest sparse encoding of a sequence of runs.
+struct SparseEncoder {
+    out: Vec<u8>,
+    /// The last run, which the next may continue.
+    open: SparseRun,
+    has_rank_too_high: bool,
+}
+
+impl SparseEncoder {
+    fn new(size: usize) -> SparseEncoder {
+        let mut out = Vec::with_capacity(size);
+        out.extend_from_slice(&header(1));
+        SparseEncoder { out, open: SparseRun { rank: 0, count: 0 }, has_rank_too_high: false }
+    }
+
+    #[inline]
+    fn push(&mut self, rank: u8, count: usize) {
+        if count > 0 && rank != self.open.rank {
+            self.close_run();
+            self.open.rank = rank;
+        }
+        self.open.count += count;
+    }
+
+    #[inline]
+    fn close_run(&mut self) {
+        let (rank, mut count) = (self.open.rank, std::mem::take(&mut self.open.count));
+        match rank {
+            0 if count == 0 => {}
+            0 if count <= 64 => self.out.push(count as u8 - 1),
+            0 => self.out.extend_from_slice(&(0x4000 | (count - 1) as u16).to_be_bytes()),
+            1..=SPARSE_RANK_MAX => {
+                while count > 0 {
+                    let part = count.min(4);
+                    self.out.push(0x80 | (rank - 1) << 2 | (part - 1) as u8);
+                    count -= part;
+                }
+            }
+            _ => self.has_rank_too_high = true,
+        }
+    }
+
+    /// The sketch, or `None` if it must be dense.
+    fn finish(mut self) -> Option<Vec<u8>> {
+        self.close_run();
+        (!self.has_rank_too_high && self.out.len() <= SPARSE_SIZE_MAX).then_some(self.out)
     }
 }
 
@@ -291,18 +396,9 @@ impl HllRegisters {
 
     /// Estimates the number of distinct elements added.
     pub fn estimate(&self) -> u64 {
-        // Six bits can hold values that no hash produces. As in Redis, such registers are ignored.
-        let mut counts = [0u32; 64];
+        let mut counts = [0; RANKS];
         self.0.iter().for_each(|&rank| counts[usize::from(rank)] += 1);
-        let all = REGISTERS as f64;
-        let highest = f64::from(counts[RANK_MAX as usize]);
-        let mut sum = all * tau((all - highest) / all);
-        for &count in counts[1..RANK_MAX as usize].iter().rev() {
-            sum = (sum + f64::from(count)) * 0.5;
-        }
-        sum += all * sigma(f64::from(counts[0]) / all);
-        const ALPHA: f64 = 0.721_347_520_444_481_7;
-        (ALPHA * all * all / sum).round() as u64
+        estimate_from_counts(&counts)
     }
 
     /// Encodes the registers as a string: sparse if that is requested and they fit, otherwise
@@ -313,7 +409,7 @@ impl HllRegisters {
     }
 
     fn encode_dense(&self) -> Vec<u8> {
-        let mut out = header(0);
+        let mut out = header(0).to_vec();
         out.reserve_exact(DENSE_SIZE - HEADER_SIZE);
         for four in self.0.as_chunks::<4>().0 {
             let packed =
@@ -324,29 +420,27 @@ impl HllRegisters {
     }
 
     fn encode_sparse(&self) -> Option<Vec<u8>> {
-        let mut out = header(1);
-        let mut rest = &self.0[..];
+        let (mut encoder, mut rest) = (SparseEncoder::new(SPARSE_SIZE_MAX), &self.0[..]);
         while let Some(&rank) = rest.first() {
-            let mut count = leading_run_len(rest);
+            let count = leading_run_len(rest);
+            encoder.push(rank, count);
             rest = &rest[count..];
-            match rank {
-                0 if count <= 64 => out.push(count as u8 - 1),
-                0 => out.extend_from_slice(&(0x4000 | (count - 1) as u16).to_be_bytes()),
-                1..=SPARSE_RANK_MAX => {
-                    while count > 0 {
-                        let part = count.min(4);
-                        out.push(0x80 | (rank - 1) << 2 | (part - 1) as u8);
-                        count -= part;
-                    }
-                }
-                _ => return None,
-            }
-            if out.len() > SPARSE_SIZE_MAX {
-                return None;
-            }
         }
-        Some(out)
+        encoder.finish()
     }
+}
+
+/// The estimate for a sketch in which `counts[rank]` registers have each rank.
+fn estimate_from_counts(counts: &[u32; RANKS]) -> u64 {
+    let all = REGISTERS as f64;
+    let highest = f64::from(counts[RANK_MAX as usize]);
+    let mut sum = all * tau((all - highest) / all);
+    for &count in counts[1..RANK_MAX as usize].iter().rev() {
+        sum = (sum + f64::from(count)) * 0.5;
+    }
+    sum += all * sigma(f64::from(counts[0]) / all);
+    const ALPHA: f64 = 0.721_347_520_444_481_7;
+    (ALPHA * all * all / sum).round() as u64
 }
 
 /// The number of leading registers that equal the first.
@@ -358,8 +452,8 @@ fn leading_run_len(registers: &[u8]) -> usize {
 }
 
 /// A header without a cached estimate.
-fn header(encoding: u8) -> Vec<u8> {
-    let mut out = vec![0; HEADER_SIZE];
+fn header(encoding: u8) -> [u8; HEADER_SIZE] {
+    let mut out = [0; HEADER_SIZE];
     out[..4].copy_from_slice(b"HYLL");
     out[4] = encoding;
     out[HEADER_SIZE - 1] = STALE;

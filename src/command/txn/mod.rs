@@ -26,13 +26,13 @@ pub mod scripts;
 pub mod specs;
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
 
 use smallvec::SmallVec;
 
 use crate::base::hash::Digest;
 use crate::value::number::parse_strict_integer;
 
+use super::args::collection::SeenNames;
 use super::spec::Spec;
 use super::spec::flags::Flag;
 
@@ -65,8 +65,14 @@ pub struct TxnBuilder<'a> {
     rest: TxnArgs<'a>,
 }
 
+/// Enough for the arguments of most transactions.
+const ARGS_INITIAL: usize = 32;
+
 fn encode_number(number: usize) -> Cow<'static, [u8]> {
-    number.to_string().into_bytes().into()
+    match b"0123456789".get(number..=number) {
+        Some(digit) => digit.into(),
+        None => itoa::Buffer::new().format(number).as_bytes().to_vec().into(),
+    }
 }
 
 impl<'a> TxnBuilder<'a> {
@@ -74,10 +80,10 @@ impl<'a> TxnBuilder<'a> {
     /// digests.
     pub fn new(watched: &'a [(Vec<u8>, Digest)]) -> TxnBuilder<'a> {
         let digests = watched.iter().map(|(_, digest)| digest.0.to_le_bytes().to_vec().into());
-        TxnBuilder {
-            keys: watched.iter().map(|(key, _)| key.into()).collect(),
-            rest: std::iter::once(encode_number(watched.len())).chain(digests).collect(),
-        }
+        let mut rest = Vec::with_capacity(ARGS_INITIAL);
+        rest.push(encode_number(watched.len()));
+        rest.extend(digests);
+        TxnBuilder { keys: watched.iter().map(|(key, _)| key.into()).collect(), rest }
     }
 
     /// Encodes one command as a transaction, without copying its arguments.
@@ -108,14 +114,19 @@ impl<'a> TxnBuilder<'a> {
 
     /// Returns the request's arguments, starting with `name`, with each key listed once.
     pub fn finish(mut self, name: &'a str) -> TxnArgs<'a> {
-        let mut seen = BTreeSet::new();
-        self.keys.retain(|key| seen.insert(key.clone()));
+        let mut seen = SeenNames::default();
+        let is_first: SmallVec<[bool; 16]> = self.keys.iter().map(|key| seen.insert(key)).collect();
+        drop(seen);
+        let mut is_first = is_first.into_iter();
+        self.keys.retain(|_| is_first.next() == Some(true));
         self.encode(name)
     }
 
     fn encode(self, name: &'a str) -> TxnArgs<'a> {
         let head = [name.as_bytes().into(), encode_number(self.keys.len())];
-        head.into_iter().chain(self.keys).chain(self.rest).collect()
+        let mut args = self.rest;
+        args.splice(..0, head.into_iter().chain(self.keys));
+        args
     }
 }
 

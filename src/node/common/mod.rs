@@ -26,6 +26,7 @@ use smallvec::SmallVec;
 use crate::base::id::{Slot, VnodeId};
 use crate::command::spec::Spec;
 use crate::command::spec::flags::Flag;
+use crate::command::spec::keyspec::KeyPositions;
 use crate::coordinator::admission::RequestTraits;
 use crate::coordinator::quorum::QuorumOverride;
 use crate::peer::message::FwdStatus;
@@ -140,13 +141,12 @@ pub(super) fn reply_error(out: &mut Reply, text: impl AsRef<[u8]>) -> RequestOut
 impl Request<'_> {
     /// The index of the first key among the arguments.
     pub(super) fn first_key(&self) -> usize {
-        self.key_indexes().first().map_or(usize::MAX, |&index| index as usize)
+        self.key_indexes().next().unwrap_or(usize::MAX)
     }
 
-    /// The indexes of the keys. Single-slot commands have few.
-    pub(super) fn key_indexes(&self) -> SmallVec<[u32; 2]> {
-        let indexes = self.spec.key_positions(self.args).ok();
-        indexes.into_iter().flatten().map(|index| index as u32).collect()
+    /// The indexes of the keys.
+    pub(super) fn key_indexes(&self) -> KeyPositions {
+        self.spec.key_positions(self.args).unwrap_or(KeyPositions::NONE)
     }
 
     /// Total size of the arguments, in bytes.
@@ -178,7 +178,7 @@ impl Request<'_> {
 /// The keys that a request names.
 pub(super) fn keys_of<'a>(request: &Request<'a>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
     let args = request.args;
-    request.key_indexes().into_iter().map(move |index| args[index as usize])
+    request.key_indexes().map(move |index| args[index])
 }
 
 /// Keys that a command needs and whose values are on disk only.

@@ -171,7 +171,8 @@ impl Replication {
 
     /// Whether no peer is known to support only one database.
     pub fn all_support_databases(&self) -> bool {
-        self.peers.iter().all(|peer| peer.supports(Capability::Databases))
+        let known = |peer| self.peers[usize::from(peer)].supports(Capability::Databases);
+        self.cluster.peers().all(known)
     }
 
     /// Whether all members, including unreachable ones, support [flush

@@ -68,7 +68,7 @@ impl Executor {
             last = vnode;
             self.engine.damaged.contains(vnode)
         };
-        if self.engine.any_vnode(request, vnode, is_damaged) {
+        if self.engine.damaged.any() && self.engine.any_vnode(request, vnode, is_damaged) {
             return Err(Rejection::DataLoss(last));
         }
         let admission = self.cluster.admission_for(request);

@@ -28,7 +28,7 @@ use super::invoke::{Invocation, run_keyless};
 use super::txn::loads_on_demand;
 
 /// Approximate size of the reply to one part of a command.
-const PART_REPLY_SIZE: usize = 8;
+pub(super) const PART_REPLY_SIZE: usize = 8;
 
 impl Executor {
     /// Runs a request on keys. `reply_to` is called only if the reply must wait.
@@ -61,7 +61,7 @@ impl Executor {
                     let task = VnodeRequest { request, vnode };
                     self.execute_at(batch, task, ForwardMode::WHOLE, out, reply_to)
                 }
-                None if request.key_indexes().is_empty() => {
+                None if request.key_indexes().next().is_none() => {
                     // The key count is invalid, and the handler has the error reply for that.
                     run_keyless(batch, request, out);
                     RequestOutcome::Replied(FwdStatus::NotRun)

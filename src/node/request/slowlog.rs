@@ -132,8 +132,7 @@ impl Executor {
 impl TxnExecutor<'_, '_> {
     /// Records a command of a transaction that started at `begun`, if it was slow. Each is logged
     /// separately.
-    pub(super) fn record_slow(&mut self, spec: &Spec, args: &[&[u8]], begun: Instant) {
-        let elapsed = begun.elapsed();
+    pub(super) fn record_slow(&mut self, spec: &Spec, args: &[&[u8]], elapsed: Duration) {
         if self.slowlog_threshold.is_some_and(|limit| elapsed >= limit)
             && let Some(sent) = client_args(spec, args)
         {

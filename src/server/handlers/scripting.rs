@@ -71,18 +71,13 @@ impl ScriptCall {
         changes_libraries: bool,
     ) -> Result<ResolvedScript, Vec<u8>> {
         let executor = &server.node.executor;
-        let databases = [session.database.to_string(), session.databases(server).to_string()];
-        let mut header = SmallVec::new();
-        let key_count = match self.source {
+        let (digest, text, key_count) = match self.source {
             ScriptRef::Function if changes_libraries => {
-                header.extend([Bytes::new(), Bytes::new(), Bytes::copy_from_slice(args[1])]);
-                count(args, BAD_COUNT)?
+                (None, Bytes::new(), count(args, BAD_COUNT)?)
             }
             ScriptRef::Function => {
                 let library = find_library(server, args[1])?;
-                header.extend([library.digest.text().into(), library.text.clone()]);
-                header.push(Bytes::copy_from_slice(args[1]));
-                count(args, BAD_COUNT)?
+                (Some(library.digest), library.text.clone(), count(args, BAD_COUNT)?)
             }
             ScriptRef::Digest if args[1].len() != DIGEST_LEN => return Err(UNKNOWN.into()),
             ScriptRef::Digest | ScriptRef::Text => {
@@ -93,18 +88,25 @@ impl ScriptCall {
                         .and_then(|digest| executor.scripting.scripts.get(&digest))
                         .ok_or(UNKNOWN)?,
                 };
-                header.extend([script.digest.text().into(), script.text]);
-                key_count
+                (Some(script.digest), script.text, key_count)
             }
         };
-        header.extend(databases.map(Bytes::from));
         let spec = match (self.source, self.is_read_only) {
             (ScriptRef::Function, false) => &specs::FCALL,
             (ScriptRef::Function, true) => &specs::FCALL_RO,
             (_, false) => &specs::EVAL,
             (_, true) => &specs::EVAL_RO,
         };
-        Ok(ResolvedScript { spec, header, key_count })
+        let digits =
+            |number: u16| SmallVec::from_slice(itoa::Buffer::new().format(number).as_bytes());
+        Ok(ResolvedScript {
+            spec,
+            digest: digest.map(|digest| digest.digits()),
+            text,
+            is_function: matches!(self.source, ScriptRef::Function),
+            databases: [session.database.0.into(), session.databases(server)].map(digits),
+            key_count,
+        })
     }
 }
 
@@ -123,22 +125,24 @@ fn count(args: &[&[u8]], no_number: &str) -> Result<usize, String> {
 #[derive(Debug)]
 pub(in crate::server) struct ResolvedScript {
     pub(in crate::server) spec: &'static Spec,
-    /// The internal arguments between its keys and its own arguments.
-    header: SmallVec<[Bytes; 5]>,
+    /// `None` for a function of the libraries that the transaction has locked.
+    digest: Option<[u8; DIGEST_LEN]>,
+    text: Bytes,
+    is_function: bool,
+    /// The selected database and the number of databases, in digits.
+    databases: [SmallVec<[u8; 8]>; 2],
     /// The number of its keys.
     key_count: usize,
 }
 
 impl ResolvedScript {
     /// The arguments of the internal request, built from the client's `args`.
-    pub(in crate::server) fn args<'a>(&'a self, args: &[&'a [u8]]) -> SmallVec<[&'a [u8]; 8]> {
+    pub(in crate::server) fn args<'a>(&'a self, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
         let (keys, argv) = args[3..].split_at(self.key_count);
-        let mut request: SmallVec<[&[u8]; 8]> = SmallVec::new();
-        request.extend([self.spec.name.as_bytes(), args[2]]);
-        request.extend_from_slice(keys);
-        request.extend(self.header.iter().map(|word| &word[..]));
-        request.extend_from_slice(argv);
-        request
+        let head = [self.spec.name.as_bytes(), args[2]];
+        let source = [self.digest.as_slice().as_flattened(), &self.text, args[1]];
+        let source = &source[..2 + usize::from(self.is_function)];
+        [&head, keys, source, &[&self.databases[0], &self.databases[1]], argv].concat()
     }
 }
 

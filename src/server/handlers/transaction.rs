@@ -143,7 +143,7 @@ impl Session {
         }
         let txn_spec = if grows { &specs::GROW } else { &specs::EXEC };
         let args = draft.finish(txn_spec.name);
-        let args: SmallVec<[&[u8]; 8]> = args.iter().map(AsRef::as_ref).collect();
+        let args: Vec<&[u8]> = args.iter().map(AsRef::as_ref).collect();
         self.run(server, txn_spec, &args, None, self.quorum_override, out);
     }
 

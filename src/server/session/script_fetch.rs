@@ -79,7 +79,7 @@ impl Session {
             _ => return false,
         };
         let executor = &server.node.executor;
-        for digest in digests {
+        for digest in digests.iter().filter(|_| !executor.is_single_node()) {
             let Some(digest) = ScriptSha::parse(digest) else { continue };
             if executor.scripting.scripts.get(&digest).is_some()
                 || self.script_fetch.requested.contains(&digest)

@@ -95,9 +95,11 @@ impl Executor {
         reply_to: impl FnOnce() -> ReplyTo,
     ) -> Result<Result<RequestOutcome, ReplyTo>, ColdKeys> {
         let VnodeRequest { request, vnode } = task;
-        let positions = request.key_indexes();
-        let [position] = positions[..] else { return Ok(Err(reply_to())) };
-        let key = request.args[position as usize];
+        let mut positions = request.key_indexes();
+        let (Some(position), None) = (positions.next(), positions.next()) else {
+            return Ok(Err(reply_to()));
+        };
+        let key = request.args[position];
         let mark = out.bytes.len();
         let (absent, seen) =
             self.read_and_observe(batch, task, out, |keys| keys.read_summary(key))?;
@@ -115,7 +117,7 @@ impl Executor {
                 peer,
                 since: batch.monotonic,
                 request: OwnedRequest::of(request),
-                key: position,
+                key: position as u32,
                 vnode,
                 effective: plan.effective,
                 w: plan.contract_w,

@@ -169,7 +169,8 @@ impl Executor {
             true => self.metrics.quorum_prechecks.bump(),
             false => self.metrics.quorum_reads.bump(),
         }
-        let (owned_request, keys) = (OwnedRequest::of(request), request.key_indexes());
+        let owned_request = OwnedRequest::of(request);
+        let keys = request.key_indexes().map(|index| index as u32).collect();
         let mut vnodes = SmallVec::new();
         if matches!(request.spec.run, ExecKind::Atomic(_)) {
             vnodes.extend(self.engine.keys_with_vnodes(request, vnode).map(|(vnode, _)| vnode));
@@ -232,7 +233,8 @@ impl Executor {
         let vnode = self.cluster.vnode_of(request.args[request.first_key()]);
         let (others, mut effects) = (self.cluster.routes.other_replicas(vnode), Vec::new());
         let seen = ObservedEntry { digest, summary: None };
-        let (request, keys) = (OwnedRequest::of(request), request.key_indexes());
+        let keys = request.key_indexes().map(|index| index as u32).collect();
+        let request = OwnedRequest::of(request);
         let operation = QuorumTask {
             machine: operation::QuorumOperation::probe(&others, seen, &mut effects),
             work: OperationRequest { request, keys, vnode, vnodes: SmallVec::new(), w: 1 },

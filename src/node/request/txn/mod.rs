@@ -44,11 +44,13 @@ use crate::node::common::{ColdKeys, Request, RequestOutcome, VnodeRequest, keys_
 use crate::peer::message::{ForwardMode, FwdStatus};
 use crate::resp::reply::Reply;
 use crate::ring::keyspace_ring::Ring;
+use crate::storage::store::cold_read::Tier;
 use crate::storage::store::no_touch::TouchGuard;
 use crate::storage::store::txn::TxnGuard;
 use crate::value::view::KeyReader;
 
 use super::Executor;
+use super::execute::PART_REPLY_SIZE;
 use super::invoke::Invocation;
 use super::write::WriteContext;
 
@@ -247,11 +249,6 @@ impl Executor {
         batch.records.clear();
         batch.txn_messages.clear();
         batch.slow.clear();
-        let homes = keys_of(request).map(|key| (self.cluster.vnode_of(key), key));
-        let cold = self.engine.cold_among(homes, now);
-        if !cold.is_empty() && what != AtomicCommand::Watch && !loads_on_demand(request) {
-            return Err(cold);
-        }
         let home = vnodes.first().copied().unwrap_or(VnodeId(self.own_vnodes().start));
         let (ring, owns_ring) =
             (self.cluster.key_placement().ring_at(home), self.cluster.is_together_at(home));
@@ -271,6 +268,14 @@ impl Executor {
                 }
                 out.bytes.truncate(mark);
                 return Err(missed);
+            }
+            if txn.has_cold() && !loads_on_demand(request) {
+                let is_cold =
+                    |key: &&[u8]| txn.read(key).is_some_and(|keys| keys.tier(key) == Tier::Cold);
+                let cold: ColdKeys = keys_of(request).filter(is_cold).map(<[u8]>::to_vec).collect();
+                if !cold.is_empty() {
+                    return Err(cold);
+                }
             }
             if owns_ring {
                 txn.allow_any_key();
@@ -399,13 +404,13 @@ impl TxnExecutor<'_, '_> {
 
     /// Runs commands in order. `is_alone`: they stand for one command outside a transaction.
     fn run_all(&mut self, steps: &[TxnStep<'_>], is_alone: bool, out: &mut Reply) {
+        let mut begun = self.slowlog_threshold.map(|_| Instant::now());
         for step in steps {
             match *step {
                 TxnStep::Replied(reply) => out.bytes.extend_from_slice(reply),
                 // The session has checked the arity, and may have appended arguments.
                 TxnStep::Command(args) => match lookup_internal(args) {
                     Ok(spec) => {
-                        let begun = self.slowlog_threshold.map(|_| Instant::now());
                         match spec.run {
                             ExecKind::Atomic(what) => self.run_scripting_command(what, args, out),
                             ExecKind::FanOut(whole) => {
@@ -413,8 +418,9 @@ impl TxnExecutor<'_, '_> {
                             }
                             _ => self.run(spec, args, out),
                         }
-                        if let Some(begun) = begun {
-                            self.record_slow(spec, args, begun);
+                        if let Some(begun) = &mut begun {
+                            let now = Instant::now();
+                            self.record_slow(spec, args, now - std::mem::replace(begun, now));
                         }
                     }
                     Err(error) => error.write(args, out),
@@ -509,7 +515,9 @@ impl TxnExecutor<'_, '_> {
         match spec.run {
             ExecKind::Slot(_) => self.run_handler(spec, args, out),
             ExecKind::PerKey { stride, merge, .. } => {
-                let (mut parts, mut ends) = (Reply::new(out.protocol), Vec::new());
+                let (mut parts, mut ends) =
+                    (Reply::new(out.protocol), SmallVec::<[usize; 8]>::new());
+                parts.bytes.reserve(PART_REPLY_SIZE * args.len());
                 for keyed in args[1..].chunks_exact(stride) {
                     let mut part_args: SmallVec<[&[u8]; 3]> = SmallVec::from_slice(&args[..1]);
                     part_args.extend_from_slice(keyed);

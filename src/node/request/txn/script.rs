@@ -189,8 +189,7 @@ impl ScriptArgs<'_> {
     pub(in crate::node::request) fn split<'a>(
         args: ArgSlice<'a>,
     ) -> Option<(ArgSlice<'a>, ArgSlice<'a>)> {
-        let count = std::str::from_utf8(args[1]).ok().and_then(|count| count.parse().ok())?;
-        args[2..].split_at_checked(count)
+        args[2..].split_at_checked(usize::try_from(parse_strict_integer(args[1])?).ok()?)
     }
 
     /// Reconstructs the client's FCALL request.
@@ -324,17 +323,18 @@ impl ScriptHost<'_, '_, '_> {
                         return CallOutcome::Refused(ScriptCallError::Other(error.line()));
                     }
                 };
-                let args = renamed.apply(args);
-                if let Err(why) = self.txn.lock_undeclared_keys(spec, &args) {
+                let stored = (!renamed.is_empty()).then(|| renamed.apply(args));
+                let args = stored.as_deref().unwrap_or(args);
+                if let Err(why) = self.txn.lock_undeclared_keys(spec, args) {
                     return CallOutcome::Refused(ScriptCallError::Other(why.into()));
                 }
                 self.publish_locked_vnodes();
                 if spec.flags.has(Flag::Readonly) {
                     let keys =
-                        spec.key_positions(&args).into_iter().flatten().map(|index| args[index]);
+                        spec.key_positions(args).into_iter().flatten().map(|index| args[index]);
                     self.txn.executor.pubsub.record_script_reads(self.txn.write.events, keys);
                 }
-                self.txn.run(spec, &args, reply);
+                self.txn.run(spec, args, reply);
             }
             ExecKind::FanOut(whole) => {
                 let strictest = self.txn.executor.cluster.strictest();
