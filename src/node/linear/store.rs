@@ -44,6 +44,8 @@ pub(super) struct GroupStore {
     pub(super) log: Arc<Log>,
     pub(super) gate: Arc<CommandGate>,
     vnodes: std::ops::Range<u16>,
+    /// The last term in which commands could run on it.
+    served_term: Term,
 }
 
 fn encode(seal: &Seal) -> smallvec::SmallVec<[u8; 64]> {
@@ -59,7 +61,13 @@ fn corrupt(why: &str) -> io::Error {
 /// The lane of a member that may have none. The state machine uses it only while there is one.
 impl Lane for Option<GroupStore> {
     fn start_commands(&mut self, term: Term) {
-        self.iter().for_each(|store| store.gate.open(term));
+        let Some(store) = self else { return };
+        // The clock of a new term starts at the last seal's limit. No client has seen the later
+        // times of an earlier term, and keys would expire early by them.
+        if std::mem::replace(&mut store.served_term, term) != term {
+            store.executor.engine.store.reset_time();
+        }
+        store.gate.open(term);
     }
 
     fn stop_commands(&mut self) -> bool {
@@ -195,7 +203,8 @@ impl StoreLoader {
             "loaded a linear group"
         );
         let gate = executor.scope.as_ref().expect("the executor of a group").gate.clone();
-        let store = GroupStore { executor, log, gate, vnodes: self.group.spec.vnodes.clone() };
+        let vnodes = self.group.spec.vnodes.clone();
+        let store = GroupStore { executor, log, gate, vnodes, served_term: Term(0) };
         Ok((LoadedLane::Entries(stored, end), Some(store)))
     }
 

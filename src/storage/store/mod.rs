@@ -496,6 +496,11 @@ impl Store {
         self.promised_ms.fetch_max(now.0, Ordering::Relaxed);
     }
 
+    /// Withdraws that promise. No access may be running.
+    pub fn reset_time(&self) {
+        self.promised_ms.store(0, Ordering::Relaxed);
+    }
+
     /// Raises `now` to the promised time, in case the clock has gone back. The caller holds the
     /// vnode's lock, so that a key that an earlier holder has found expired stays expired.
     pub fn clamp_now(&self, now: UnixMs) -> UnixMs {

@@ -7,7 +7,8 @@ use crate::support::cluster::Cluster;
 use crate::support::poll::until;
 
 use super::group::{
-    ALL, WITHIN, await_health, await_leader, connect, make_leader, options, others, run, start,
+    ALL, GroupView, WITHIN, await_health, await_leader, call, connect, make_leader, options,
+    others, run, start,
 };
 use super::traffic::Traffic;
 
@@ -75,4 +76,32 @@ fn clock_jumps_lose_no_write_shorten_no_ttl_and_revive_no_key() {
         reply => Err(format!("{reply:?}")),
     });
     traffic.finish(&cluster, 1);
+}
+
+/// While the group clock is ahead of the wall clocks, an election sets it back to the last seal.
+#[test]
+fn leader_that_is_elected_again_shortens_no_ttl() {
+    let (mut cluster, _) = start(options(3, "").on_machines());
+    ALL.iter().for_each(|&node| cluster.machine(node).set_clock_offset_s(3_600));
+    assert_eq!(run(&cluster, 1, "SET mark set EX 600"), Value::ok());
+    ALL.iter().for_each(|&node| cluster.machine(node).set_clock_offset_s(7_200));
+    until("the group clock has followed", WITHIN, || match run(&cluster, 1, "GET mark") {
+        Value::Nil => Ok(()),
+        reply => Err(format!("{reply:?}")),
+    });
+    ALL.iter().for_each(|&node| cluster.machine(node).set_clock_offset_s(0));
+    let leader = await_health(&cluster, &ALL);
+    let mut reader = connect(&cluster, leader);
+    others(leader).into_iter().for_each(|node| cluster.kill(node));
+    // These reads run at times that no seal will cover.
+    until("the leader steps down", WITHIN, || {
+        reader.send(&["GET", "mark"]).expect("sent");
+        let view = GroupView::of(&cluster, leader)?;
+        if view.text("role") == "leader" { Err(format!("{view:?}")) } else { Ok(()) }
+    });
+    // Its log is the longest, so it wins.
+    cluster.restart(others(leader)[0]);
+    let script = "redis.call('SET', KEYS[1], 'held', 'PX', 1) return redis.call('GET', KEYS[1])";
+    let reply = call(&mut connect(&cluster, leader), &["EVAL", script, "1", "lock"]);
+    assert_eq!(reply, Value::bulk("held"));
 }
