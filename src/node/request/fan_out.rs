@@ -63,9 +63,9 @@ impl Executor {
             FanOutCommand::Flush | FanOutCommand::FlushDb => MergeRule::Merge(ReplyMerge::Ok),
         };
         let mut parts: Vec<(MemberIndex, Vec<VnodeId>)> = Vec::new();
-        let groups = self.groups.all();
+        let (groups, serving_node) = (self.groups.all(), self.serving_nodes(request.writes()));
         for vnode in self.cluster.used_vnodes().filter(|vnode| !self.groups.contains(*vnode)) {
-            let Some(peer) = self.serving_node(vnode, request.writes()) else {
+            let Some(peer) = serving_node(vnode) else {
                 let text = "CLUSTERDOWN some vnodes have no reachable replica, nothing was done";
                 return self.cluster_down(out, text);
             };
@@ -105,6 +105,18 @@ impl Executor {
             }
         }
         RequestOutcome::Pending
+    }
+
+    /// [`Self::serving_node`] for many vnodes. Those of the main ring often have the same one.
+    fn serving_nodes(&self, writes: bool) -> impl Fn(VnodeId) -> Option<MemberIndex> {
+        let (routes, unsettled) = (&self.cluster.routes, &self.cluster.unsettled);
+        let is_uniform = routes.common_replica_set().is_some() && !unsettled.contains(VnodeId(0));
+        let common = is_uniform.then(|| self.serving_node(VnodeId(0), writes));
+        let main_vnodes = routes.main_vnodes();
+        move |vnode| match common {
+            Some(common) if vnode.0 < main_vnodes && !unsettled.contains(vnode) => common,
+            _ => self.serving_node(vnode, writes),
+        }
     }
 
     /// The node that serves `vnode`: its coordinator for a write; for a read, this node if it can.
@@ -302,12 +314,13 @@ impl Executor {
         let me = self.cluster.routes.me();
         let rest = (scan.cursor.vnode.0..vnodes).map(VnodeId);
         let rest = rest.take_while(|vnode| !self.groups.contains(*vnode));
-        let here: Vec<VnodeId> =
-            rest.take_while(|&vnode| self.serving_node(vnode, false) == Some(me)).collect();
+        let (mut here, serving_node) =
+            (Vec::with_capacity(vnodes.into()), self.serving_nodes(false));
+        here.extend(rest.take_while(|&vnode| serving_node(vnode) == Some(me)));
         if !here.is_empty() {
             return self.run_vnode_part(batch, request, FanOutCommand::Scan, &here, out, reply_to);
         }
-        match self.serving_node(scan.cursor.vnode, false) {
+        match serving_node(scan.cursor.vnode) {
             Some(peer) => {
                 let vnodes = [scan.cursor.vnode];
                 self.forward_vnode_part(batch, request, peer, &vnodes, reply_to)
