@@ -297,7 +297,7 @@ impl RequestScanner {
         consumed
     }
 
-    /// Reads the count line; `IfHasTtl(0)` if the request is blank.
+    /// Reads the count line; `Some(0)` if the request is blank.
     #[inline]
     fn scan_count(
         &mut self,

@@ -162,7 +162,7 @@ pub fn flush_marker_key(vnode: VnodeId, main: u16, which: Option<Database>) -> S
     Database::INTERNAL.stored_in(ring_vnode, &[b'{', first, second, b'}', which.0])
 }
 
-/// The scope of a flush marker: one database, or all (`IfHasTtl(None)`). `None` if `stored` is not
+/// The scope of a flush marker: one database, or all (`Some(None)`). `None` if `stored` is not
 /// a flush marker.
 pub fn flush_marker_scope(stored: &[u8]) -> Option<Option<Database>> {
     let [b'{', _, _, b'}', which] = *Database::INTERNAL.name(stored)? else { return None };

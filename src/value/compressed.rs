@@ -53,8 +53,8 @@ pub fn pack<'a>(raw: &'a [u8], scratch: &'a mut Vec<u8>) -> PackedBytes<'a> {
 }
 
 fn pack_long<'a>(raw: &'a [u8], scratch: &'a mut Vec<u8>) -> PackedBytes<'a> {
-    // A dense HyperLogLog changes often, and is too close to random for LZ4.
-    if raw.starts_with(b"HYLL\0") {
+    // A HyperLogLog changes often, and is too close to random for LZ4.
+    if raw.starts_with(b"HYLL") {
         return PackedBytes::raw(raw);
     }
     scratch.resize(lz4_flex::block::get_maximum_output_size(raw.len()), 0);

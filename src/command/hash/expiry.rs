@@ -108,7 +108,7 @@ fn parse_expiry<'a>(
     expiry.map(|expiry| UnixMs(expiry as u64)).ok_or(CommandError::ExpireTime(command))
 }
 
-/// A field's state after the earlier arguments of the same command; `IfNoTtl` if they deleted it.
+/// A field's state after the earlier arguments of the same command; `None` if they deleted it.
 type FieldState<'f> = Option<Element<'f>>;
 
 /// Applies `update` to each named field in order, so a repeated name sees the earlier change.
@@ -122,8 +122,8 @@ fn change_each<'a>(
     let key = call.args[1];
     let view = call.views.view(key);
     let fields = elements(view.as_ref(), ValueKind::Hash)?;
-    let mut touched: HashMap<&[u8], FieldState<'_>> = HashMap::new();
-    let mut edits = Vec::new();
+    let mut touched: HashMap<&[u8], FieldState<'_>> = HashMap::with_capacity(names.len());
+    let mut edits = Vec::with_capacity(names.len());
     call.reply.array(names.len());
     for &name in names {
         let state = touched.entry(name).or_insert_with(|| fields.get(name));

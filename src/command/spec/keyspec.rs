@@ -234,7 +234,6 @@ pub struct KeyPositions {
 }
 
 impl KeyPositions {
-    /// No positions.
     /// No keys.
     pub const NONE: KeyPositions = KeyPositions { next: 0, end: 0, step: 1, extra: (0, 0) };
 

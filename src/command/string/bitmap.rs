@@ -251,17 +251,24 @@ pub fn bitpos(call: &mut CommandContext<'_, '_>) {
     });
 }
 
-/// A BITOP operation on two bytes.
-type BitOperation = fn(u8, u8) -> u8;
+/// A BITOP operation, which combines the result so far with one more string.
+type BitOperation = fn(&mut [u8], &[u8]);
+
+/// Combines `result` with a zero-padded `string`. Generic, so that the loops are vectorized.
+fn combine(result: &mut [u8], string: &[u8], operation: impl Fn(u8, u8) -> u8) {
+    let (beginning, rest) = result.split_at_mut(string.len());
+    beginning.iter_mut().zip(string).for_each(|(a, &b)| *a = operation(*a, b));
+    rest.iter_mut().for_each(|a| *a = operation(*a, 0));
+}
 
 /// `BITOP AND | OR | XOR | NOT destkey key [key …]`: shorter strings are zero-padded. An empty
 /// result deletes the destination.
 pub fn bitop(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let operation: Option<BitOperation> = match call.args[1] {
-            word if is_keyword(word, "AND") => Some(|a, b| a & b),
-            word if is_keyword(word, "OR") => Some(|a, b| a | b),
-            word if is_keyword(word, "XOR") => Some(|a, b| a ^ b),
+            word if is_keyword(word, "AND") => Some(|to, from| combine(to, from, |a, b| a & b)),
+            word if is_keyword(word, "OR") => Some(|to, from| combine(to, from, |a, b| a | b)),
+            word if is_keyword(word, "XOR") => Some(|to, from| combine(to, from, |a, b| a ^ b)),
             word if is_keyword(word, "NOT") => None,
             _ => return Err(CommandError::Syntax),
         };
@@ -279,11 +286,9 @@ pub fn bitop(call: &mut CommandContext<'_, '_>) {
         let mut result = strings[0].to_vec();
         result.resize(len, 0);
         match operation {
-            Some(operation) => strings[1..].iter().for_each(|string| {
-                let (beginning, rest) = result.split_at_mut(string.len());
-                beginning.iter_mut().zip(&string[..]).for_each(|(a, &b)| *a = operation(*a, b));
-                rest.iter_mut().for_each(|a| *a = operation(*a, 0));
-            }),
+            Some(operation) => {
+                strings[1..].iter().for_each(|string| operation(&mut result, string))
+            }
             None => result.iter_mut().for_each(|byte| *byte = !*byte),
         }
         if len > 0 {

@@ -135,7 +135,10 @@ impl<'a> HllSketch<'a> {
         let sketch = HllSketch { encoding, bytes };
         let count: Option<usize> = match encoding {
             SketchEncoding::Dense => Some(REGISTERS),
-            SketchEncoding::Sparse => sketch.runs().map(|run| run.map(|run| run.count)).sum(),
+            SketchEncoding::Sparse => {
+                let (offset, count) = sketch.skip_runs(usize::MAX).1;
+                (offset == bytes.len()).then_some(count)
+            }
         };
         if count == Some(REGISTERS) { Ok(sketch) } else { Err(SketchError::Corrupted) }
     }
@@ -148,18 +151,13 @@ impl<'a> HllSketch<'a> {
 
     /// Estimates the number of distinct elements added.
     pub fn estimate(&self) -> u64 {
-        self.cached_estimate().unwrap_or_else(|| {
-            let mut counts = [0; RANKS];
-            match self.encoding {
-                SketchEncoding::Dense => {
-                    self.dense_registers().for_each(|rank| counts[usize::from(rank)] += 1)
-                }
-                SketchEncoding::Sparse => {
-                    let runs = self.runs().flatten();
-                    runs.for_each(|run| counts[usize::from(run.rank)] += run.count as u32)
-                }
+        self.cached_estimate().unwrap_or_else(|| match self.encoding {
+            SketchEncoding::Dense => estimate_from_counts(&count_ranks(self.dense_registers())),
+            SketchEncoding::Sparse => {
+                let (mut counts, runs) = ([0; RANKS], self.runs().flatten());
+                runs.for_each(|run| counts[usize::from(run.rank)] += run.count as u32);
+                estimate_from_counts(&counts)
             }
-            estimate_from_counts(&counts)
         })
     }
 
@@ -179,11 +177,31 @@ impl<'a> HllSketch<'a> {
         SparseRuns(&self.bytes[HEADER_SIZE..])
     }
 
-    /// The registers of a dense sketch, in order.
-    fn dense_registers(&self) -> impl Iterator<Item = u8> + use<'a> {
-        self.bytes[HEADER_SIZE..].as_chunks::<3>().0.iter().flat_map(|&[a, b, c]| {
-            let four = u32::from_le_bytes([a, b, c, 0]);
-            [0, 6, 12, 18].map(|shift| (four >> shift) as u8 & 0x3F)
+    /// Skips the runs of a sparse sketch that end at or before register `index`. Returns the byte
+    /// offset and first register of the last run skipped, and of the next one.
+    fn skip_runs(&self, index: usize) -> ((usize, usize), (usize, usize)) {
+        let (mut last, (mut offset, mut at)) = ((HEADER_SIZE, 0), (HEADER_SIZE, 0));
+        while let Some(&first) = self.bytes.get(offset) {
+            // Without branches, which the mix of opcodes would make unpredictable.
+            let is_long = first >> 6 == 1;
+            let second = self.bytes.get(offset + 1).copied().unwrap_or_default();
+            let short = usize::from(first & if first & 0x80 != 0 { 3 } else { 0x3F });
+            let count = 1 + if is_long { short << 8 | usize::from(second) } else { short };
+            if at + count > index {
+                break;
+            }
+            (last, offset, at) = ((offset, at), offset + 1 + usize::from(is_long), at + count);
+        }
+        (last, (offset, at))
+    }
+
+    /// The registers of a dense sketch, in order and eight at a time.
+    fn dense_registers(&self) -> impl Iterator<Item = [u8; 8]> + use<'a> {
+        self.bytes[HEADER_SIZE..].as_chunks::<6>().0.iter().map(|&[a, b, c, d, e, f]| {
+            // Spread groups of 24, then 12, then 6 bits.
+            let word = u64::from_le_bytes([a, b, c, 0, d, e, f, 0]);
+            let word = word & 0x0000_0FFF_0000_0FFF | (word & 0x00FF_F000_00FF_F000) << 4;
+            (word & 0x003F_003F_003F_003F | (word & 0x0FC0_0FC0_0FC0_0FC0) << 2).to_le_bytes()
         })
     }
 
@@ -208,14 +226,24 @@ impl<'a> HllSketch<'a> {
         }
     }
 
-    /// The same for a sparse sketch, in one pass over its runs.
+    /// The same for a sparse sketch. The runs before the first update and after the last one are
+    /// copied.
     fn sparse_with_updates(&self, mut updates: SmallVec<[RegisterUpdate; 4]>) -> Option<Vec<u8>> {
         // Of several updates to one register, the first is the highest.
         updates.sort_unstable_by_key(|update| (update.index, Reverse(update.rank)));
         updates.dedup_by_key(|update| update.index);
+        // The preceding run is encoded again, because the update may continue it.
+        let (offset, mut at) = self.skip_runs(updates.first()?.index).0;
         let mut encoder = SparseEncoder::new(self.bytes.len() + 5 * updates.len());
-        let (mut left, mut at, mut is_raised) = (&updates[..], 0, false);
-        for SparseRun { rank, count } in self.runs().flatten() {
+        encoder.out.extend_from_slice(&self.bytes[HEADER_SIZE..offset]);
+        let (mut runs, mut left) = (SparseRuns(&self.bytes[offset..]), &updates[..]);
+        let mut is_raised = false;
+        while let (rest, Some(Some(SparseRun { rank, count }))) = (runs.0, runs.next()) {
+            if left.is_empty() && rank != encoder.open.rank {
+                encoder.close_run();
+                encoder.out.extend_from_slice(rest);
+                break;
+            }
             let end = at + count;
             while let [update, rest @ ..] = left
                 && update.index < end
@@ -368,9 +396,11 @@ impl HllRegisters {
     pub fn merge(&mut self, sketch: &HllSketch<'_>) {
         match sketch.encoding {
             SketchEncoding::Dense => {
-                self.0.iter_mut().zip(sketch.dense_registers()).for_each(|(register, rank)| {
-                    *register = rank.max(*register);
-                })
+                for (ours, theirs) in
+                    self.0.as_chunks_mut().0.iter_mut().zip(sketch.dense_registers())
+                {
+                    *ours = std::array::from_fn::<_, 8, _>(|at| u8::max(ours[at], theirs[at]));
+                }
             }
             SketchEncoding::Sparse => {
                 let mut at = 0;
@@ -396,9 +426,7 @@ impl HllRegisters {
 
     /// Estimates the number of distinct elements added.
     pub fn estimate(&self) -> u64 {
-        let mut counts = [0; RANKS];
-        self.0.iter().for_each(|&rank| counts[usize::from(rank)] += 1);
-        estimate_from_counts(&counts)
+        estimate_from_counts(&count_ranks(self.0.as_chunks().0.iter().copied()))
     }
 
     /// Encodes the registers as a string: sparse if that is requested and they fit, otherwise
@@ -411,10 +439,9 @@ impl HllRegisters {
     fn encode_dense(&self) -> Vec<u8> {
         let mut out = header(0).to_vec();
         out.reserve_exact(DENSE_SIZE - HEADER_SIZE);
-        for four in self.0.as_chunks::<4>().0 {
-            let packed =
-                four.iter().rev().fold(0u32, |packed, &rank| packed << 6 | u32::from(rank));
-            out.extend_from_slice(&packed.to_le_bytes()[..3]);
+        for eight in self.0.as_chunks::<8>().0 {
+            let packed = eight.iter().rev().fold(0, |packed, &rank| packed << 6 | u64::from(rank));
+            out.extend_from_slice(&packed.to_le_bytes()[..6]);
         }
         out
     }
@@ -428,6 +455,19 @@ impl HllRegisters {
         }
         encoder.finish()
     }
+}
+
+/// How many registers have each rank. Neighbours often have the same, so they are counted apart:
+/// otherwise each increment would wait for the one before.
+fn count_ranks(registers: impl Iterator<Item = [u8; 8]>) -> [u32; RANKS] {
+    let mut counts = [[0; RANKS]; 8];
+    for eight in registers {
+        counts
+            .iter_mut()
+            .zip(eight)
+            .for_each(|(counts, rank)| counts[usize::from(rank) % RANKS] += 1);
+    }
+    std::array::from_fn(|rank| counts.iter().map(|counts| counts[rank]).sum())
 }
 
 /// The estimate for a sketch in which `counts[rank]` registers have each rank.

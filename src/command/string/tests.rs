@@ -61,7 +61,9 @@ proptest! {
             let string = before.encode(encoding);
             let updated = HllSketch::parse(&string).unwrap().with_updates(updates.iter().copied());
             prop_assert_eq!(updated.is_some(), before != after);
-            prop_assert_eq!(&decode(&updated.unwrap_or(string)), &after);
+            let updated = updated.unwrap_or(string);
+            prop_assert_eq!(&updated, &after.encode(encoding));
+            prop_assert_eq!(HllSketch::parse(&updated).unwrap().estimate(), after.estimate());
         }
     }
 

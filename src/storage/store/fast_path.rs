@@ -106,7 +106,7 @@ impl VnodeWrite<'_> {
     }
 
     /// Calls `write` with the key's hash and the next dot, which is consumed if `write` returns
-    /// `IfHasTtl`.
+    /// `Some`.
     #[inline]
     fn write_fast<T>(
         &mut self,

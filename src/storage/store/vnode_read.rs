@@ -82,7 +82,7 @@ impl<'a> VnodeRead<'a> {
         self.table.find(hash, key)
     }
 
-    /// Fast path for GET: the string of `key`, or `IfHasTtl(None)` if there is none. `None` unless
+    /// Fast path for GET: the string of `key`, or `Some(None)` if there is none. `None` unless
     /// the key is missing or an uncompressed plain string, and accesses are not tracked.
     #[inline]
     pub fn plain_string(&self, key: &[u8]) -> Option<Option<&'a [u8]>> {

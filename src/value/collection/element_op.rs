@@ -60,7 +60,7 @@ impl Collection {
     }
 
     /// Replaces the named element with `new` if `accept`, called with the current cell, returns
-    /// `IfHasTtl`. Not for lists.
+    /// `Some`. Not for lists.
     #[inline]
     pub(in crate::value) fn put_if<T>(
         &mut self,
@@ -93,7 +93,7 @@ impl Collection {
         }
     }
 
-    /// Pops a list's first or last element if `accept` returns `IfHasTtl`. Also returns the
+    /// Pops a list's first or last element if `accept` returns `Some`. Also returns the
     /// element's name.
     #[inline]
     pub(in crate::value) fn pop_if<T>(

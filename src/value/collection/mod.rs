@@ -557,7 +557,8 @@ impl Collection {
             leaf.check(collection.leaf_context())?;
         }
         // Only hash fields expire.
-        let may_expire = kind == ValueKind::Hash && leaf.may_have_expiring(kind);
+        let may_expire =
+            kind == ValueKind::Hash && leaf.may_have_expiring(collection.leaf_context());
         (collection.used_bytes, collection.capacity_bytes) =
             (leaf.bytes.len(), leaf.bytes.capacity());
         collection.chunks = ChunkList::from_run(leaf);
