@@ -1,0 +1,1 @@
+"""The loads of scripts/bench_traffic.sh."""

@@ -1,0 +1,58 @@
+"""Loads that programs commonly send: transactions, scripts and commands of many elements."""
+
+import random
+
+from traffic.load import VALUE, Load, sha
+
+KEY = "key:__key_index_"
+
+LIMITER = """
+local used = redis.call('INCR', KEYS[1])
+if used == 1 then redis.call('PEXPIRE', KEYS[1], ARGV[1]) end
+return used
+"""
+
+JOB = """
+local id = redis.call('INCR', KEYS[1])
+redis.call('HSET', KEYS[2], 'id', id, 'data', ARGV[1])
+redis.call('LPUSH', KEYS[3], id)
+redis.call('RPOPLPUSH', KEYS[3], KEYS[4])
+redis.call('LREM', KEYS[4], -1, id)
+return redis.call('DEL', KEYS[2])
+"""
+
+SCRIPTS = (LIMITER, JOB)
+
+FIELDS = [word for number in range(5) for word in (f"field{number}", VALUE)]
+PUSH = ["RPUSH", KEY, *[VALUE] * 100]
+BIT_OFFSETS = random.Random(1).sample(range(8 * 10**6), 5_000)
+JOB_KEYS = ["{q}:id", "{q}:job:__sequence__", "{q}:wait", "{q}:active"]
+
+PATTERNS = (
+    Load("SET … EX", [[["SET", KEY, VALUE, "EX", "600"]]]),
+    Load("a rate limiter (EVALSHA)", [[["EVALSHA", sha(LIMITER), "1", KEY, "60000"]]]),
+    Load("HSET of 5 fields", [[["HSET", KEY, *FIELDS]]]),
+    Load("a job through a queue (EVALSHA)", [[["EVALSHA", sha(JOB), "4", *JOB_KEYS, VALUE]]]),
+    Load(
+        "MULTI: SADD, LPUSH, HINCRBY",
+        [
+            [
+                ["MULTI"],
+                ["SADD", "queues", "default"],
+                ["LPUSH", "queue:default", VALUE],
+                ["HINCRBY", "stats", "enqueued", "1"],
+                ["EXEC"],
+            ]
+        ],
+        after=[["RPOP", "queue:default"]],
+    ),
+    Load("PFADD", [[["PFADD", KEY, "user:__rand_int__"]]], keys=10, range=10**9),
+    Load("RPUSH of 100", [[PUSH]], after=[["DEL", KEY]], keys=100, count_max=20_000),
+    Load("RPUSH of 100, LTRIM", [[PUSH, ["LTRIM", KEY, "-1000", "-1"]]], keys=100),
+    Load(
+        "SETBIT in 1 MB",
+        [[["SETBIT", KEY, str(offset), bit]] for bit in "01" for offset in BIT_OFFSETS],
+        fill=[["SET", KEY, random.Random(1).randbytes(10**6)]],
+        keys=1,
+    ),
+)

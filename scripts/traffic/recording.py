@@ -1,0 +1,106 @@
+"""Records what the jobs of scripts/jobs.sh send, as loads that many clients can replay at once.
+
+A recording has the data commands of all of a job's connections in the order of their arrival, and
+the scripts that they use. A replay cannot wait as the program did, so blocking pops become their
+non-blocking forms.
+"""
+
+import codecs
+import pathlib
+import re
+import socket
+import subprocess
+import sys
+import threading
+from collections import defaultdict
+from collections.abc import Iterator
+
+from chaos.resp import encode
+from traffic.load import Command, Load, Operation
+
+# Name of the mix: its job.
+JOBS = {
+    "Sidekiq": "sidekiq",
+    "Celery": "celery-results",
+    "RQ": "rq",
+    "Laravel": "laravel-phpredis",
+    "Django's cache": "django-redis",
+    "sessions": "express-session",
+    "rate limiters": "limits",
+}
+
+# Commands about the connection or the server, those that would disturb the other clients of the
+# replay, and streams.
+LEFT_OUT = re.compile(
+    rb"AUTH|CLIENT|COMMAND|CONFIG|ECHO|FLUSH\w+|HELLO|INFO|PING|QUIT|SELECT|\w*SUBSCRIBE|X\w+"
+)
+
+MONITOR_LINE = re.compile(rb'\+[\d.]+ \[\d+ (\S+)\] (".*")\r\n')
+QUOTED = re.compile(rb'"((?:[^"\\]|\\.)*)"')
+END = b"end of the recording"
+
+
+def record(job: str, port: int) -> bytes:
+    """Runs a job against the server on `port`, and returns the output of MONITOR."""
+    lines: list[bytes] = []
+    with socket.create_connection(("127.0.0.1", port)) as monitor:
+        monitor.sendall(b"MONITOR\r\n")
+        stream = monitor.makefile("rb")
+        stream.readline()
+
+        def read() -> None:
+            while END not in (line := stream.readline() or END):
+                lines.append(line)
+
+        reader = threading.Thread(target=read, daemon=True)
+        reader.start()
+        command = [sys.executable, "scripts/jobs.py", "--port", str(port), "--flush", job]
+        done = subprocess.run(command, capture_output=True, text=True)
+        if done.returncode:
+            raise RuntimeError(f"the job {job} failed:\n{done.stdout}{done.stderr}")
+        with socket.create_connection(("127.0.0.1", port)) as marker:
+            marker.sendall(encode([b"ECHO", END]))
+            reader.join()
+    return b"".join(lines)
+
+
+def commands_of(output: bytes) -> Iterator[tuple[bytes, list[bytes]]]:
+    """The connection and the words of each command that a client sent."""
+    for client, quoted in MONITOR_LINE.findall(output):
+        words = [codecs.escape_decode(word)[0] for word in QUOTED.findall(quoted)]
+        words[0] = words[0].upper()
+        if client != b"lua" and not LEFT_OUT.fullmatch(words[0]):
+            yield client, words
+
+
+def without_blocking(words: list[bytes]) -> list[bytes]:
+    name, arguments = words[0], words[1:-1]
+    if name in (b"BLPOP", b"BRPOP"):
+        side = b"LEFT" if name == b"BLPOP" else b"RIGHT"
+        return [b"LMPOP", b"%d" % len(arguments), *arguments, side]
+    return [name[1:], *arguments] if name in (b"BLMOVE", b"BRPOPLPUSH") else words
+
+
+def load_of(name: str, path: pathlib.Path) -> Load:
+    """An operation is one command, or one transaction from its WATCH to its end."""
+    operations: list[Operation] = []
+    scripts: dict[bytes, Command] = {}
+    watches: dict[bytes, list[Command]] = defaultdict(list)
+    transactions: dict[bytes, list[Command]] = {}
+    for client, words in commands_of(path.read_bytes()):
+        if words[0] == b"EVAL" or words[0] == b"SCRIPT" and words[1].upper() == b"LOAD":
+            text = words[1 if words[0] == b"EVAL" else 2]
+            scripts[text] = ["SCRIPT", "LOAD", text]
+        if words[0] == b"WATCH":
+            watches[client].append(words)
+        elif words[0] == b"MULTI":
+            transactions[client] = [*watches.pop(client, []), words]
+        elif client in transactions:
+            transactions[client].append(words)
+            if words[0] in (b"EXEC", b"DISCARD"):
+                operations.append(transactions.pop(client))
+        elif words[0] == b"UNWATCH":
+            watches.pop(client, None)
+        elif words[0] != b"SCRIPT":
+            operations.append([without_blocking(words)])
+    return Load(name, operations, fill=list(scripts.values()), keys=1, allows_errors=True)
