@@ -343,6 +343,19 @@ impl CausalContext {
         encode_cloud(out, self.cloud.iter(), self.cloud.len());
     }
 
+    /// Skips an encoded context.
+    #[inline]
+    pub fn skip(cursor: &mut Cursor<'_>) -> Result<(), WireError> {
+        // The vector, then the cloud.
+        for _ in 0..2 {
+            for _ in 0..cursor.varint()? {
+                cursor.take(size_of::<u32>() + size_of::<u64>())?;
+                cursor.varint()?;
+            }
+        }
+        Ok(())
+    }
+
     /// Decodes a context, rejecting non-canonical input.
     pub fn decode(cursor: &mut Cursor<'_>) -> Result<CausalContext, WireError> {
         let mut context = CausalContext::new();

@@ -52,7 +52,7 @@ const KINDS: [ValueKind; 5] =
     [ValueKind::String, ValueKind::List, ValueKind::Hash, ValueKind::Set, ValueKind::Zset];
 
 /// Flag in the collection count: the entry also has a string.
-const HAS_STRING: u8 = 128;
+pub(super) const HAS_STRING: u8 = 128;
 
 /// A collection above either limit is kept decoded in memory instead of as bytes.
 const SMALL_SIZE_MAX: usize = 3_072;
@@ -868,7 +868,7 @@ fn prune_cell(cell: &Cell<'_>) -> CellUpdate<'static> {
     if winners == register { CellUpdate::Keep } else { CellUpdate::Register(winners) }
 }
 
-fn decode_meta(cursor: &mut Cursor<'_>) -> Result<KeyMeta, WireError> {
+pub(super) fn decode_meta(cursor: &mut Cursor<'_>) -> Result<KeyMeta, WireError> {
     let dot = decode_dot(cursor)?;
     let tag = cursor.u8()?;
     let kind = *KINDS.get(usize::from(tag & 0x7F)).ok_or(WireError::Malformed("type"))?;

@@ -12,6 +12,7 @@ mod edit;
 pub mod element;
 pub mod element_op;
 pub mod element_op_batch;
+pub mod encoded_view;
 pub mod entry;
 pub mod expiry;
 pub mod fragment;

@@ -447,6 +447,15 @@ impl Register {
         encoded[0] != 1 || encoded[FIRST_FORM] & EXPIRES != 0
     }
 
+    /// The value of an encoded register, if it has one value without increments or expiry.
+    pub(super) fn decode_single<'a>(cursor: &mut Cursor<'a>) -> Option<PackedBytes<'a>> {
+        let (Ok(1), Ok(_), Ok(form @ (1 | 2))) = (cursor.varint(), decode_dot(cursor), cursor.u8())
+        else {
+            return None;
+        };
+        decode_packed(cursor, form == 2).ok().filter(|_| cursor.varint() == Ok(0))
+    }
+
     /// Decodes a register, rejecting non-canonical input.
     pub(super) fn decode(cursor: &mut Cursor<'_>) -> Result<Register, WireError> {
         let mut register = Register::default();

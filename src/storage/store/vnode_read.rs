@@ -16,6 +16,7 @@ use crate::causality::context::CausalContext;
 use crate::causality::summary::{EntrySummary, ObservedEntry};
 use crate::storage::log::frame::STATE_SIZE_MAX;
 use crate::value::context_token::TokenSigner;
+use crate::value::encoded_view::view_encoded;
 use crate::value::entry::Entry;
 use crate::value::record::{encode_entry_bytes, encode_full_state, encode_plain};
 use crate::value::view::{AccessInfo, ColdMisses, KeyReader, KeyView, ViewValue};
@@ -137,7 +138,7 @@ impl<'a> VnodeRead<'a> {
                 ..view
             }),
             Encoding::Entry(bytes) => {
-                decoded(bytes).into_view(self.now).map(|view| KeyView { memory, ..view })
+                view_encoded(bytes, self.now).map(|view| KeyView { memory, ..view })
             }
             Encoding::Large(entry) => entry.view(self.now),
             Encoding::ColdEntry(stub) => {
