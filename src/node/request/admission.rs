@@ -18,7 +18,7 @@ use crate::command::spec::handler::AtomicCommand;
 use crate::coordinator::admission::{AdmissionError, RouteDecision};
 use crate::coordinator::quorum::Quorum;
 use crate::coordinator::sloppy_quorum::QuorumPlan;
-use crate::node::common::{Request, RequestOutcome, reply_error};
+use crate::node::common::{Request, RequestOutcome, keys_of, reply_error};
 use crate::node::engine::WriteError;
 use crate::resp::reply::Reply;
 
@@ -117,7 +117,7 @@ impl Executor {
         self.scope.is_none() && self.replication.must_throttle_write(request, vnode)
     }
 
-    /// Whether a write can run and be answered at once, with no client blocked on a key.
+    /// Whether a write can run and be answered at once, with no client blocked on its key.
     pub(super) fn is_local_write(
         &self,
         request: &Request<'_>,
@@ -126,7 +126,7 @@ impl Executor {
     ) -> bool {
         request.writes()
             && self.admit_fast_path(request, vnode, now) == Some(1)
-            && !self.blocked.any()
+            && !(self.blocked.any() && keys_of(request).any(|key| self.blocked.any_at(&[key])))
     }
 
     /// Admits `first` for a run of requests on several keys. The caller knows that all their vnodes

@@ -99,7 +99,7 @@ impl WriteContext<'_> {
         full: usize,
         out: &mut Reply,
     ) -> usize {
-        if ops.is_empty() || !self.is_replica || self.events.is_enabled() || self.blocked.any() {
+        if ops.is_empty() || !self.is_replica || self.events.is_enabled() {
             return 0;
         }
         let (taken, ends) =
