@@ -42,7 +42,7 @@ pub struct TxnRequest<'a> {
     /// The watched keys, with their digests at the time of WATCH.
     pub watched: SmallVec<[(&'a [u8], Digest); 2]>,
     /// Its commands, in order.
-    pub steps: Vec<TxnStep<'a>>,
+    pub steps: SmallVec<[TxnStep<'a>; 4]>,
 }
 
 /// One command of a transaction.
@@ -90,21 +90,31 @@ impl<'a> TxnBuilder<'a> {
     pub fn single(spec: &Spec, args: &[&'a [u8]]) -> (&'static Spec, TxnArgs<'a>) {
         let txn_spec = if spec.flags.has(Flag::Denyoom) { &specs::ONE_GROWS } else { &specs::ONE };
         let mut builder = TxnBuilder::new(&[]);
-        builder.push_command(spec, args.to_vec());
+        builder.push_command(spec, args);
         (txn_spec, builder.encode(txn_spec.name))
     }
 
     /// Appends a command whose arity has been checked.
-    pub fn push_command<A>(&mut self, spec: &Spec, args: Vec<A>)
-    where
-        A: AsRef<[u8]> + Into<Cow<'a, [u8]>> + Clone,
-    {
-        let borrowed: SmallVec<[&[u8]; 8]> = args.iter().map(A::as_ref).collect();
-        let positions = spec.key_positions(&borrowed).into_iter().flatten();
-        self.keys.extend(positions.map(|position| args[position].clone().into()));
-        drop(borrowed);
+    pub fn push_command(&mut self, spec: &Spec, args: &[&'a [u8]]) {
+        self.push_with(spec, args, |arg| Cow::Borrowed(arg));
+    }
+
+    /// The same for arguments that do not live as long as the request.
+    pub fn push_copy(&mut self, spec: &Spec, args: &[&[u8]]) {
+        self.push_with(spec, args, |arg| Cow::Owned(arg.to_vec()));
+    }
+
+    fn push_with<'s>(
+        &mut self,
+        spec: &Spec,
+        args: &[&'s [u8]],
+        keep: impl Fn(&'s [u8]) -> Cow<'a, [u8]>,
+    ) {
+        if let Ok(positions) = spec.key_positions(args) {
+            self.keys.extend(positions.map(|position| keep(args[position])));
+        }
         self.rest.push(encode_number(args.len()));
-        self.rest.extend(args.into_iter().map(A::into));
+        self.rest.extend(args.iter().copied().map(keep));
     }
 
     /// Appends the reply of a command that has already run.
@@ -140,7 +150,7 @@ impl<'a> TxnRequest<'a> {
         let digest = |bytes: &&[u8]| Some(Digest(u128::from_le_bytes((*bytes).try_into().ok()?)));
         let digests: Option<SmallVec<[Digest; 2]>> = digests.iter().map(digest).collect();
         let watched = keys.iter().copied().zip(digests?).collect();
-        let mut steps = Vec::new();
+        let mut steps = SmallVec::new();
         while let Some((length, tail)) = rest.split_first() {
             let length = count(length)?;
             let (step, tail) = tail.split_at_checked(length.max(1))?;
@@ -168,7 +178,7 @@ mod tests {
         for line in ["set a 1", "mget b a c"] {
             let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
             let spec = resolve(&args).unwrap();
-            builder.push_command(spec, args.iter().map(|arg| arg.to_vec()).collect());
+            builder.push_copy(spec, &args);
         }
         builder.push_reply(b"+PONG\r\n");
         let args = builder.finish("kv.exec");

@@ -21,33 +21,33 @@ use super::monitor::MonitorTiming;
 use super::scripting::ScriptCall;
 use crate::server::Server;
 use crate::server::session::Session;
-use crate::server::session::multi::{MultiQueue, owned};
+use crate::server::session::multi::MultiQueue;
 
 const TOO_OLD: &str = "ERR PUBLISH in a transaction needs a newer release at all nodes";
 
 impl Session {
-    /// Translates a queued command for the coordinator. `None` if it was answered locally, in
-    /// `out`. `changes_libraries` means that the function libraries are among the transaction's
-    /// keys.
-    fn prepare_queued(
+    /// Translates a queued command for the coordinator, and appends it to `draft`. Returns its spec
+    /// there, or `None` if it was answered locally, in `out`. `changes_libraries` means that the
+    /// function libraries are among the transaction's keys.
+    fn prepare_queued<'a>(
         &mut self,
         server: &Server,
-        spec: &'static Spec,
-        mut args: Vec<Vec<u8>>,
+        (spec, args): (&'static Spec, &[&'a [u8]]),
         changes_libraries: bool,
+        draft: &mut TxnBuilder<'a>,
         out: &mut Reply,
-    ) -> Option<(&'static Spec, Vec<Vec<u8>>)> {
-        let sent: SmallVec<[&[u8]; 8]> = args.iter().map(Vec::as_slice).collect();
+    ) -> Option<&'static Spec> {
         let script_call = match spec.run {
             ExecKind::Session(what) => ScriptCall::of(what),
             _ => None,
         };
-        if let Some((spec, args)) = functions::as_txn(spec, &sent, changes_libraries) {
+        if let Some((spec, args)) = functions::as_txn(spec, args, changes_libraries) {
             if !server.node.replication.all_support_databases() {
                 out.error(functions::TOO_OLD);
                 return None;
             }
-            return Some((spec, owned(&args)));
+            draft.push_copy(spec, &args);
+            return Some(spec);
         }
         if let ExecKind::Session(SessionCommand::Pubsub(Pubsub::Publish | Pubsub::SPublish)) =
             spec.run
@@ -56,35 +56,38 @@ impl Session {
                 out.error(TOO_OLD);
                 return None;
             }
-            drop(sent);
-            return Some((spec, args));
+            draft.push_command(spec, args);
+            return Some(spec);
         }
         if let ExecKind::Session(own) = spec.run
             && script_call.is_none()
         {
-            self.run_session_command(server, spec, own, &sent, out);
+            self.run_session_command(server, spec, own, args, out);
             return None;
         }
-        let renamed = match self.renamed(server, spec, &sent) {
+        let renamed = match self.renamed(server, spec, args) {
             Ok(renamed) => renamed,
             Err(error) => {
                 out.error(error.line());
                 return None;
             }
         };
-        if let ExecKind::FanOut(_) = spec.run {
-            drop(sent);
-            args.push(vec![self.database.0]);
-            return Some((spec, args));
-        }
         let Some(script_call) = script_call else {
-            let other = (!renamed.is_empty()).then(|| owned(&renamed.apply(&sent)));
-            drop(sent);
-            return Some((spec, other.unwrap_or(args)));
+            match spec.run {
+                ExecKind::FanOut(_) => {
+                    draft.push_copy(spec, &[args, &[&[self.database.0]]].concat())
+                }
+                _ if renamed.is_empty() => draft.push_command(spec, args),
+                _ => draft.push_copy(spec, &renamed.apply(args)),
+            }
+            return Some(spec);
         };
-        let stored = renamed.apply(&sent);
+        let stored = renamed.apply(args);
         match script_call.prepare(server, self, &stored, changes_libraries) {
-            Ok(script) => Some((script.spec, owned(&script.args(&stored)))),
+            Ok(script) => {
+                draft.push_copy(script.spec, &script.args(&stored));
+                Some(script.spec)
+            }
             Err(why) => {
                 out.error(why);
                 None
@@ -104,22 +107,21 @@ impl Session {
         }
         let mut draft = TxnBuilder::new(&watched);
         let mut local_replies = Reply::new(self.protocol);
-        let (count, mut runs, mut grows) = (queue.commands.len(), !watched.is_empty(), false);
+        let (count, mut runs, mut grows) = (queue.commands().len(), !watched.is_empty(), false);
         let mut changes_libraries = false;
-        for (spec, args) in queue.commands {
+        for queued in queue.commands() {
+            let (spec, args) = (queued.spec, &queued.args()[..]);
             if server.node.pubsub.is_monitored() && MonitorTiming::of(spec) != MonitorTiming::Never
             {
-                let args: SmallVec<[&[u8]; 8]> = args.iter().map(Vec::as_slice).collect();
-                self.feed_monitors(server, &args);
+                self.feed_monitors(server, args);
             }
             self.count_queued(server, spec);
             if self.tracking.is_some() {
-                let args: SmallVec<[&[u8]; 8]> = args.iter().map(Vec::as_slice).collect();
-                self.track_queued_reads(server, spec, &args);
+                self.track_queued_reads(server, spec, args);
             }
-            let mark = local_replies.bytes.len();
-            match self.prepare_queued(server, spec, args, changes_libraries, &mut local_replies) {
-                Some((spec, args)) => {
+            let (mark, local) = (local_replies.bytes.len(), &mut local_replies);
+            match self.prepare_queued(server, (spec, args), changes_libraries, &mut draft, local) {
+                Some(spec) => {
                     // What a script will write is unknown.
                     let may_grow = matches!(
                         spec.run,
@@ -128,7 +130,6 @@ impl Session {
                     (runs, grows) = (true, grows || may_grow || spec.flags.has(Flag::Denyoom));
                     changes_libraries |=
                         matches!(spec.run, ExecKind::Atomic(AtomicCommand::Function));
-                    draft.push_command(spec, args);
                 }
                 None => draft.push_reply(&local_replies.bytes[mark..]),
             }
@@ -190,7 +191,7 @@ pub(in crate::server) fn run(
             out.error("ERR MULTI calls can not be nested");
         }
         Transaction::Multi => {
-            session.multi.queue = Some(MultiQueue::default());
+            session.multi.queue = Some(MultiQueue::new());
             session.client.queued.store(0, Ordering::Relaxed);
             out.ok();
         }

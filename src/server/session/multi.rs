@@ -3,8 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use smallvec::SmallVec;
-
 use crate::command::key::database::parse_db_index;
 use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::{Connection, Kv, SessionCommand, Transaction};
@@ -15,6 +13,7 @@ use crate::node::common::watched_keys::WatchedKeys;
 use crate::resp::reply::Reply;
 
 use super::Session;
+use super::pipeline::Arguments;
 use crate::server::Server;
 
 /// A connection's queued commands and watched keys.
@@ -25,13 +24,58 @@ pub(in crate::server) struct MultiState {
 }
 
 /// The commands since MULTI.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(in crate::server) struct MultiQueue {
-    pub(in crate::server) commands: Vec<(&'static Spec, Vec<Vec<u8>>)>,
-    /// Bytes of their arguments.
-    size: usize,
+    /// Each command with its number of arguments.
+    commands: Vec<(&'static Spec, usize)>,
+    /// All arguments, and the offsets between them from zero to the end.
+    bytes: Vec<u8>,
+    bounds: Vec<usize>,
     /// A command was rejected, so EXEC will abort.
     pub(in crate::server) is_aborted: bool,
+}
+
+/// A command in a [`MultiQueue`].
+#[derive(Clone, Copy)]
+pub(in crate::server) struct QueuedCommand<'a> {
+    pub(in crate::server) spec: &'static Spec,
+    bytes: &'a [u8],
+    bounds: &'a [usize],
+}
+
+impl<'a> QueuedCommand<'a> {
+    /// Its name and arguments.
+    pub(in crate::server) fn args(self) -> Arguments<'a> {
+        self.bounds.windows(2).map(|pair| &self.bytes[pair[0]..pair[1]]).collect()
+    }
+}
+
+impl MultiQueue {
+    /// An empty queue with capacity for a typical transaction.
+    pub(in crate::server) fn new() -> MultiQueue {
+        let mut bounds = Vec::with_capacity(32);
+        bounds.push(0);
+        let (commands, bytes) = (Vec::with_capacity(8), Vec::with_capacity(512));
+        MultiQueue { commands, bytes, bounds, is_aborted: false }
+    }
+
+    fn push(&mut self, spec: &'static Spec, args: &[&[u8]]) {
+        self.commands.push((spec, args.len()));
+        for arg in args {
+            self.bytes.extend_from_slice(arg);
+            self.bounds.push(self.bytes.len());
+        }
+    }
+
+    /// The commands in order.
+    pub(in crate::server) fn commands(&self) -> impl ExactSizeIterator<Item = QueuedCommand<'_>> {
+        let mut rest = &self.bounds[..];
+        self.commands.iter().map(move |&(spec, count)| {
+            let bounds = &rest[..=count];
+            rest = &rest[count..];
+            QueuedCommand { spec, bytes: &self.bytes, bounds }
+        })
+    }
 }
 
 impl MultiState {
@@ -47,8 +91,8 @@ impl MultiState {
     }
 
     /// The queued commands.
-    pub(super) fn commands(&self) -> impl Iterator<Item = &(&'static Spec, Vec<Vec<u8>>)> {
-        self.queue.iter().flat_map(|queue| &queue.commands)
+    pub(super) fn commands(&self) -> impl Iterator<Item = QueuedCommand<'_>> {
+        self.queue.iter().flat_map(MultiQueue::commands)
     }
 
     /// Forgets the watched keys.
@@ -88,11 +132,6 @@ fn multi_rejection(spec: &Spec, is_together: bool) -> Option<String> {
     }
 }
 
-/// Copies arguments out of the input buffer.
-pub(in crate::server) fn owned(args: &[&[u8]]) -> Vec<Vec<u8>> {
-    args.iter().map(|arg| arg.to_vec()).collect()
-}
-
 impl Session {
     /// Queues a request inside MULTI. Returns `false` if it must run at once.
     pub(in crate::server) fn try_queue(
@@ -119,10 +158,9 @@ impl Session {
             Ok(spec) => match multi_rejection(spec, server.node.executor.is_together()) {
                 Some(why) => Some(why),
                 None => {
-                    queue.size += args.iter().map(|arg| arg.len()).sum::<usize>();
-                    queue.commands.push((spec, owned(args)));
+                    queue.push(spec, args);
                     self.client.queued.fetch_add(1, Ordering::Relaxed);
-                    (queue.size > limit).then(|| {
+                    (queue.bytes.len() > limit).then(|| {
                         "ERR the queued commands exceed client-query-buffer-limit".to_owned()
                     })
                 }
@@ -155,10 +193,8 @@ impl Session {
     /// Whether EXEC must wait for earlier replies, which may concern its keys or carry the state of
     /// watched keys.
     pub(in crate::server) fn exec_must_wait(&self, server: &Server, spec: &Spec) -> bool {
-        let must_follow = |(spec, args): &(&'static Spec, Vec<Vec<u8>>)| {
-            let args: SmallVec<[&[u8]; 8]> = args.iter().map(Vec::as_slice).collect();
-            self.must_follow(server, spec, &args, true)
-        };
+        let must_follow =
+            |queued: QueuedCommand<'_>| self.must_follow(server, queued.spec, &queued.args(), true);
         let mut queued = self.multi.commands();
         matches!(spec.run, ExecKind::Session(SessionCommand::Transaction(Transaction::Exec)))
             && (!self.multi.watched.is_empty() || !self.order.is_empty() && queued.any(must_follow))

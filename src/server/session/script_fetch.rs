@@ -110,9 +110,9 @@ impl Session {
                 !self.multi.is_open() && resolve(args).is_ok_and(reads_libraries)
             }
             [name] if is_keyword(name, "exec") => {
-                let calls = self.multi.commands().filter(|(spec, _)| is_function_call(spec));
-                let mut functions = calls.map(|(_, args)| &args[1][..]).peekable();
-                self.multi.commands().any(|(spec, _)| reads_libraries(spec))
+                let calls = self.multi.commands().filter(|queued| is_function_call(queued.spec));
+                let mut functions = calls.map(|queued| queued.args()[1]).peekable();
+                self.multi.commands().any(|queued| reads_libraries(queued.spec))
                     || functions.peek().is_some()
                         && !executor.scripting.has_fresh_libraries(&self.batch)
                     || !functions.all(knows)

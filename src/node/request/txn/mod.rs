@@ -258,7 +258,7 @@ impl Executor {
         let is_exec = what == AtomicCommand::Exec;
         // A keyspace ring with one coordinator is a single vnode, whose lock is enough.
         let _one = (owns_ring && ring.is_none()).then(|| self.lock_exclusive_txn());
-        let locked = vnodes.clone();
+        let locked = SmallVec::<[VnodeId; 4]>::from_slice(&vnodes);
         let changed = store.txn(&locked, now, |txn| {
             if what == AtomicCommand::Watch {
                 write_watch_digests(txn, request, out);
