@@ -96,7 +96,7 @@ impl<'a> TxnBuilder<'a> {
 
     /// Appends a command whose arity has been checked.
     pub fn push_command(&mut self, spec: &Spec, args: &[&'a [u8]]) {
-        self.push_with(spec, args, |arg| Cow::Borrowed(arg));
+        self.push_with(spec, args, Cow::Borrowed);
     }
 
     /// The same for arguments that do not live as long as the request.

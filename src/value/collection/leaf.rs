@@ -517,7 +517,10 @@ impl Leaf {
 
     /// Whether an element may have an expiry time. Cheaper than decoding them.
     pub(super) fn may_have_expiring(&self, context: LeafContext<'_>) -> bool {
-        let may_expire = |at| matches!(self.item(context, at).cell, Cell::Register(bytes) if Register::may_expire(bytes));
+        let may_expire = |at| match self.item(context, at).cell {
+            Cell::Register(bytes) => Register::may_expire(bytes),
+            Cell::Single { .. } => false,
+        };
         let mut at = 0;
         while let Some(head) = self.bytes.get(at) {
             if head & EXPIRES != 0 || head & FORM == REGISTER && may_expire(at) {
