@@ -147,6 +147,19 @@ mod tests {
     }
 
     #[test]
+    fn only_single_node_keeps_string_plain_when_its_ttl_changes() {
+        for (is_only_replica, is_single_node) in [(true, true), (true, false), (false, true)] {
+            let store = store(is_only_replica, is_single_node);
+            apply(&store, &Mutation::Put { value: b"text".into(), expire: Expire::Clear }, NOW);
+            for at in [Some(UnixMs(NOW.0 + 10)), None] {
+                apply(&store, &Mutation::Expire(at), NOW);
+                let is_plain = is_only_replica && is_single_node;
+                assert_eq!(counter_state(&store), (b"text".to_vec(), at, is_plain));
+            }
+        }
+    }
+
+    #[test]
     fn increment_keeps_ttl_and_restarts_after_expiry() {
         let store = store(true, true);
         let value = b"41".as_slice().into();

@@ -67,7 +67,12 @@ fn read_key(client: &mut Client, key: &str) -> Vec<Value> {
 fn same_key_run_matches_serial_execution() {
     let cluster = Cluster::start(1, 1, 1, 1);
     let (mut one, mut two) = (cluster.client(1), cluster.client(1));
+    let mut worker = cluster.client(1);
     for round in 0..ROUNDS {
+        if round == ROUNDS / 2 {
+            // A client that blocks on another key does not end the runs.
+            worker.send(&["BLPOP", "jobs", "0"]).expect("sent");
+        }
         let select = format!("SELECT {}", round % 2);
         for client in [&mut one, &mut two] {
             assert_eq!(client.run(&select).expect("an answer"), Value::ok());

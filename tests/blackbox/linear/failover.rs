@@ -51,8 +51,8 @@ fn first_reads_after_a_restart_of_all_nodes_are_current() {
     }
 }
 
-/// A read that meets the broken link is queued again. That must not keep the only worker thread from
-/// noticing that the link is down.
+/// A read that meets the broken link is queued again. That must not keep the only worker thread
+/// from noticing that the link is down.
 #[test]
 fn followers_that_forward_reads_survive_the_death_of_the_leader() {
     let (mut cluster, _) = start(options(3, "--threads 1"));

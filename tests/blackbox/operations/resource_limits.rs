@@ -101,3 +101,21 @@ fn collection_cannot_outgrow_maxmemory() {
     assert_eq!(client.run("DEL h").expect("an answer"), Value::Integer(1));
     assert_eq!(client.call(&set(1)).expect("an answer"), Value::Integer(1));
 }
+
+/// A pool of connections must not keep the buffers of its largest replies.
+#[test]
+fn resting_connections_free_their_buffers() {
+    let mut cluster = Cluster::start(1, 1, 1, 1);
+    let (mut clients, _) = connect(&cluster, 200);
+    let value = vec![b'x'; 500_000];
+    assert_eq!(clients[0].call(&[b"SET", b"key", &value[..]]).expect("an answer"), Value::ok());
+    let before = cluster.rss_bytes(1);
+    for client in &mut clients {
+        assert!(client.run("GET key").expect("an answer") == Value::bulk(&value));
+    }
+    until("the memory is returned", 3 * SOON, || match cluster.rss_bytes(1) {
+        after if after < before + (40 << 20) => Ok(()),
+        after => Err(format!("{before} bytes before, {after} now")),
+    });
+    assert!(clients[0].run("GET key").expect("an answer") == Value::bulk(&value));
+}
