@@ -12,8 +12,8 @@
 //! | `__rand_int__` | a random number below `--range` |
 //!
 //! It prints `ready` once connected, and starts at the next line of standard input. At the end it
-//! prints the seconds taken, the number of error replies, and the first of them. It disconnects when
-//! standard input ends. So the caller can leave connection handling out of its measurement.
+//! prints the seconds taken, the number of error replies, and the first of them. It disconnects
+//! when standard input ends. So the caller can leave connection handling out of its measurement.
 
 use std::cell::{Cell, RefCell};
 use std::error::Error;
