@@ -127,7 +127,7 @@ pub struct Store {
     /// The promised time, in milliseconds: no new write gets a timestamp up to it, and keys that
     /// expired by then stay expired.
     promised_ms: AtomicU64,
-    /// Whether this node is the only one in the cluster: see [`counter`].
+    /// Whether this node is the only one in the cluster: see [`single_node`].
     is_single_node: AtomicBool,
     /// Each vnode's `hlc` after its last change, for callers that must not take a lock.
     max_hlcs: Box<[AtomicU64]>,
