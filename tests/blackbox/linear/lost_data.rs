@@ -94,11 +94,20 @@ fn wiped_leader_takes_a_copy_and_can_lead_again() {
     traffic.finish(&cluster, leader);
 }
 
+/// Makes a write that the first of the leader's [`others`] certainly has on its disk. INFO cannot
+/// show that, because it lags by a few milliseconds.
+fn write_to_first_follower(cluster: &mut Cluster, leader: usize, words: &str) {
+    let [_, second] = others(leader);
+    cluster.freeze(second);
+    assert_eq!(run(cluster, leader, words), Value::ok());
+    cluster.resume(second);
+}
+
 #[test]
 fn recover_continues_the_newest_log_after_a_majority_is_wiped() {
     let (mut cluster, leader) = start(options(3, ""));
     let [survivor, other] = others(leader);
-    assert_eq!(run(&cluster, leader, "SET key kept"), Value::ok());
+    write_to_first_follower(&mut cluster, leader, "SET key kept");
     let refused = run(&cluster, survivor, "KV.LINEAR RECOVER");
     assert!(refused.text().contains("no majority is lost"), "{refused:?}");
     await_health(&cluster, &ALL);
@@ -117,8 +126,7 @@ fn recover_continues_the_newest_log_after_a_majority_is_wiped() {
 fn replicas_that_return_after_a_recovery_adopt_its_history() {
     let (mut cluster, leader) = start(options(3, ""));
     let [survivor, other] = others(leader);
-    assert_eq!(run(&cluster, leader, "SET key early"), Value::ok());
-    await_health(&cluster, &ALL);
+    write_to_first_follower(&mut cluster, leader, "SET key early");
     cluster.kill(survivor);
     assert_eq!(run(&cluster, leader, "SET abandoned 1"), Value::ok());
     [leader, other].iter().for_each(|&node| cluster.kill(node));
