@@ -53,6 +53,8 @@ pub(super) struct GroupLinks {
     pub(super) origin: Instant,
     /// When each peer was last heard on the gossip connection.
     heard_at: Mutex<BTreeMap<NodeId, MonotonicMs>>,
+    /// When the last message of each peer arrived, of any group.
+    received_at: Mutex<BTreeMap<NodeId, MonotonicMs>>,
     /// The parts of a message that each peer has sent so far.
     parts: Mutex<BTreeMap<NodeId, Vec<u8>>>,
 }
@@ -65,6 +67,7 @@ impl GroupLinks {
             replication,
             origin: Instant::now(),
             heard_at: Mutex::default(),
+            received_at: Mutex::default(),
             parts: Mutex::default(),
         }
     }
@@ -120,6 +123,7 @@ impl GroupLinks {
     ) {
         let mut at = Cursor::new(body);
         let (Ok(group), Ok(kind)) = (at.varint(), at.u8()) else { return };
+        self.received_at.lock().insert(from, self.now());
         let mut earlier = self.parts.lock().remove(&from);
         if kind == PART || earlier.is_some() {
             earlier.get_or_insert_default().extend_from_slice(at.rest());
@@ -156,6 +160,14 @@ impl GroupLinks {
         if self.is_linked(peer) {
             self.heard_at.lock().insert(peer, self.now());
         }
+    }
+
+    /// Whether `peer` has sent a message or a sign of life within this time. Signs of life alone
+    /// would miss a peer whose gossip connection is not up yet.
+    pub(super) fn was_active(&self, peer: NodeId, within_ms: u64) -> bool {
+        let last =
+            [&self.received_at, &self.heard_at].map(|times| times.lock().get(&peer).copied());
+        last.into_iter().flatten().any(|at| self.now().since(at) < within_ms)
     }
 
     /// When each peer was last known to be alive.

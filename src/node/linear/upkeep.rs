@@ -46,7 +46,8 @@ pub(super) async fn keep_up(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
             && route != GroupRoute::Forward(former)
         {
             // One that hands over sends no more keepalives, but still answers what it was sent.
-            handed_over = (silence_ms(former) < TIMING.election_timeout_ms / 2).then_some(former);
+            handed_over =
+                links.was_active(former, TIMING.election_timeout_ms / 2).then_some(former);
         }
         let is_silent =
             |peer| handed_over != Some(peer) && silence_ms(peer) >= TIMING.election_timeout_ms;
