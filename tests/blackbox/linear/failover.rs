@@ -96,10 +96,13 @@ fn rejected_writes_never_take_effect_when_links_break() {
         cluster.partition(&[leader], &followers[..cut_off]);
         cluster.throttle(leader, 0);
         traffic.await_progress(&followers[1..]);
+        if cut_off == 2 {
+            traffic.await_error();
+        }
         cluster.heal();
         traffic.await_progress(&ALL);
     }
-    assert!(!traffic.finish(&cluster, 1).errors.is_empty(), "no request met a fault");
+    traffic.finish(&cluster, 1);
 }
 
 /// A deposed leader has run a write that no other replica has, and must undo it.

@@ -77,6 +77,14 @@ impl Traffic {
         }
     }
 
+    /// Waits until some request has met a fault.
+    pub(super) fn await_error(&self) {
+        until("a request fails", WITHIN, || match self.shared.outcomes().errors.is_empty() {
+            true => Err("none has".to_owned()),
+            false => Ok(()),
+        });
+    }
+
     /// Stops the clients, and checks their replies against the list as `node` reads it.
     pub(super) fn finish(mut self, cluster: &Cluster, node: usize) -> Outcomes {
         self.shared.is_stopped.store(true, Ordering::SeqCst);
