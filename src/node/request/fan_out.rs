@@ -205,7 +205,9 @@ impl Executor {
         // Move the runtime's other tasks to another thread meanwhile.
         tokio::task::block_in_place(|| {
             for (&vnode, plan) in vnodes.iter().zip(plans) {
-                if only.is_some_and(|database| self.engine.store.live_in(vnode, database) == 0) {
+                if only.is_some_and(|database| self.has_nothing_to_flush(vnode, database)) {
+                    // The delete that emptied it may not be in the WAL yet.
+                    self.engine.require_commit(batch, vnode);
                     continue;
                 }
                 self.flush_vnode(batch, vnode, only);
@@ -233,6 +235,16 @@ impl Executor {
             self.replicate_and_wait(batch, vnode, &plan, reply_to, ok);
         }
         RequestOutcome::Pending
+    }
+
+    /// Whether `vnode` has no key of `database` and no tombstone, which may be of a delete that the
+    /// other replicas still lack.
+    fn has_nothing_to_flush(&self, vnode: VnodeId, database: Database) -> bool {
+        let store = &self.engine.store;
+        store.live_in(vnode, database) == 0 && {
+            let counts = store.counts(vnode);
+            counts.key_count == counts.live
+        }
     }
 
     /// The quorum plan for deleting all keys of `vnode`, or the text of an error reply.
