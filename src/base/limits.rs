@@ -25,12 +25,19 @@ pub const CLIENTS_MAX: usize = 1_000_000;
 /// Upper bound of memory settings; larger than any machine's memory.
 pub const MEMORY_MAX: u64 = 1 << 50;
 
-/// Maximum encoded size to which a collection may grow. It must fit in one frame, together with
-/// what other replicas add concurrently.
-pub const COLLECTION_SIZE_MAX: usize = 640 << 20;
+/// Maximum encoded size to which a collection may grow: its elements are counted in 32 bits. Tests
+/// use a smaller limit so that they can reach it.
+pub const COLLECTION_SIZE_MAX: usize = if cfg!(test) { 700 << 20 } else { 16 << 30 };
+
+/// Maximum size of a collection that is handled as one record, as in COPY. It must fit in one
+/// frame, together with what other replicas add concurrently.
+pub const WHOLE_COLLECTION_SIZE_MAX: usize = 640 << 20;
 
 /// Maximum frame size between peers: fits one value, its key and its causal context.
 pub const PEER_FRAME_SIZE_MAX: usize = 768 << 20;
+
+/// An entry whose estimated size exceeds this may not fit in one frame.
+pub const RECORD_SIZE_MAX: usize = PEER_FRAME_SIZE_MAX / 16 * 15;
 
 /// Maximum size of a forwarded request or reply; the rest of the frame is for its header.
 pub const FORWARD_SIZE_MAX: usize = PEER_FRAME_SIZE_MAX - 64;
@@ -77,6 +84,6 @@ pub const SLOTS: u16 = 16_384;
 pub const VNODES_MAX: u16 = 4_096;
 
 const _: () = assert!(KEY_SIZE_MAX + VALUE_SIZE_MAX < PEER_FRAME_SIZE_MAX);
-const _: () = assert!(COLLECTION_SIZE_MAX < PEER_FRAME_SIZE_MAX);
+const _: () = assert!(WHOLE_COLLECTION_SIZE_MAX < PEER_FRAME_SIZE_MAX);
 const _: () = assert!(VALUE_SIZE_MAX < QUERY_BUFFER_MAX);
 const _: () = assert!(VNODES_MAX <= SLOTS);

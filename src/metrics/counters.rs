@@ -193,6 +193,7 @@ metrics! {
         Counter cold_read_errors: "Cold reads that failed.",
         Counter cooled: "Values spilled from memory to disk.",
         Counter warmed: "Values loaded back into memory.",
+        Counter page_reads: "Chunks of large collections read from the page file.",
         Counter oom: "-OOM replies: memory is full and nothing can be freed; not executed.",
     }
     Persistence {
@@ -223,6 +224,7 @@ metrics! {
         Counter quorum_slow: "Reads and writes hedged to further replicas because one was slow.",
         Counter checks_known: "Digest checks of large entries that were answered with a summary.",
         Counter checks_all: "Large entries that had to be sent in full to another coordinator.",
+        Counter entries_requested: "Whole entries requested because a change lacked its base.",
         Counter read_repairs: "Entries written back to stale replicas by read repair.",
         Counter sloppy_writes: "Writes that used fallback replicas because replicas were \
              unreachable.",

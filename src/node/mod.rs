@@ -200,6 +200,7 @@ impl Node {
         );
         let options = peer::options::Options { keyring: self.cluster.keyring.clone(), ..options };
         self.linear.apply_topology();
+        self.replication.update_peer_formats(&self.engine);
         let inbox = Arc::new(peer_handler::NodePeerHandler::new(self.clone()));
         self.replication.start(peer::link::PeerLinks::start(options, inbox, peer_listener)?);
         self.spawn_gossip();
@@ -213,6 +214,8 @@ impl Node {
         });
         let freeing = self.engine.clone();
         tokio::spawn(async move { freeing.lazy_free_loop().await });
+        let compressing = self.engine.clone();
+        tokio::spawn(async move { compressing.compress_strings_loop().await });
         let ticking = self.clone();
         tokio::spawn(async move { ticking.tick_loop().await });
         let watching = self.executor.clone();
@@ -260,6 +263,7 @@ impl Node {
             self.executor.poll_handover_queue(&mut batch);
             self.repair.poll_log_health();
             self.replication.tick();
+            self.replication.update_peer_formats(&self.engine);
             self.repair.poll_config_check();
             self.repair.poll_absent_peers();
             self.repair.poll_recovery();

@@ -14,7 +14,7 @@ use tracing::{debug, error};
 use crate::anti_entropy::pending_sync::PendingSync;
 use crate::base::hash::Digest;
 use crate::base::id::{Actor, Boot, MemberIndex, NodeId, VnodeId};
-use crate::base::limits::COLLECTION_SIZE_MAX;
+use crate::base::limits::WHOLE_COLLECTION_SIZE_MAX;
 use crate::base::time::Hlc;
 use crate::base::wire::Cursor;
 use crate::command::spec::handler::AdminCommand;
@@ -35,6 +35,7 @@ use crate::resp::scanner::RequestScanner;
 use crate::ring::topology::{Epoch, MEMBERS_MAX};
 use crate::value::entry::Entry;
 use crate::value::record::{self, encode_full_state};
+use crate::value::state_part::{PartAssembly, StatePart};
 
 use super::Node;
 use super::cluster::capabilities::Capability;
@@ -44,7 +45,9 @@ use super::common::batch::Batch;
 use super::engine::data_loss::DataLoss;
 use super::replication::pending_rpc::PendingRpc;
 use super::request::forward::{IncomingForward, peek_key};
+use super::request::replica::dependent_record::SharedWaitingRecords;
 use super::request::replica::large_record::PartialRecord;
+use super::request::replica::merge::MergeResult;
 
 /// The node's handler for its peer links.
 #[derive(Debug)]
@@ -66,6 +69,10 @@ struct LinkReader {
     must_ack: bool,
     /// Partially received large records, in order.
     partial_records: VecDeque<PartialRecord>,
+    /// Dependent records that cannot be merged yet.
+    waiting: SharedWaitingRecords,
+    /// The entry that is arriving in parts.
+    arriving_state: Option<Box<PartAssembly>>,
     /// The peer's incarnation and its record of other nodes' incarnations, until its first message.
     pending_handshake: Option<(Incarnation, IncarnationTable)>,
 }
@@ -138,6 +145,8 @@ impl PeerHandler for NodePeerHandler {
             announced_lossy,
             must_ack: false,
             partial_records: VecDeque::new(),
+            waiting: SharedWaitingRecords::default(),
+            arriving_state: None,
             pending_handshake: Some((handshake.incarnation, handshake.incarnations.clone())),
         });
         // Start and boot number together identify a process; a new process may have missed any
@@ -230,6 +239,14 @@ impl PeerHandler for NodePeerHandler {
                 node.executor.serve_blocked_clients(&mut reader.batch);
             }
         }
+        let waited = node.executor.retry_waiting_records(&mut reader.batch, index, &reader.waiting);
+        if !waited.is_empty() {
+            reader.must_ack = true;
+            node.executor.serve_blocked_clients(&mut reader.batch);
+            if reader.waiting.lock().take_caught_up() {
+                node.repair.on_stream_caught_up(index);
+            }
+        }
         if messages.has_seq_mismatch() {
             node.repair.on_stream_miscounted(index);
         }
@@ -240,10 +257,13 @@ impl PeerHandler for NodePeerHandler {
         if must_ack && (is_durable || reader.announced_lossy) {
             node.replication.acknowledge_to(index, upto, reader.batch.to(index));
         }
+        // A peer that expects no durability from this node must not wait for it either.
+        let waited = if is_durable || reader.announced_lossy { waited } else { Vec::new() };
         if node.engine.is_committed(&reader.batch) {
             if must_ack && is_durable {
                 node.replication.record_committed(index, upto);
             }
+            node.replication.record_waiting_committed(index, &waited);
             node.executor.flush(&mut reader.batch);
             return None;
         }
@@ -251,11 +271,17 @@ impl PeerHandler for NodePeerHandler {
         let (node, readers) = (node.clone(), self.readers.clone());
         Some(Box::pin(async move {
             match node.executor.commit_batch(&mut reader.batch).await {
-                Ok(()) if must_ack && is_durable => node.replication.record_committed(index, upto),
-                Ok(()) => {}
+                Ok(()) => {
+                    if must_ack && is_durable {
+                        node.replication.record_committed(index, upto);
+                    }
+                    node.replication.record_waiting_committed(index, &waited);
+                }
                 // Keep the link: the peer expects no durability from this node, and without links
                 // this node would consider itself alone and serve stale data.
-                Err(_) if reader.announced_lossy && node.engine.is_ignoring_changes() => {}
+                Err(_) if reader.announced_lossy && node.engine.is_ignoring_changes() => {
+                    node.replication.record_waiting_committed(index, &waited);
+                }
                 Err(_) => node.replication.close_link(index),
             }
             *readers[usize::from(index)].lock() = Some(reader);
@@ -398,12 +424,16 @@ impl Node {
             self.replication.record_reply(peer, batch.now);
         }
         match *message {
-            Message::Rep { vnode, record } => {
-                self.executor.merge_replicated(batch, (peer, number), vnode, record)
-            }
+            Message::Rep { vnode, record } => self.executor.merge_replicated(
+                batch,
+                (peer, number),
+                vnode,
+                record,
+                &reader.waiting,
+            ),
             Message::RepDeferred { vnode, size } => {
                 let size = size as usize;
-                let record = Vec::with_capacity(size.min(COLLECTION_SIZE_MAX));
+                let record = Vec::with_capacity(size.min(WHOLE_COLLECTION_SIZE_MAX));
                 let large = self.replication.begin_large_record(peer, number);
                 reader.partial_records.push_back(PartialRecord {
                     position: large,
@@ -450,6 +480,15 @@ impl Node {
             Message::Put { id, vnode, record } => {
                 self.on_direct_put(batch, peer, id, vnode, record, Hlc::ZERO);
             }
+            Message::PutWithWatermark { id, vnode, gc_watermark, record }
+                if StatePart::is_one(record) =>
+            {
+                self.on_state_part(reader, (peer, gc_watermark), id, vnode, record);
+            }
+            Message::EntryRequest { id, key } => {
+                self.repair.exchanges.mailbox(peer).post_entry_request(id, key);
+            }
+            Message::EntrySent { id } => reader.waiting.lock().on_answered(id),
             Message::PutWithWatermark { id, vnode, gc_watermark: watermark, record } => {
                 self.on_direct_put(batch, peer, id, vnode, record, watermark);
             }
@@ -488,7 +527,9 @@ impl Node {
             Message::Resume { after, gap } => self.repair.on_stream_resumed(peer, after, gap),
             Message::CaughtUp { .. } => {
                 reader.must_ack = true;
-                self.repair.on_stream_caught_up(peer);
+                if !reader.waiting.lock().delay_caught_up() {
+                    self.repair.on_stream_caught_up(peer);
+                }
             }
             Message::GapRepaired { after } => {
                 self.replication.on_settled(peer, after);
@@ -564,7 +605,39 @@ impl Node {
         {
             let repair = self.repair.clone();
             let pass_on = move |vnode| repair.schedule_propagation(vnode);
-            self.executor.merge_large_record(peer, complete, reader.announced_lossy, pass_on);
+            let link = (reader.announced_lossy, reader.waiting.clone());
+            self.executor.merge_large_record(peer, complete, link, pass_on);
+        }
+    }
+
+    /// Handles a part of an entry that a peer's exchange sends, with the peer's GC watermark.
+    fn on_state_part(
+        self: &Arc<Node>,
+        reader: &mut LinkReader,
+        (peer, peer_watermark): (MemberIndex, Hlc),
+        id: u64,
+        vnode: VnodeId,
+        part: &[u8],
+    ) {
+        self.repair.on_part_received(peer, vnode, part.len());
+        match self.executor.add_state_part(&mut reader.arriving_state, part) {
+            Ok(None) => reader.batch.to(peer).send(&Message::PutAck { id, ok: true }),
+            Ok(Some(assembly)) => {
+                let (node, link) = (self.clone(), self.replication.outbox(peer));
+                let done = move |merged: MergeResult| {
+                    if merged.is_orphan {
+                        node.repair.schedule_propagation(vnode);
+                    }
+                    node.repair.on_entry_received(peer, 0);
+                    let ack = Message::PutAck { id, ok: merged.is_stored };
+                    link.into_iter().for_each(|link| _ = link.send(&ack));
+                };
+                self.executor.merge_assembled((peer, peer_watermark), vnode, assembly, done);
+            }
+            Err(reason) => {
+                error!(vnode = vnode.0, %reason, "a peer sent an unreadable part of an entry");
+                self.replication.close_link(peer);
+            }
         }
     }
 

@@ -70,6 +70,8 @@ mod kind {
     pub(super) const TOPOLOGY: u8 = 27;
     pub(super) const META: u8 = 28;
     pub(super) const LINEAR: u8 = 29;
+    pub(super) const ENTRY_REQUEST: u8 = 30;
+    pub(super) const ENTRY_SENT: u8 = 31;
 }
 
 /// How the receiver of a forwarded request routes it.
@@ -257,6 +259,18 @@ pub enum Message<'a> {
         id: u64,
         /// The reason, defined by the `node` module.
         reason: u8,
+    },
+    /// Asks for the whole entry of a key, because a dependent record of it cannot be merged.
+    EntryRequest {
+        /// The id for `EntrySent`; 0 if no answer is needed.
+        id: u64,
+        /// The key.
+        key: &'a [u8],
+    },
+    /// Follows the entries of an `EntryRequest`, and of all earlier ones.
+    EntrySent {
+        /// The request's id.
+        id: u64,
     },
     /// The reply to a `Fwd`.
     FwdReply {
@@ -493,6 +507,10 @@ impl<'a> Message<'a> {
                 header.put_u32(deadline_ms);
                 header.finish(request, out);
             }
+            Message::EntryRequest { id, key } => {
+                header_with_u64(kind::ENTRY_REQUEST, id).finish(key, out);
+            }
+            Message::EntrySent { id } => header_with_u64(kind::ENTRY_SENT, id).finish(&[], out),
             Message::FwdCancel { id, reason } => {
                 let mut header = header_with_u64(kind::FWD_CANCEL, id);
                 header.put_u8(reason);
@@ -600,6 +618,12 @@ impl<'a> Message<'a> {
                 deadline_ms: cursor.u32()?,
                 request: cursor.rest(),
             },
+            kind::ENTRY_REQUEST => Message::EntryRequest { id: cursor.u64()?, key: cursor.rest() },
+            kind::ENTRY_SENT => {
+                let id = cursor.u64()?;
+                cursor.end()?;
+                Message::EntrySent { id }
+            }
             kind::FWD_CANCEL => {
                 let (id, reason) = (cursor.u64()?, cursor.u8()?);
                 cursor.end()?;

@@ -17,7 +17,7 @@ use smallvec::SmallVec;
 pub type PendingSeqs = SmallVec<[u64; 2]>;
 
 /// A large change that is merged in the background.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct BackgroundMerge {
     /// The link on which it arrived: on the next link, the same number may be another change.
     link: u32,
@@ -40,6 +40,8 @@ pub struct StreamReceiver {
     link_count: u32,
     /// Fully received changes that are being merged, regardless of their link's state.
     merges_running: usize,
+    /// Whether the link has closed, so that no more of the pending changes arrives.
+    is_link_down: bool,
 }
 
 impl StreamReceiver {
@@ -65,6 +67,11 @@ impl StreamReceiver {
             merges_running,
             ..StreamReceiver::default()
         };
+    }
+
+    /// The link has closed.
+    pub fn on_link_down(&mut self) {
+        self.is_link_down = true;
     }
 
     /// The peer resumes after this sequence number, with or without a `gap` before it. Returns
@@ -111,6 +118,17 @@ impl StreamReceiver {
         self.received >= seq
     }
 
+    /// These pending changes, which needed no merge in the background, are in the WAL. Returns
+    /// whether to [acknowledge](Self::ack) now.
+    pub fn on_pending_logged(&mut self, changes: &[BackgroundMerge]) -> bool {
+        let of_link = changes.iter().filter(|change| change.link == self.link_count);
+        let mut logged: Vec<u64> = of_link.map(|change| change.seq).collect();
+        logged.sort_unstable();
+        self.pending.retain(|seq| logged.binary_search(seq).is_err());
+        self.needs_ack |= logged.last().is_some_and(|&last| self.received < last);
+        !logged.is_empty()
+    }
+
     /// The acknowledgement to send: a sequence number, and the pending changes that it excludes.
     pub fn ack(&self) -> (u64, PendingSeqs) {
         (self.received, self.pending_up_to(self.received))
@@ -121,9 +139,9 @@ impl StreamReceiver {
         self.pending.iter().copied().take_while(|&seq| seq <= upto).collect()
     }
 
-    /// Whether any change is pending, including merges that started on an earlier link.
+    /// Whether a change is still arriving or being merged, also one from an earlier link.
     pub fn has_pending(&self) -> bool {
-        !self.pending.is_empty() || self.merges_running > 0
+        !self.pending.is_empty() && !self.is_link_down || self.merges_running > 0
     }
 }
 
@@ -216,5 +234,18 @@ mod tests {
         assert_eq!(incoming.ack(), (5, smallvec![4]));
         assert!(incoming.end_merge(new, true));
         assert_eq!(incoming.ack(), (5, smallvec![]));
+    }
+
+    /// Exchanges wait while a change is pending, and the peer may never return.
+    #[test]
+    fn change_that_was_arriving_on_a_lost_link_is_not_waited_for_but_resent() {
+        let mut receiver = StreamReceiver::default();
+        receiver.on_link_up(7);
+        receiver.defer(2);
+        receiver.on_logged(3);
+        assert!(receiver.has_pending());
+        receiver.on_link_down();
+        assert!(!receiver.has_pending());
+        assert_eq!(receiver.resume_position(), (7, 1));
     }
 }

@@ -337,10 +337,14 @@ impl Simulation {
         let watermark = self.reported_watermark(at, vnode);
         let node = &self.nodes[at];
         node.store.read(vnode, node.wall(self.now), |keys| {
-            let cold = keys.records_of(hashes, |record| {
-                let name = record::decode_key(record).expect("a record names its key");
-                records.push((name.to_vec(), record.to_vec()));
-            });
+            let cold = keys.records_of(
+                hashes,
+                |_, _| false,
+                |record| {
+                    let name = record::decode_key(record).expect("a record names its key");
+                    records.push((name.to_vec(), record.to_vec()));
+                },
+            );
             assert!(cold.is_empty(), "the simulated store has no cold entries");
         });
         // Hash table order is arbitrary, but a run must depend only on its seed.

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! Put           removes everything, sets value and metadata under one dot  ─> FullState
+//! Patch         a Put of the edited string; see also `string_patch`        ─> FullState
 //! Delete        removes everything                                         ─> FullState
 //! WithContext   removes what the client has seen; may set a new value      ─> FullState
 //! Increment     adds to the winning base, or to a new zero base if none    ─> Fragment
@@ -16,9 +17,13 @@
 //! `n` rises by one. A fragment carries all live data of every dot it references (see
 //! [`Fragment`]).
 
+use std::borrow::Cow;
+
 use smallvec::SmallVec;
 
-use crate::base::limits::{COLLECTION_SIZE_MAX, SIBLINGS_MAX, VALUE_SIZE_MAX};
+use crate::base::limits::{
+    COLLECTION_SIZE_MAX, SIBLINGS_MAX, VALUE_SIZE_MAX, WHOLE_COLLECTION_SIZE_MAX,
+};
 use crate::base::time::{Dot, Hlc, UnixMs};
 use crate::causality::context::CausalContext;
 
@@ -71,8 +76,10 @@ pub enum ApplyError {
     TooManySingleDots,
     /// The siblings together would exceed the size limit of one value.
     SiblingsTooLarge,
-    /// The collection would not fit in one frame.
+    /// The collection would exceed its size limit.
     CollectionTooLarge,
+    /// The collection would have to be handled as one record, and does not fit in one.
+    RecordTooLarge,
     /// Too many insertions at one list position: no element name is left between the neighbours.
     TooManyInsertions,
 }
@@ -99,6 +106,11 @@ impl std::fmt::Display for ApplyError {
                 f,
                 "ERR the collection would be larger than {} MB, nothing was done",
                 COLLECTION_SIZE_MAX >> 20
+            ),
+            ApplyError::RecordTooLarge => write!(
+                f,
+                "ERR the collection would be larger than {} MB, nothing was done",
+                WHOLE_COLLECTION_SIZE_MAX >> 20
             ),
             ApplyError::SiblingsTooLarge => f.write_str(
                 "TOOMANYSIBLINGS the key's concurrent values would together be larger than a value \
@@ -170,8 +182,8 @@ impl Entry {
         prebuilt: PrebuiltCollection,
         dot: Dot,
     ) -> Result<Delta, ApplyError> {
-        if prebuilt.collection.size() > COLLECTION_SIZE_MAX {
-            return Err(ApplyError::CollectionTooLarge);
+        if prebuilt.collection.size() > WHOLE_COLLECTION_SIZE_MAX {
+            return Err(ApplyError::RecordTooLarge);
         }
         Ok(self.install_prebuilt(prebuilt, dot, AuthorRole::Replica))
     }
@@ -196,7 +208,7 @@ impl Entry {
         now: UnixMs,
         forgotten_up_to: Option<Hlc>,
     ) -> Result<Delta, ApplyError> {
-        let overwrites = matches!(mutation, Mutation::Put { .. });
+        let overwrites = matches!(mutation, Mutation::Put { .. } | Mutation::Patch(_));
         if !overwrites && forgotten_up_to.is_some() && self.context.cloud().len() >= SINGLE_DOTS_MAX
         {
             return Err(ApplyError::TooManySingleDots);
@@ -243,6 +255,13 @@ impl Entry {
                 self.set_string(value, expire_at, dot);
                 Delta::FullState
             }
+            Mutation::Patch(edit) => {
+                let view = self.view(now).filter(|view| view.kind == ValueKind::String);
+                let value = edit
+                    .applied_to(&view.as_ref().map_or(Cow::default(), |view| view.value.string()));
+                let put = Mutation::Put { value: value.into(), expire: Expire::Keep };
+                return self.write_after_expiry(&put, dot, now, author, expired);
+            }
             Mutation::Delete => {
                 self.record_own_write(dot, author);
                 self.clear();
@@ -258,12 +277,12 @@ impl Entry {
             },
             Mutation::WithContext(seen) => return self.write_with_context(seen, dot, now, author),
             Mutation::Edit(edits) => return self.edit(edits, dot, now, author, expired),
-            Mutation::Create(prebuilt) if prebuilt.size() > COLLECTION_SIZE_MAX => {
-                return Err(ApplyError::CollectionTooLarge);
+            Mutation::Create(prebuilt) if prebuilt.size() > WHOLE_COLLECTION_SIZE_MAX => {
+                return Err(ApplyError::RecordTooLarge);
             }
             Mutation::Create(prebuilt) => self.create_collection(prebuilt, dot, author),
-            Mutation::Copy(copied) if copied.collection.size() > COLLECTION_SIZE_MAX => {
-                return Err(ApplyError::CollectionTooLarge);
+            Mutation::Copy(copied) if copied.collection.size() > WHOLE_COLLECTION_SIZE_MAX => {
+                return Err(ApplyError::RecordTooLarge);
             }
             Mutation::Copy(copied) => {
                 self.install_prebuilt(PrebuiltCollection::clone(copied), dot, author)
@@ -287,6 +306,9 @@ impl Entry {
         author: AuthorRole,
     ) -> Result<Delta, ApplyError> {
         let ContextWrite { context, put } = seen;
+        if !self.collections.is_empty() && self.size() > WHOLE_COLLECTION_SIZE_MAX {
+            return Err(ApplyError::RecordTooLarge);
+        }
         if let Some((value, _)) = put {
             self.check_sibling_limits(context, value.len())?;
         }
@@ -360,6 +382,7 @@ impl Entry {
     ) -> Delta {
         let prev = self.record_own_write(dot, author);
         let visible = self.visible(now).is_some_and(|(kind, _)| kind == ValueKind::String);
+        let sends_full_state = !visible && self.is_replaced_by_full_state(author);
         let winner = self.string.winner_mut().filter(|_| visible);
         let ExpiredData { dots: mut referenced, names: mut removed } = expired;
         if let Some(winner) = winner {
@@ -370,8 +393,10 @@ impl Entry {
                 self.string.push(Sibling::zero_base(dot, amount));
             }
         } else {
-            referenced.extend(self.live_dots());
-            removed.extend(self.element_names());
+            if !sends_full_state {
+                referenced.extend(self.live_dots());
+                removed.extend(self.element_names());
+            }
             self.clear();
             self.set_meta(KeyMeta {
                 dot,
@@ -380,7 +405,16 @@ impl Entry {
             });
             self.string.push(Sibling::zero_base(dot, amount));
         }
+        if sends_full_state {
+            return Delta::FullState;
+        }
         Delta::Fragment(self.build_fragment(dot, prev, referenced, removed))
+    }
+
+    /// Whether a write that removes everything sends its full state, because a fragment would name
+    /// very many elements. A fallback replica cannot: it may have dropped part of the state.
+    pub(super) fn is_replaced_by_full_state(&self, author: AuthorRole) -> bool {
+        author.knows_own_writes() && self.needs_parts()
     }
 
     /// Replaces all metadata versions.
@@ -395,7 +429,7 @@ impl Entry {
 
     /// Adds this node's new write to the context. Returns the author's previous write, if it is
     /// known for certain.
-    fn record_own_write(&mut self, dot: Dot, author: AuthorRole) -> Option<Hlc> {
+    pub(super) fn record_own_write(&mut self, dot: Dot, author: AuthorRole) -> Option<Hlc> {
         assert!(dot.hlc > self.context.hlc_max(), "a new dot is above every dot seen on the key");
         let prev = author.knows_own_writes().then(|| self.context.known_up_to(dot.actor));
         self.context.advance(dot, self.context.n(dot.actor).saturating_add(1), prev);

@@ -174,6 +174,11 @@ impl<'a> CollectionView<'a> {
         move |element| element.expire_at.is_none_or(|at| at > now)
     }
 
+    /// Approximate bytes of a stored collection; 0 for a view of a list of elements.
+    pub fn stored_size(&self) -> usize {
+        self.collection().map_or(0, Collection::size)
+    }
+
     /// The type.
     pub const fn kind(&self) -> ValueKind {
         self.kind

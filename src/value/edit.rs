@@ -11,7 +11,7 @@
 //!
 //! Removing the last visible element deletes the key, including any invisible leftovers.
 
-use crate::base::limits::COLLECTION_SIZE_MAX;
+use crate::base::limits::{COLLECTION_SIZE_MAX, WHOLE_COLLECTION_SIZE_MAX};
 use crate::base::time::{Dot, Hlc, UnixMs};
 
 use super::apply::{ApplyError, AuthorRole, Delta};
@@ -92,7 +92,7 @@ impl Entry {
         self.edit_general(edits, dot, now, author, expired)
     }
 
-    /// Whether the collection still fits in a frame after the edits. Pure removals are always
+    /// Whether the collection stays within its size limit after the edits. Pure removals are always
     /// allowed.
     pub(super) fn has_room_for(&self, edits: &EditBatch<'_>) -> bool {
         let held = if self.is_large() { self.size() } else { 0 };
@@ -242,9 +242,7 @@ impl Entry {
 impl EditRun<'_> {
     /// Starts a new collection when the key is not visible.
     fn start_collection(&mut self) {
-        self.referenced.extend(self.entry.live_dots());
-        self.other_removed.extend(self.entry.element_names());
-        self.entry.clear();
+        self.remove_all();
         let (dot, expire_at) = (self.dots.allocate(), self.author.new_key_expiry());
         self.entry.set_meta(KeyMeta { dot, kind: self.kind, expire_at });
     }
@@ -291,7 +289,8 @@ impl EditRun<'_> {
                 self.sends_full_state = true;
             }
             Edit::RemoveRange { index, count } => {
-                self.entry.collection_mut(self.kind).remove_range(*index, *count, |name, cell| {
+                let indexes = *index..index.saturating_add(*count);
+                self.entry.collection_mut(self.kind).remove_ranked(indexes, |name, cell| {
                     for_each_cell_dot(cell, |dot| self.referenced.push(dot));
                     self.fragment.remove(name);
                 });
@@ -305,6 +304,8 @@ impl EditRun<'_> {
     fn is_full_state_smaller(&self, removed: usize) -> bool {
         let len = self.entry.collection(self.kind).map_or(0, Collection::len);
         self.author.knows_own_writes()
+            && self.kind == ValueKind::List
+            && self.entry.size() <= WHOLE_COLLECTION_SIZE_MAX
             && removed >= BULK_REMOVAL_MIN
             && removed / 8 >= len.saturating_sub(removed)
     }
@@ -394,8 +395,15 @@ impl EditRun<'_> {
         if self.entry.collection(kind).is_some_and(|body| body.is_visible(now)) {
             return self.entry.drop_empty();
         }
-        self.referenced.extend(self.entry.live_dots());
-        self.other_removed.extend(self.entry.element_names());
+        self.remove_all();
+    }
+
+    fn remove_all(&mut self) {
+        self.sends_full_state |= self.entry.is_replaced_by_full_state(self.author);
+        if !self.sends_full_state {
+            self.referenced.extend(self.entry.live_dots());
+            self.other_removed.extend(self.entry.element_names());
+        }
         self.entry.clear();
     }
 }
@@ -425,9 +433,9 @@ mod tests {
         bytes
     }
 
-    /// The whole collection must fit in one frame. The zero pages are never touched.
+    /// The zero pages are never touched.
     #[test]
-    fn collection_larger_than_frame_is_rejected() {
+    fn collection_above_size_limit_is_rejected() {
         let mut entry = Entry::new();
         let members =
             |from: u32| (from..from + 500).map(|nth| Edit::member(nth.to_le_bytes().to_vec()));
@@ -441,7 +449,7 @@ mod tests {
         let two = [Element::field(&b"1"[..], &zeros[..]), Element::field(&b"2"[..], &zeros[..])];
         let new_collection = Mutation::create(ValueKind::Hash, None, two.to_vec());
         let refused = entry.apply(&new_collection, dot(1_000, 1), NOW);
-        assert_eq!(refused, Err(ApplyError::CollectionTooLarge));
+        assert_eq!(refused, Err(ApplyError::RecordTooLarge));
         assert!(entry == before);
     }
 

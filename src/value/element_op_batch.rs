@@ -26,7 +26,7 @@ const ELEMENT_OVERHEAD_MAX: usize = 1 << 10;
 
 /// Limit on the bytes a batch adds. Long values gain nothing here, and their records would all be
 /// in memory at once.
-const ADDED_SIZE_MAX: usize = 128 << 10;
+pub const ADDED_SIZE_MAX: usize = 128 << 10;
 
 /// The writer of a batch of element operations, and the records it has produced.
 #[derive(Debug)]

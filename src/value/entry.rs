@@ -46,6 +46,7 @@ use super::register::{
     CounterBase, HasDot, Increment, PackedBuf, Register, Sibling, decode_dot, encode_dot,
     merge_dots,
 };
+use super::string_patch::PATCHED_SIZE_MIN;
 use super::view::{KeyView, ValueKind, ViewValue};
 
 const KINDS: [ValueKind; 5] =
@@ -346,7 +347,9 @@ impl Entry {
     /// Whether the entry is kept decoded in memory: encoding it on every change would cost too
     /// much, or forget the order of the writes that wait for an earlier one.
     pub fn is_large(&self) -> bool {
-        self.has_large_collection() || self.context.has_out_of_order_writes()
+        self.has_large_collection()
+            || self.context.has_out_of_order_writes()
+            || self.string.size() > PATCHED_SIZE_MIN
     }
 
     /// Whether a collection exceeds the limits of a small one.
@@ -362,15 +365,15 @@ impl Entry {
         self.sizes().0
     }
 
-    /// Returns the digest of the elements with [`Entry::size`], and [`Entry::memory`].
-    pub fn measure(&self, seed: HashSeed, key_hash: u64) -> ((Digest, usize), usize) {
-        let (size, memory) = self.sizes();
-        ((self.elements_digest(seed, key_hash), size), memory)
+    /// Returns the digest of the elements with [`Entry::size`], and [`Entry::sizes`].
+    pub fn measure(&self, seed: HashSeed, key_hash: u64) -> ((Digest, usize), (usize, usize)) {
+        let sizes = self.sizes();
+        ((self.elements_digest(seed, key_hash), sizes.0), sizes)
     }
 
     /// [`Entry::size`] and [`Entry::memory`] in one pass.
     #[inline]
-    fn sizes(&self) -> (usize, usize) {
+    pub fn sizes(&self) -> (usize, usize) {
         let (vector, cloud) = (self.context.vector(), self.context.cloud());
         let string = self.string.memory();
         let size = 18 * (vector.len() + cloud.len()) + 22 * self.meta.len() + self.string.size();

@@ -167,13 +167,17 @@ impl Entry {
     /// history, its context is cleared too. Returns whether anything changed.
     pub fn drop_flushed(&mut self, seen: &CausalContext) -> bool {
         let mut cleared = ExpiredData::default();
-        self.retain_dots(|dot| !seen.contains(dot), &mut cleared);
+        let is_covered = self.is_live() && seen.descends(&self.context);
+        match is_covered {
+            true => self.clear(),
+            false => self.retain_dots(|dot| !seen.contains(dot), &mut cleared),
+        }
         let is_fully_flushed =
             !self.is_live() && !self.context.is_empty() && seen.descends(&self.context);
         if is_fully_flushed {
             self.context = CausalContext::new();
         }
-        is_fully_flushed || !cleared.dots.is_empty()
+        is_covered || is_fully_flushed || !cleared.dots.is_empty()
     }
 
     /// Whether part of the entry may expire without the rest.

@@ -104,6 +104,8 @@ impl Record<'_> {
             Record::FullState(whole) => whole.has_live_dot(|dot| seen.contains(dot)),
             Record::Delta(fragment) => fragment.entry().has_live_dot(|dot| seen.contains(dot)),
             Record::RangeDelta(part) => part.entry().has_live_dot(|dot| seen.contains(dot)),
+            Record::Patch(patch) => seen.contains(patch.dot),
+            Record::RangeRemoval(_) => false,
         }
     }
 
@@ -116,6 +118,8 @@ impl Record<'_> {
             Record::FullState(whole) => whole.context(),
             Record::Delta(fragment) => fragment.entry().context(),
             Record::RangeDelta(part) => part.entry().context(),
+            Record::Patch(patch) => &patch.context,
+            Record::RangeRemoval(removal) => return is_match(removal.dot),
         };
         context.vector().iter().chain(context.cloud()).any(|mark| is_match(mark.dot))
     }
@@ -142,6 +146,9 @@ impl Record<'_> {
             Record::FullState(whole) => has_unknown(whole),
             Record::Delta(fragment) => has_unknown(fragment.entry()),
             Record::RangeDelta(part) => has_unknown(part.entry()),
+            // Their only live data is that of their own write.
+            Record::Patch(patch) => patch.dot.hlc <= watermark,
+            Record::RangeRemoval(_) => false,
         };
         entry.context.set_gc_watermark(watermark);
         let mut is_full_state = false;

@@ -20,11 +20,16 @@ mod fragment_builder;
 pub mod gc;
 pub mod mutation;
 pub mod number;
+pub mod paging;
 pub mod plain_string;
 pub mod range_delta;
+pub mod range_removal;
 pub mod record;
 pub mod register;
 mod single_edit;
+pub mod state_part;
+mod stepwise_merge;
+pub mod string_patch;
 pub mod view;
 
 #[cfg(test)]

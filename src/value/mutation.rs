@@ -10,7 +10,8 @@ use crate::causality::context::CausalContext;
 use super::collection::Collection;
 use super::collection_view::CollectionView;
 use super::element::Element;
-use super::view::ValueKind;
+use super::string_patch::{PATCHED_SIZE_MIN, StringEdit};
+use super::view::{KeyView, ValueKind, ViewValue, WrongType};
 
 /// What a write does to the key's TTL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,7 +37,7 @@ pub enum Amount {
 /// A mutation of one key.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Mutation<'a> {
-    /// Replaces the key's value with this string (SET and related commands, APPEND, SETRANGE, …).
+    /// Replaces the key's value with this string (SET and related commands).
     /// Removes everything that the coordinator has seen of the key.
     Put {
         /// The whole new string.
@@ -44,6 +45,8 @@ pub enum Mutation<'a> {
         /// Its TTL.
         expire: Expire,
     },
+    /// Changes some bytes of the visible string, and keeps its TTL. Otherwise the same as a `Put`.
+    Patch(Box<StringEdit<'a>>),
     /// Deletes the key (DEL and related commands). Writes that the coordinator has not seen
     /// survive.
     Delete,
@@ -145,7 +148,7 @@ pub enum Edit<'a> {
         /// The new value.
         value: Cow<'a, [u8]>,
     },
-    /// Removes a range of list elements.
+    /// Removes a range of a list or a sorted set.
     RemoveRange {
         /// Zero-based index of the first one.
         index: usize,
@@ -229,6 +232,23 @@ impl PrebuiltCollection {
 }
 
 impl<'a> Mutation<'a> {
+    /// Applies `edit` to the string in `view`, or to an empty one.
+    pub fn edit_string(
+        view: Option<&KeyView<'_>>,
+        edit: StringEdit<'a>,
+    ) -> Result<Mutation<'a>, WrongType> {
+        let (value, expire) = match view {
+            Some(KeyView { value: ViewValue::Stored(old), .. })
+                if old.len() >= PATCHED_SIZE_MIN =>
+            {
+                return Ok(Mutation::Patch(Box::new(edit)));
+            }
+            Some(view) => (edit.applied_to(&view.string()?), Expire::Keep),
+            None => (edit.applied_to(&[]), Expire::Clear),
+        };
+        Ok(Mutation::Put { value: value.into(), expire })
+    }
+
     /// Replaces the key's value with the elements of `view`.
     pub fn copy(expire_at: Option<UnixMs>, fields: &CollectionView<'_>) -> Mutation<'a> {
         match fields.copy_without_dots() {

@@ -201,6 +201,11 @@ impl Entry {
         })
     }
 
+    /// Whether the elements of a type in these ranges have more than about `size` bytes.
+    pub fn exceeds_in(&self, kind: ValueKind, ranges: &[RangeInclusive<u64>], size: usize) -> bool {
+        self.collection(kind).is_some_and(|all| all.size() > size && all.exceeds_in(ranges, size))
+    }
+
     /// Builds the delta for some ascending ranges. `known` is this entry's context from before its
     /// first range was compared, `base` the receiver's.
     pub fn range_delta(

@@ -12,11 +12,16 @@
 //! │ 4      │ …            │ compact delta  a fragment of one element                     │
 //! │ 5      │ …            │ range delta    ranges of a large collection                  │
 //! │ 6      │ first key    │ transaction    its records, each varint-prefixed             │
+//! │ 7      │ …            │ state part     a part of a very large entry                  │
+//! │ 8      │ …            │ string patch   changed bytes of a long string                │
+//! │ 9      │ …            │ range removal  ranges of a list or a sorted set              │
 //! └────────┴──────────────┴──────────────────────────────────────────────────────────────┘
 //!   f, plain only:  16 it expires · 32 the value is one LZ4 block
 //! ```
 //!
-//! For the bodies, see `Entry`, `Fragment`, `Short` and `RangeDelta`.
+//! For the bodies, see `Entry`, `Fragment`, `CompactDelta`, `RangeDelta`, `StatePart`,
+//! `StringPatch` and `RangeRemoval`. The last two are *dependent*: they can only be merged into an
+//! entry that has the data which they change.
 //!
 //! Integers are little-endian. A record fills its frame: trailing bytes are rejected. The frame
 //! provides length and checksum. Transaction records appear only on the wire; in the WAL a
@@ -35,7 +40,9 @@ use super::entry::Entry;
 use super::fragment::Fragment;
 use super::plain_string::PlainString;
 use super::range_delta::RangeDelta;
+use super::range_removal::RangeRemoval;
 use super::register::{decode_dot, decode_packed, encode_dot};
+use super::string_patch::StringPatch;
 
 const PLAIN: u8 = 1;
 const FULL_STATE: u8 = 2;
@@ -43,6 +50,9 @@ const DELTA: u8 = 3;
 const COMPACT_DELTA: u8 = 4;
 const RANGE_DELTA: u8 = 5;
 const TXN: u8 = 6;
+pub(super) const STATE_PART: u8 = 7;
+pub(super) const STRING_PATCH: u8 = 8;
+pub(super) const RANGE_REMOVAL: u8 = 9;
 const EXPIRES: u8 = 16;
 const LZ4: u8 = 32;
 
@@ -60,6 +70,10 @@ pub enum Record<'a> {
     Delta(Fragment),
     /// Some ranges of a large collection.
     RangeDelta(Box<RangeDelta>),
+    /// A write to some bytes of a long string.
+    Patch(StringPatch<'a>),
+    /// A write that removes ranges of a list or a sorted set.
+    RangeRemoval(RangeRemoval),
 }
 
 impl Record<'_> {
@@ -70,6 +84,21 @@ impl Record<'_> {
             Record::FullState(entry) => entry.verify(),
             Record::Delta(fragment) => fragment.verify(),
             Record::RangeDelta(part) => part.verify(),
+            Record::Patch(_) | Record::RangeRemoval(_) => true,
+        }
+    }
+
+    /// Whether the record carries a key's full state.
+    pub const fn is_state(&self) -> bool {
+        matches!(self, Record::Plain(_) | Record::FullState(_))
+    }
+
+    /// Whether this is a dependent record that `entry` lacks, although it has been merged.
+    pub fn is_missing_from(&self, entry: &Entry) -> bool {
+        match self {
+            Record::Patch(patch) => !entry.context().contains(patch.dot),
+            Record::RangeRemoval(removal) => !entry.context().contains(removal.dot),
+            _ => false,
         }
     }
 
@@ -90,6 +119,8 @@ impl Record<'_> {
             Record::FullState(entry) => entry.hlc_max(),
             Record::Delta(fragment) => fragment.hlc_max(),
             Record::RangeDelta(part) => part.hlc_max(),
+            Record::Patch(patch) => patch.context.hlc_max(),
+            Record::RangeRemoval(removal) => removal.dot.hlc,
         }
     }
 
@@ -98,7 +129,7 @@ impl Record<'_> {
         match self {
             Record::Plain(plain) => plain.state_digest(seed, key_hash),
             Record::FullState(entry) => entry.state_digest(seed, key_hash),
-            Record::Delta(_) | Record::RangeDelta(_) => Digest::NONE,
+            _ => Digest::NONE,
         }
     }
 
@@ -107,7 +138,7 @@ impl Record<'_> {
         let context = match self {
             Record::Plain(plain) => Entry::from_plain(plain).context().clone(),
             Record::FullState(entry) => entry.context().clone(),
-            Record::Delta(_) | Record::RangeDelta(_) => return EntrySummary::absent(),
+            _ => return EntrySummary::absent(),
         };
         EntrySummary { digest: self.state_digest(seed, key_hash), context }
     }
@@ -144,6 +175,8 @@ impl Record<'_> {
                     entry.prune_losers_among(part.entry());
                 }
             }
+            Record::Patch(patch) => entry.merge_patch(patch),
+            Record::RangeRemoval(removal) => entry.merge_range_removal(removal),
         }
         false
     }
@@ -171,6 +204,11 @@ pub fn encode_full_state(out: &mut impl WireWrite, key: &[u8], entry: &Entry) {
     if let Some(plain) = entry.as_plain() {
         return encode_plain(out, key, &plain);
     }
+    encode_entry(out, key, entry);
+}
+
+/// Appends the record of a full entry, never as a plain string.
+pub fn encode_entry(out: &mut impl WireWrite, key: &[u8], entry: &Entry) {
     out.put_u8(FULL_STATE);
     out.put_bytes(key);
     entry.encode(out);
@@ -257,6 +295,17 @@ pub fn is_txn(bytes: &[u8]) -> bool {
     bytes.first() == Some(&TXN)
 }
 
+/// Whether `bytes` is a dependent record.
+pub fn is_dependent(bytes: &[u8]) -> bool {
+    matches!(bytes.first(), Some(&(STRING_PATCH | RANGE_REMOVAL)))
+}
+
+/// The dependent records in `bytes`, which is one record or a transaction.
+pub fn dependent_records(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let records = decode_txn(bytes).and_then(Result::ok).unwrap_or_default();
+    records.into_iter().chain([bytes]).filter(|record| is_dependent(record))
+}
+
 /// Whether `bytes` is the record of a plain string.
 fn is_plain(bytes: &[u8]) -> bool {
     bytes.first().is_some_and(|tag| tag & !(EXPIRES | LZ4) == PLAIN)
@@ -318,6 +367,8 @@ pub fn decode_with_seed(bytes: &[u8], seed: HashSeed) -> Result<(&[u8], Record<'
         DELTA => Record::Delta(Fragment::decode(cursor.rest(), seed)?),
         RANGE_DELTA => Record::RangeDelta(Box::new(RangeDelta::decode(cursor.rest(), seed)?)),
         COMPACT_DELTA => Record::Delta(CompactDelta::decode(cursor.rest())?.into_fragment()),
+        STRING_PATCH => Record::Patch(StringPatch::decode(cursor.rest())?),
+        RANGE_REMOVAL => Record::RangeRemoval(RangeRemoval::decode(cursor.rest())?),
         _ if tag & !(EXPIRES | LZ4) == PLAIN => Record::Plain(read_plain(cursor, tag)?),
         _ => return Err(WireError::Malformed("record tag")),
     };

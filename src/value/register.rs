@@ -72,6 +72,16 @@ impl PackedBuf {
         PackedBuf { raw_len: packed.raw_len, lz4: packed.lz4, bytes }
     }
 
+    /// The string after `edit`, uncompressed. It is edited in place if no clone shares it.
+    pub(super) fn edited(self, edit: impl FnOnce(&mut Vec<u8>)) -> PackedBuf {
+        let mut string = match self.lz4 {
+            true => self.as_packed().unpack().expect("stored LZ4 blocks are valid").into_owned(),
+            false => Vec::from(self.bytes),
+        };
+        edit(&mut string);
+        PackedBuf { raw_len: string.len() as u32, lz4: false, bytes: string.into() }
+    }
+
     /// Borrows the bytes.
     pub fn as_packed(&self) -> PackedBytes<'_> {
         PackedBytes { raw_len: self.raw_len, lz4: self.lz4, bytes: &self.bytes }
@@ -375,6 +385,15 @@ impl Register {
             filtered.siblings.push(sibling);
         }
         filtered
+    }
+
+    /// Removes the sibling of the write `dot`, if that set a value, and returns the value.
+    pub(super) fn take_value(&mut self, dot: Dot) -> Option<PackedBuf> {
+        let is_it = |sibling: &Sibling| sibling.dot == dot && sibling.base != CounterBase::Zero;
+        match self.siblings.remove(self.siblings.iter().position(is_it)?).base {
+            CounterBase::Value(value) => Some(value),
+            CounterBase::Zero => None,
+        }
     }
 
     /// Adds a sibling.

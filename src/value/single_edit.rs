@@ -17,6 +17,7 @@ use super::compressed::pack;
 use super::entry::Entry;
 use super::fragment_builder::FragmentDots;
 use super::mutation::{Edit, EditBatch};
+use super::view::ValueKind;
 
 impl Entry {
     /// Applies `edits` on a replica if it is one simple edit of an existing collection without
@@ -59,7 +60,9 @@ impl Entry {
                 (name, Some((value, None)))
             }
             Edit::RemoveRange { index, count: 1 }
-                if collection.len() > 1 && (*index == 0 || *index == collection.len() - 1) =>
+                if kind == ValueKind::List
+                    && collection.len() > 1
+                    && (*index == 0 || *index == collection.len() - 1) =>
             {
                 let name = collection.pop(*index == 0, |dot| replaced.push(dot));
                 (name, None)

@@ -11,8 +11,9 @@ pub mod specs;
 #[cfg(test)]
 mod tests;
 
+use crate::base::limits::WHOLE_COLLECTION_SIZE_MAX;
 use crate::value::mutation::{Expire, Mutation};
-use crate::value::view::{KeyView, ValueKind, WrongType};
+use crate::value::view::{KeyView, ValueKind};
 
 use super::spec::CommandContext;
 use super::spec::error::{CommandError, reply_or_error};
@@ -49,15 +50,22 @@ pub fn type_of(call: &mut CommandContext<'_, '_>) {
     call.reply.simple(name);
 }
 
+const TOO_LARGE_TO_COPY: &str = "ERR the collection would be larger than 640 MB, nothing was done";
+const _: () = assert!(WHOLE_COLLECTION_SIZE_MAX == 640 << 20, "as in the error");
+
 /// Builds the mutation that copies `view`, the value of `key`, and its TTL to another key. Of
 /// several siblings only the visible one is copied, except that HyperLogLog siblings are merged.
 fn copy_mutation<'a>(
     call: &CommandContext<'_, '_>,
     key: &[u8],
     view: &KeyView<'_>,
-) -> Result<Mutation<'a>, WrongType> {
+) -> Result<Mutation<'a>, CommandError<'a>> {
     if view.kind != ValueKind::String {
-        return Ok(Mutation::copy(view.expire_at, &*view.collection(view.kind)?));
+        let elements = view.collection(view.kind)?;
+        if elements.stored_size() > WHOLE_COLLECTION_SIZE_MAX {
+            return Err(CommandError::Custom(TOO_LARGE_TO_COPY));
+        }
+        return Ok(Mutation::copy(view.expire_at, &elements));
     }
     let value = merged_string(call.views, key, call.now, view)?.into_owned().into();
     let expire = view.expire_at.map_or(Expire::Clear, Expire::At);

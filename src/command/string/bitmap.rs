@@ -21,6 +21,7 @@ use crate::command::spec::event::{DEL, KeyEvent, KeyEvents};
 use crate::command::spec::parse::{is_keyword, parse_i64};
 use crate::value::mutation::{Expire, Mutation};
 use crate::value::number::parse_strict_integer;
+use crate::value::string_patch::StringEdit;
 use crate::value::view::KeyView;
 
 use super::SET;
@@ -100,15 +101,14 @@ pub fn setbit(call: &mut CommandContext<'_, '_>) {
             _ => return Err(BitmapError::Bit.into()),
         };
         let view = call.views.view(key);
-        let (string, expire) = current_string(view.as_ref())?;
+        let string = current_string(view.as_ref())?;
         let (at, mask) = ((position >> 3) as usize, 0x80 >> (position & 7));
         let was = bit_at(&string, position);
         if was != on || at >= string.len() {
-            let mut value = Vec::with_capacity(string.len().max(at + 1));
-            value.extend_from_slice(&string);
-            value.resize(string.len().max(at + 1), 0);
-            value[at] = if on { value[at] | mask } else { value[at] & !mask };
-            call.mutations.push((key, Mutation::Put { value: Cow::Owned(value), expire }, SETBIT));
+            let old = string.get(at).copied().unwrap_or(0);
+            let new = if on { old | mask } else { old & !mask };
+            let edit = StringEdit::at(string.len(), at, vec![new].into());
+            call.mutations.push((key, Mutation::edit_string(view.as_ref(), edit)?, SETBIT));
         }
         call.reply.integer(i64::from(was));
         Ok(())
@@ -120,7 +120,7 @@ pub fn getbit(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let position = parse_offset(call.args[2])?;
         let view = call.views.view(call.args[1]);
-        let (string, _) = current_string(view.as_ref())?;
+        let string = current_string(view.as_ref())?;
         call.reply.integer(i64::from(bit_at(&string, position)));
         Ok(())
     });
@@ -207,7 +207,7 @@ pub fn bitcount(call: &mut CommandContext<'_, '_>) {
             _ => return Err(CommandError::Syntax),
         };
         let view = call.views.view(call.args[1]);
-        let (string, _) = current_string(view.as_ref())?;
+        let string = current_string(view.as_ref())?;
         // Checked before clamping, as in Redis. It matters if both ends precede the string.
         let backward = span.start < 0 && span.end.is_some_and(|end| end < 0 && span.start > end);
         let bits = if backward { 0..0 } else { span.bits(string.len()) };
@@ -237,7 +237,7 @@ pub fn bitpos(call: &mut CommandContext<'_, '_>) {
             _ => return Err(CommandError::Syntax),
         };
         let view = call.views.view(call.args[1]);
-        let (string, _) = current_string(view.as_ref())?;
+        let string = current_string(view.as_ref())?;
         let bits = span.bits(string.len());
         let found = match find_bit(&string, bits.clone(), wanted) {
             Some(position) => position as i64,
@@ -280,7 +280,7 @@ pub fn bitop(call: &mut CommandContext<'_, '_>) {
             sources.iter().map(|source| call.read(source)).collect();
         let mut strings = Vec::with_capacity(views.len());
         for view in &views {
-            strings.push(current_string(view.as_ref())?.0);
+            strings.push(current_string(view.as_ref())?);
         }
         let len = strings.iter().map(|string| string.len()).max().unwrap_or(0);
         let mut result = strings[0].to_vec();

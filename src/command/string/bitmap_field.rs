@@ -8,7 +8,9 @@
 //! A field of `n` bits at `#k` starts at bit `n * k`. The most recent OVERFLOW argument determines
 //! what happens to a value that does not fit.
 
-use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use smallvec::SmallVec;
 
 use crate::base::limits::VALUE_SIZE_MAX;
 use crate::command::spec::CommandContext;
@@ -16,6 +18,7 @@ use crate::command::spec::error::{CommandError, reply_or_error};
 use crate::command::spec::parse::{is_keyword, parse_i64};
 use crate::value::mutation::Mutation;
 use crate::value::number::parse_strict_integer;
+use crate::value::string_patch::StringEdit;
 
 use super::bitmap::{BitmapError, SETBIT, checked_offset, parse_offset};
 use super::range::current_string;
@@ -157,10 +160,13 @@ impl BitfieldOp {
         self.field_type.byte_span(self.bit_offset).1 + 1
     }
 
-    /// Executes the operation, sets `changed` if it modified the string, and returns the value for
-    /// the reply.
-    fn run(&self, string: &mut Cow<'_, [u8]>, changed: &mut bool) -> Option<i128> {
-        let old = self.field_type.read(string, self.bit_offset);
+    /// Executes the operation on `string` with the bytes in `changed` replaced, adds those that it
+    /// changes, and returns the value for the reply.
+    fn run(&self, string: &[u8], changed: &mut BTreeMap<usize, u8>) -> Option<i128> {
+        let (first, last, _) = self.field_type.byte_span(self.bit_offset);
+        let byte = |at: usize| changed.get(&at).or(string.get(at)).copied().unwrap_or(0);
+        let mut bytes: SmallVec<[u8; 9]> = (first..=last).map(byte).collect();
+        let old = self.field_type.read(&bytes, self.bit_offset % 8);
         let (wanted, overflow) = match self.action {
             BitfieldAction::Get => return Some(old),
             // An unsigned field takes the argument's bit pattern, so -1 is the largest value.
@@ -172,8 +178,8 @@ impl BitfieldOp {
         };
         let new = overflow.fit(self.field_type, wanted)?;
         if new != old {
-            self.field_type.write(string.to_mut(), self.bit_offset, new);
-            *changed = true;
+            self.field_type.write(&mut bytes, self.bit_offset % 8, new);
+            changed.extend((first..).zip(bytes));
         }
         Some(if matches!(self.action, BitfieldAction::Set(..)) { old } else { new })
     }
@@ -228,25 +234,23 @@ pub fn bitfield(call: &mut CommandContext<'_, '_>) {
         let len =
             ops.iter().filter(|op| op.is_write()).map(BitfieldOp::required_len).max().unwrap_or(0);
         let view = call.views.view(key);
-        let (mut string, expire) = current_string(view.as_ref())?;
+        let string = current_string(view.as_ref())?;
         if len > VALUE_SIZE_MAX {
             return Err(CommandError::TooLong);
         }
-        let mut changed = len > string.len();
-        if changed {
-            string.to_mut().resize(len, 0);
-        }
+        let mut changed = BTreeMap::new();
         call.reply.array(ops.len());
         for op in &ops {
-            match op.run(&mut string, &mut changed) {
+            match op.run(&string, &mut changed) {
                 // Every field value fits in 64 bits.
                 Some(number) => call.reply.integer(number as i64),
                 None => call.reply.null(),
             }
         }
-        if changed {
-            let value = Cow::Owned(string.into_owned());
-            call.mutations.push((key, Mutation::Put { value, expire }, SETBIT));
+        if len > string.len() || !changed.is_empty() {
+            let pieces = changed.into_iter().map(|(at, byte)| (at, vec![byte].into())).collect();
+            let edit = StringEdit { len: len.max(string.len()), pieces };
+            call.mutations.push((key, Mutation::edit_string(view.as_ref(), edit)?, SETBIT));
         }
         Ok(())
     });
@@ -260,7 +264,7 @@ pub fn bitfield_ro(call: &mut CommandContext<'_, '_>) {
             return Err(BitmapError::ReadOnly.into());
         }
         let view = call.views.view(call.args[1]);
-        let (string, _) = current_string(view.as_ref())?;
+        let string = current_string(view.as_ref())?;
         call.reply.array(ops.len());
         for op in &ops {
             call.reply.integer(op.field_type.read(&string, op.bit_offset) as i64);

@@ -20,6 +20,7 @@ use crate::command::spec::CommandContext;
 use crate::command::spec::error::{CommandError, reply_or_error};
 use crate::command::spec::event::{KeyEvent, KeyEvents, MISS, NO_EVENTS};
 use crate::value::mutation::{Expire, Mutation};
+use crate::value::string_patch::{PATCHED_SIZE_MIN, StringEdit};
 use crate::value::view::{KeyReader, KeyView, ValueKind, ViewValue, WrongType};
 
 use super::hyperloglog_sketch::{HllRegisters, HllSketch, RegisterUpdate, SketchEncoding};
@@ -76,6 +77,16 @@ impl<'v> SketchSiblings<'v> {
         if dense { SketchEncoding::Dense } else { SketchEncoding::Sparse }
     }
 
+    /// The mutation that replaces the siblings by the sketch `new`.
+    fn replacement<'a>(&self, new: Vec<u8>) -> Mutation<'a> {
+        match &self.0[..] {
+            [old] if old.len() == new.len() && old.len() >= PATCHED_SIZE_MIN => {
+                Mutation::Patch(Box::new(StringEdit::between(old, &new)))
+            }
+            _ => Mutation::Put { value: Cow::Owned(new), expire: Expire::Keep },
+        }
+    }
+
     fn merge_into(&self, registers: &mut HllRegisters) {
         self.sketches().for_each(|sketch| registers.merge(&sketch));
     }
@@ -122,14 +133,10 @@ pub fn pfadd(call: &mut CommandContext<'_, '_>) {
             }
         };
         let events = if raised { PFADD } else { NO_EVENTS };
-        call.mutations.extend(value.map(|value| (key, put(value), events)));
+        call.mutations.extend(value.map(|value| (key, siblings.replacement(value), events)));
         call.reply.integer(i64::from(raised));
         Ok(())
     });
-}
-
-fn put<'a>(value: Vec<u8>) -> Mutation<'a> {
-    Mutation::Put { value: Cow::Owned(value), expire: Expire::Keep }
 }
 
 /// `PFCOUNT key [key …]`: estimates the cardinality of the union. It never writes, so the estimate
@@ -171,7 +178,7 @@ pub fn pfmerge(call: &mut CommandContext<'_, '_>) {
             }
         }
         if before.as_ref() != Some(&registers) {
-            call.mutations.push((target, put(registers.encode(encoding)), PFADD));
+            call.mutations.push((target, siblings.replacement(registers.encode(encoding)), PFADD));
         } else {
             call.events.push((target, PFADD));
         }

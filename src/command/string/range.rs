@@ -8,19 +8,17 @@ use crate::command::spec::error::{CommandError, reply_or_error};
 use crate::command::spec::event::{KeyEvent, KeyEvents};
 use crate::command::spec::parse::{grown_len, parse_i64};
 use crate::value::mutation::{Expire, Mutation};
+use crate::value::string_patch::StringEdit;
 use crate::value::view::KeyView;
 
 const APPEND: KeyEvents = &[KeyEvent::new(EventClass::String, "append")];
 const SETRANGE: KeyEvents = &[KeyEvent::new(EventClass::String, "setrange")];
 
-/// The string to modify (empty if the key does not exist), and the TTL action for writing it back.
+/// The string to modify; empty if the key does not exist.
 pub(super) fn current_string<'v, 'a>(
     view: Option<&'v KeyView<'_>>,
-) -> Result<(Cow<'v, [u8]>, Expire), CommandError<'a>> {
-    Ok(match view {
-        Some(view) => (view.string()?, Expire::Keep),
-        None => (Cow::Borrowed(&[]), Expire::Clear),
-    })
+) -> Result<Cow<'v, [u8]>, CommandError<'a>> {
+    Ok(view.map_or(Ok(Cow::default()), KeyView::string)?)
 }
 
 /// The string's length without decompressing it; 0 if the key does not exist.
@@ -33,17 +31,13 @@ pub fn append(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let (key, suffix) = (call.args[1], call.args[2]);
         let view = call.views.view(key);
-        let len = grown_len(string_len(view.as_ref())?, suffix.len())?;
-        let (string, expire) = current_string(view.as_ref())?;
-        let value = if string.is_empty() {
-            Cow::Borrowed(suffix)
-        } else {
-            let mut whole = Vec::with_capacity(len);
-            whole.extend_from_slice(&string);
-            whole.extend_from_slice(suffix);
-            Cow::Owned(whole)
+        let old_len = string_len(view.as_ref())?;
+        let len = grown_len(old_len, suffix.len())?;
+        let change = match view {
+            None => Mutation::Put { value: suffix.into(), expire: Expire::Clear },
+            _ => Mutation::edit_string(view.as_ref(), StringEdit::at(len, old_len, suffix.into()))?,
         };
-        call.mutations.push((key, Mutation::Put { value, expire }, APPEND));
+        call.mutations.push((key, change, APPEND));
         call.reply.integer(len as i64);
         Ok(())
     });
@@ -95,14 +89,11 @@ pub fn setrange(call: &mut CommandContext<'_, '_>) {
             call.reply.integer(string_len(view.as_ref())? as i64);
             return Ok(());
         }
-        let (string, expire) = current_string(view.as_ref())?;
-        let end = grown_len(offset, piece.len())?;
-        let mut whole = Vec::with_capacity(end.max(string.len()));
-        whole.extend_from_slice(&string);
-        whole.resize(end.max(string.len()), 0);
-        whole[offset..end].copy_from_slice(piece);
-        call.reply.integer(whole.len() as i64);
-        call.mutations.push((key, Mutation::Put { value: Cow::Owned(whole), expire }, SETRANGE));
+        let old_len = string_len(view.as_ref())?;
+        grown_len(offset, piece.len())?;
+        let edit = StringEdit::at(old_len, offset, piece.into());
+        call.reply.integer(edit.len as i64);
+        call.mutations.push((key, Mutation::edit_string(view.as_ref(), edit)?, SETRANGE));
         Ok(())
     });
 }

@@ -182,6 +182,9 @@ impl ModelValue {
             }
             Edit::SetAt { index, value } => all[*index] = Element::item(value.to_vec()),
             Edit::RemoveRange { index, count } => {
+                if zset {
+                    all.sort_by(crate::value::collection_view::compare_by_score);
+                }
                 all.drain(*index..index + count);
             }
         }
@@ -318,6 +321,9 @@ impl Model {
                     ..ModelValue::new(ValueKind::String)
                 };
                 self.keys.insert(key.to_vec(), stored);
+            }
+            Mutation::Patch(edit) => {
+                edit.apply_to(&mut self.keys.get_mut(key).expect("a patch has a base").value);
             }
             Mutation::Delete => {
                 self.keys.remove(key);

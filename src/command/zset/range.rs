@@ -15,6 +15,7 @@ use crate::command::spec::parse::{is_keyword, parse_i64};
 use crate::value::collection_view::CollectionView;
 use crate::value::element::Element;
 use crate::value::mutation::{Edit, Mutation};
+use crate::value::range_removal::REMOVED_MIN;
 use crate::value::view::ValueKind;
 
 use super::reply_members;
@@ -263,6 +264,10 @@ pub(super) fn removal<'a>(
     }
     if ranks.len() == fields.len() {
         return Some(Mutation::Delete);
+    }
+    if ranks.len() >= REMOVED_MIN {
+        let range = Edit::RemoveRange { index: ranks.start, count: ranks.len() };
+        return Some(Mutation::edit_one(ValueKind::Zset, range));
     }
     let names = fields.range(ranks).map(|member| Edit::remove(member.name.into_owned()));
     Some(Mutation::edit(ValueKind::Zset, names))

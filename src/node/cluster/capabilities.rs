@@ -23,6 +23,8 @@ pub(in crate::node) enum Capability {
     Handover = 7,
     /// Groups of level `linear`.
     Linear = 8,
+    /// Dependent records, requests for their entries, and states in parts.
+    PartialValues = 9,
 }
 
 /// A set of up to 64 capabilities. Bits that this release does not know have no effect.
@@ -41,6 +43,7 @@ impl Capabilities {
         Capability::PubSub,
         Capability::Handover,
         Capability::Linear,
+        Capability::PartialValues,
     ]);
 
     /// What is assumed of a peer until its first handshake.

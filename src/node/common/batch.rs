@@ -14,7 +14,7 @@ use smallvec::SmallVec;
 use crate::base::hash::Digest;
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::limits::{
-    COLLECTION_SIZE_MAX, FORWARD_SIZE_MAX, KEY_SIZE_MAX, PEER_FRAME_SIZE_MAX,
+    FORWARD_SIZE_MAX, KEY_SIZE_MAX, PEER_FRAME_SIZE_MAX, WHOLE_COLLECTION_SIZE_MAX,
 };
 use crate::base::time::{MonotonicMs, UnixMs};
 use crate::coordinator::blocked_queue::WaiterId;
@@ -225,7 +225,7 @@ pub(in crate::node) struct ReadyOperation {
 /// still fits together with its command's other changes.
 const COMBINED_SIZE_MAX: usize = PEER_FRAME_SIZE_MAX - (1 << 20);
 
-const _: () = assert!(COLLECTION_SIZE_MAX + 4 * KEY_SIZE_MAX < COMBINED_SIZE_MAX);
+const _: () = assert!(WHOLE_COLLECTION_SIZE_MAX + 4 * KEY_SIZE_MAX < COMBINED_SIZE_MAX);
 
 /// The clock, buffers and pending output of the requests that a task handles together.
 #[derive(Debug)]

@@ -157,12 +157,13 @@ impl Engine {
     ) -> std::io::Result<bool> {
         let is_stored = self.run_loading_blocking(batch, |batch| {
             self.store.read(vnode, batch.now, |keys| {
-                let is_stored = keys.record(key, out);
+                let is_stored = keys.fits_record(key).then(|| keys.record(key, out));
                 let cold = keys.missing();
                 if cold.is_empty() { Ok(is_stored) } else { Err(cold) }
             })
         });
         self.require_commit(batch, vnode);
-        is_stored
+        // Only an exchange can send it.
+        is_stored?.ok_or_else(|| std::io::Error::other("the entry does not fit in one record"))
     }
 }

@@ -19,6 +19,7 @@ use tracing::{error, info, warn};
 
 use crate::anti_entropy::recovery::LossExtent;
 use crate::base::fsync::FsyncPolicy;
+use crate::base::id::VnodeId;
 use crate::node::common::clock;
 use crate::storage::compaction::snapshot::replace_snapshot;
 use crate::storage::compaction::{CompactionHandle, Compactor, compaction_loop};
@@ -39,6 +40,9 @@ const SCRIPT_WAIT: Duration = Duration::from_secs(1);
 
 /// Interval between checks for flushed keys to free.
 const FREE_EVERY: Duration = Duration::from_millis(50);
+
+/// Interval between checks for patched strings to compress.
+const COMPRESS_EVERY: Duration = Duration::from_secs(2);
 
 /// A smaller WAL is not compacted when idle.
 const SHRINK_SIZE_MIN: u64 = 256 << 10;
@@ -68,6 +72,7 @@ struct ReportedTotals {
     moved: AtomicU64,
     spilled: AtomicU64,
     loaded: AtomicU64,
+    page_reads: AtomicU64,
 }
 
 /// How much `total` has grown since it was last reported.
@@ -97,6 +102,25 @@ impl Engine {
             for store in groups.iter().map(|group| &group.store).chain([&self.store]) {
                 while store.free_batch() {
                     tokio::task::yield_now().await;
+                }
+            }
+        }
+    }
+
+    /// Compresses the patched strings that have rested, forever.
+    pub(in crate::node) async fn compress_strings_loop(&self) {
+        loop {
+            tokio::time::sleep(COMPRESS_EVERY).await;
+            let groups = self.attached();
+            for engine in groups.iter().map(|group| &**group).chain([self]) {
+                let store = &engine.store;
+                let vnodes = (0..store.vnode_count()).map(VnodeId);
+                let patched: Vec<_> =
+                    vnodes.filter(|&one| store.has_patched_strings(one)).collect();
+                if !patched.is_empty() && !engine.is_loading() {
+                    let compress =
+                        |&vnode: &VnodeId| store.compress_rested_strings(vnode, clock::now());
+                    tokio::task::block_in_place(|| patched.iter().for_each(compress));
                 }
             }
         }
@@ -215,6 +239,7 @@ impl Engine {
         self.metrics.log_bytes_moved.add(growth(&reported.moved, status.moved));
         self.metrics.cooled.add(growth(&reported.spilled, self.store.spilled_count()));
         self.metrics.warmed.add(growth(&reported.loaded, self.store.loaded_count()));
+        self.metrics.page_reads.add(growth(&reported.page_reads, self.store.page_stats().1));
         self.attached().iter().for_each(|group| group.update_maintenance_metrics());
         self.metrics.damaged_vnodes.set(self.vnodes_damaged() as u64);
     }
@@ -237,8 +262,8 @@ impl Engine {
     }
 
     /// Hard-links the current WAL into `dir`, from which a node can start. An earlier snapshot
-    /// there is replaced once the new one is complete, with what `add_groups` writes into it. Blocks
-    /// on the disk.
+    /// there is replaced once the new one is complete, with what `add_groups` writes into it.
+    /// Blocks on the disk.
     pub(in crate::node) fn take_snapshot(
         &self,
         dir: &Path,

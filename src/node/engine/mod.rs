@@ -57,6 +57,8 @@ pub struct MemoryStats {
     pub hot_keys: u64,
     /// Keys whose value is on disk only.
     pub cold_keys: u64,
+    /// Bytes of the chunks of large collections that are in the page file.
+    pub paged: u64,
 }
 
 /// Progress of WAL replay at startup.
@@ -203,6 +205,7 @@ impl Engine {
             all.tables += group.tables;
             all.hot_keys += group.hot_keys;
             all.cold_keys += group.cold_keys;
+            all.paged += group.paged;
         }
         all
     }
@@ -222,6 +225,7 @@ impl Engine {
             budget: self.budget.load(Ordering::Relaxed),
             hot_keys: stored - cold,
             cold_keys: cold,
+            paged: self.store.page_stats().0,
         }
     }
 

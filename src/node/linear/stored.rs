@@ -9,7 +9,8 @@ use crate::linear::rules::Rules;
 use crate::raft::log::LogIndex;
 use crate::storage::log::Log;
 use crate::storage::log::entries::EntryItem;
-use crate::storage::log::frame;
+use crate::storage::log::frame::{self, FrameKind};
+use crate::value::state_part::StatePart;
 
 /// A seal and its end.
 pub(super) type PlacedSeal = (Seal, LanePosition);
@@ -86,6 +87,9 @@ pub(super) fn read_entries(
     for start in [position].into_iter().chain(later) {
         let has_more = log.scan_entries(start, true, |item| {
             match item {
+                // Parts are copies, and would mix with those of the follower's own compaction.
+                EntryItem::Frame(FrameKind::State | FrameKind::Join, _, payload)
+                    if StatePart::is_one(payload) => {}
                 EntryItem::Frame(kind, vnode, payload) => {
                     frame::append(&mut frames, kind, vnode, |out| out.extend_from_slice(payload));
                 }

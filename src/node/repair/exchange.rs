@@ -63,6 +63,8 @@ const EXCHANGES_AT_ONCE: usize = 16;
 pub(in crate::node) struct ExchangeMailbox {
     messages: Mutex<VecDeque<(VnodeId, Message)>>,
     dry_runs: Mutex<VecDeque<(VnodeId, Arc<DivergenceCheck>)>>,
+    /// The ids and keys of the peer's requests for whole entries.
+    entry_requests: Mutex<VecDeque<(u64, Vec<u8>)>>,
     link_lost: AtomicBool,
     /// Whether the task has been spawned.
     has_task: AtomicBool,
@@ -79,6 +81,12 @@ impl ExchangeMailbox {
         self.wake.notify_one();
     }
 
+    /// Queues the peer's request for the entry of `key`.
+    pub(in crate::node) fn post_entry_request(&self, id: u64, key: &[u8]) {
+        self.entry_requests.lock().push_back((id, key.to_vec()));
+        self.wake.notify_one();
+    }
+
     /// Queues a dry-run comparison of `vnode`. The link may close before it finishes.
     pub(in crate::node) fn queue_dry_run(&self, vnode: VnodeId, dry_run: Arc<DivergenceCheck>) {
         self.dry_runs.lock().push_back((vnode, dry_run));
@@ -88,6 +96,7 @@ impl ExchangeMailbox {
     /// Signals that the link has closed, and drops the messages that came over it.
     pub(super) fn link_lost(&self) {
         self.messages.lock().clear();
+        self.entry_requests.lock().clear();
         self.link_lost.store(true, Ordering::Release);
         self.wake.notify_one();
     }
@@ -279,6 +288,18 @@ impl RepairService {
         self.record_activity(peer);
     }
 
+    /// Records a part of an entry of `vnode` that `peer` sent as part of an exchange.
+    pub(in crate::node) fn on_part_received(
+        &self,
+        peer: MemberIndex,
+        vnode: VnodeId,
+        bytes: usize,
+    ) {
+        self.metrics.exchange_bytes_received.add(bytes as u64);
+        self.record_activity(peer);
+        self.renew_exchange_lock(peer, vnode);
+    }
+
     /// Queues an exchange message from `peer`.
     pub(in crate::node) fn on_tree_message(&self, peer: MemberIndex, vnode: VnodeId, body: &[u8]) {
         self.metrics.exchange_bytes_received.add(body.len() as u64);
@@ -361,6 +382,15 @@ impl RepairService {
     /// Does one piece of due work on a link. Returns whether there was any.
     async fn step(self: &Arc<RepairService>, session: &mut ExchangeSession) -> bool {
         let mailbox = self.exchanges.mailbox(session.peer);
+        let request = mailbox.entry_requests.lock().pop_front();
+        if let Some((id, key)) = request {
+            // A request that came over a newer link waits for that link's session.
+            match session.link.is_closed() {
+                true => mailbox.entry_requests.lock().push_front((id, key)),
+                false => self.send_requested_entry(session, id, &key).await,
+            }
+            return true;
+        }
         let next_message = mailbox.messages.lock().pop_front();
         if let Some((vnode, message)) = next_message {
             let link = self.replication.outbox(session.peer);

@@ -7,8 +7,9 @@ pub(super) mod exchange;
 pub(super) mod expiry;
 pub mod gc_watermark;
 pub(super) mod handoff;
+pub(super) mod part_transfer;
 pub(super) mod peer_state;
-pub(super) mod range_sync;
+mod range_sync;
 pub(super) mod readiness;
 pub(super) mod transfer;
 

@@ -53,6 +53,7 @@ impl RepairService {
     ) {
         self.update_pending_sync(|pending, _| pending.on_link_up(self.cluster.routes.node(peer)));
         self.replication.begin_stream(peer, handshake, link);
+        self.replication.update_peer_formats(&self.engine);
         self.start_exchanges_with(peer);
         self.check_caught_up(peer);
     }
@@ -60,6 +61,7 @@ impl RepairService {
     /// Handles the loss of the link to `peer`.
     pub(in crate::node) fn end_stream(&self, peer: MemberIndex) {
         self.replication.end_stream(peer);
+        self.replication.update_peer_formats(&self.engine);
         let now = self.cluster.monotonic_now();
         self.update_pending_sync(|pending, _| {
             pending.on_link_lost(self.cluster.routes.node(peer), now)

@@ -29,6 +29,10 @@ use super::exchange::ExchangeSession;
 /// Elements hashed per lock acquisition, give or take a leaf.
 const SUMMED_AT_ONCE: usize = 4096;
 
+/// If the ranges that differ have more bytes, the whole entry is sent in parts: a range delta is
+/// built in memory, under the vnode's lock.
+const DELTA_SIZE_MAX: usize = 16 << 20;
+
 fn encode_context(context: &CausalContext) -> Vec<u8> {
     let mut bytes = Vec::new();
     context.encode(&mut bytes);
@@ -326,8 +330,12 @@ impl RepairService {
             return Ok(false);
         };
         let mut batch = self.executor.batch();
+        let reads_parts = self.replication.reads_partial_values(session.peer);
         let record = self.engine.store.read(vnode, clock::now(), |keys| {
             let (key, entry) = keys.range_synced_entry(hash)?;
+            if reads_parts && entry.exceeds_in(kind, ranges, DELTA_SIZE_MAX) {
+                return None;
+            }
             let mut record = Vec::new();
             encode_range_delta(
                 &mut record,

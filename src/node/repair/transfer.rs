@@ -24,6 +24,7 @@ use crate::node::replication::pending_rpc::{PendingRpc, SentEntries};
 use crate::peer::message::{Message as Frame, PUT_FROM_EXCHANGE, PUT_NO_ACK};
 use crate::peer::state::DownReason;
 use crate::storage::store::cold_read::ColdRecord;
+use crate::value::entry::Entry;
 
 use super::RepairService;
 use super::exchange::ExchangeSession;
@@ -190,6 +191,21 @@ impl RepairService {
         self.apply_exchange_effects(session, vnode, own_number, then);
     }
 
+    /// Answers the peer's request `id` for the entry of `key`.
+    pub(super) async fn send_requested_entry(
+        &self,
+        session: &mut ExchangeSession,
+        id: u64,
+        key: &[u8],
+    ) {
+        let (vnode, hash) = (self.cluster.vnode_of(key), self.engine.store.seed().hash_key(key));
+        let is_sent = self.send_entries(session, vnode, &[hash]).await
+            && (id == 0 || session.link.send(&Frame::EntrySent { id }).is_ok());
+        if !is_sent {
+            session.link.close(DownReason::Aborted);
+        }
+    }
+
     /// Sends the local entries with these key hashes. Returns whether they were queued on the link.
     pub(super) async fn send_entries(
         &self,
@@ -209,15 +225,29 @@ impl RepairService {
                 "entry exceeds the maximum frame size; left out of the exchange"
             ),
         };
+        let (reads_parts, mut very_large) =
+            (self.replication.reads_partial_values(session.peer), Vec::new());
+        let mut take = |key: &[u8], entry: &Entry| {
+            let is_taken = reads_parts && entry.needs_parts();
+            very_large.extend(is_taken.then(|| (key.to_vec(), entry.clone())));
+            is_taken
+        };
         let cold = self.charge_cpu(TRANSFER_COST, || {
             let now = clock::now();
-            self.engine.store.read(vnode, now, |keys| keys.records_of(hashes, &mut gather))
+            self.engine
+                .store
+                .read(vnode, now, |keys| keys.records_of(hashes, &mut take, &mut gather))
         });
         // Do not wait for an unwritable WAL: the peer knows that this node is not quorum-eligible,
         // and closing the link each time would leave the node isolated with stale values.
         if !self.engine.is_ignoring_changes() {
             self.engine.require_commit(&mut batch, vnode);
             if self.executor.commit_batch(&mut batch).await.is_err() {
+                return false;
+            }
+        }
+        for (key, entry) in very_large {
+            if !self.send_in_parts(session, (vnode, watermark), &key, entry).await {
                 return false;
             }
         }

@@ -60,6 +60,17 @@ impl Replication {
         self.update_incoming(peer, |incoming| incoming.end_merge(record, is_committed));
     }
 
+    /// Records that these writes of `peer`, which had to wait, are in the WAL.
+    pub(in crate::node) fn record_waiting_committed(
+        &self,
+        peer: MemberIndex,
+        records: &[BackgroundMerge],
+    ) {
+        if !records.is_empty() {
+            self.update_incoming(peer, |incoming| incoming.on_pending_logged(records));
+        }
+    }
+
     /// Repeats the acknowledgement, so that `peer` knows that its record is still being merged.
     pub(in crate::node) fn send_merge_keepalive(&self, peer: MemberIndex) {
         self.update_incoming(peer, |_| true);

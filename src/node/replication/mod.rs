@@ -26,6 +26,7 @@ use crate::peer::state::{DownReason, LinkState};
 use crate::peer::stream::BacklogLimits;
 use crate::peer::stream_receiver::StreamReceiver;
 use crate::ring::topology::MEMBERS_MAX;
+use crate::storage::store::dependent_write::PeerFormats;
 
 use super::cluster::Cluster;
 use super::cluster::capabilities::{Capabilities, Capability};
@@ -180,6 +181,24 @@ impl Replication {
     pub(in crate::node) fn all_support_flush_markers(&self) -> bool {
         let known = |peer| self.peers[usize::from(peer)].supports(Capability::FlushMarkers);
         self.cluster.peers().all(known)
+    }
+
+    /// Whether `peer` reads dependent records and states in parts.
+    pub(super) fn reads_partial_values(&self, peer: MemberIndex) -> bool {
+        self.peers[usize::from(peer)].supports(Capability::PartialValues)
+    }
+
+    /// Tells the store which records the members can be sent.
+    pub(super) fn update_peer_formats(&self, engine: &Engine) {
+        engine.store.set_peer_formats(
+            if !self.cluster.peers().all(|peer| self.reads_partial_values(peer)) {
+                PeerFormats::Basic
+            } else if self.cluster.peers().all(|peer| self.is_linked(peer)) {
+                PeerFormats::All
+            } else {
+                PeerFormats::Degraded
+            },
+        );
     }
 
     /// A member that is not known to support level `linear`, if there is one.

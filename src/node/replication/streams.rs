@@ -133,6 +133,7 @@ impl Replication {
         if let Some(link) = state.outbox.write().take() {
             stream.parked = link.detach_stream();
         }
+        state.incoming.lock().on_link_down();
     }
 
     /// Records that the stream from `peer` resumes after write `after`. Returns whether there is a

@@ -25,6 +25,7 @@ use crate::peer::message::Message;
 use crate::ring::layout::Layout;
 use crate::ring::prefix_move::PrefixMove;
 use crate::ring::topology::{Epoch, Topology};
+use crate::storage::store::dependent_write::PeerFormats;
 
 use crate::node::Node;
 use crate::node::cluster::apply_topology::{ApplyTopologyError, peer_addresses};
@@ -231,7 +232,10 @@ impl Node {
         self.engine.vnodes().for_each(|vnode| self.engine.store.set_only_replica(vnode, false));
         let closes = topology.prefix_move().is_some_and(PrefixMove::is_closed);
         self.linear.prepare(&topology);
+        // A new member may run an older release.
+        self.engine.store.set_peer_formats(PeerFormats::Basic);
         let must_wait = self.switch_routes(topology);
+        self.replication.update_peer_formats(&self.engine);
         self.linear.apply_topology();
         if closes {
             self.invalidate_client_caches();

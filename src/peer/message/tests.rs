@@ -62,6 +62,8 @@ impl OwnedTestMessage {
             kind::REP_PART => Message::RepPart { bytes },
             kind::TOPOLOGY => Message::Topology { body: bytes },
             kind::META => Message::Meta { body: bytes },
+            kind::ENTRY_REQUEST => Message::EntryRequest { id, key: bytes },
+            kind::ENTRY_SENT => Message::EntrySent { id },
             kind::LINEAR => Message::Linear { body: bytes },
             kind::SUBSCRIPTIONS => Message::Subscriptions { upto: id, body: bytes },
             kind::SUBSCRIPTIONS_ACK => Message::SubscriptionsAck { upto: id },

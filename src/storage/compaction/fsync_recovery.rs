@@ -193,6 +193,12 @@ impl VnodeWrite<'_> {
     pub(super) fn append_state(&mut self, at: usize) -> usize {
         let generation = self.generation();
         let block = self.table.block_at(at).expect("the bucket is occupied");
+        if let Some(entry) = block.large_ref().filter(|entry| entry.needs_parts()) {
+            let (size, hash) = (entry.size(), self.store.seed().hash_key(block.key()));
+            block.record_delta_frame(self.journal.append_in_parts(block.key(), entry));
+            self.cancel_capture(hash);
+            return size;
+        }
         let mut bytes = 0;
         let position = self.journal.append_copy(FrameKind::State, |out| {
             let before = out.len();

@@ -1,6 +1,8 @@
 //! Moves large collections without holding the vnode lock while they are encoded and written. See
 //! `storage/store/concurrent_rewrite.rs`.
 
+use std::io;
+
 use bytes::BytesMut;
 
 use crate::base::id::VnodeId;
@@ -8,7 +10,8 @@ use crate::base::time::UnixMs;
 use crate::storage::log::prewrite::SIZE_MIN;
 use crate::storage::store::Store;
 use crate::storage::store::block::Block;
-use crate::value::record::encode_full_state;
+use crate::value::entry::Entry;
+use crate::value::record::encode_entry;
 
 /// Whether a block is so large that its State frame is written off-lock.
 pub(super) fn needs_off_lock_move(block: &Block) -> bool {
@@ -16,12 +19,27 @@ pub(super) fn needs_off_lock_move(block: &Block) -> bool {
 }
 
 impl Store {
-    /// Appends a State frame for a large collection and returns its size. Returns `None`, having
-    /// done nothing, if the key was deleted or replaced concurrently.
-    pub(super) fn move_off_lock(&self, vnode: VnodeId, key: &[u8]) -> Option<usize> {
+    /// Logs the state of a large entry again, and returns the bytes logged. Returns `None`, having
+    /// done nothing, if it must be moved under the lock because it was changed too much meanwhile.
+    ///
+    /// # Errors
+    /// The disk is full or failing.
+    pub(super) fn move_off_lock(&self, vnode: VnodeId, key: &[u8]) -> io::Result<Option<usize>> {
+        let needs_parts = self.read(vnode, UnixMs(0), |keys| {
+            let block = keys.find(self.seed().hash_key(key), key);
+            block.and_then(Block::large_ref).is_some_and(Entry::needs_parts)
+        });
+        match needs_parts {
+            true => self.rewrite_in_parts(vnode, key).map(Some),
+            false => Ok(self.move_as_one_frame(vnode, key)),
+        }
+    }
+
+    fn move_as_one_frame(&self, vnode: VnodeId, key: &[u8]) -> Option<usize> {
+        let _exclusive = self.lock_off_lock_states();
         let entry = self.write(vnode, UnixMs(0), |keys| keys.begin_off_lock_state(key))?;
         let mut record = BytesMut::new();
-        encode_full_state(&mut record, key, &entry);
+        encode_entry(&mut record, key, &entry);
         // While the entry is shared, concurrent writers have to copy what they change.
         drop(entry);
         let prewritten = self.prewrite(vnode, &record);

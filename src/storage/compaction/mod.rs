@@ -98,7 +98,7 @@ pub struct StuckLane {
 pub enum StuckReason {
     /// Corrupt bytes.
     Corruption,
-    /// A record of a collection that has outgrown the maximum frame size and so cannot be moved.
+    /// A record of a value that has outgrown the maximum frame size and so cannot be moved.
     RecordTooLarge,
 }
 
@@ -114,7 +114,7 @@ impl fmt::Display for StuckLane {
             ),
             StuckReason::RecordTooLarge => write!(
                 f,
-                "{dir}/{name} has a record of an oversized collection at offset {offset}; \
+                "{dir}/{name} has a record of an oversized value at offset {offset}; \
                  compaction of this lane has stopped"
             ),
         }
@@ -325,7 +325,13 @@ impl Compactor {
     pub fn step(&mut self) -> CompactionStep {
         self.take_request();
         if self.job.is_none() {
+            // The first parts of an unfinished state look dead, so they must not be in a job.
+            let store = self.store.clone();
+            let _no_unfinished_state = store.lock_off_lock_states();
             self.job = self.choose_job();
+        }
+        if self.store.pages.as_ref().is_some_and(|pages| pages.shrink()) {
+            return CompactionStep::Progress { bytes: 0 };
         }
         let Some(work) = self.job.take() else { return self.step_key_file() };
         self.shared.status.lock().running = true;

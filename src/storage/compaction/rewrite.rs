@@ -97,7 +97,7 @@ pub(super) enum RewriteStep {
     Done,
     /// The rewrite is aborted: a memory budget is or was set, or an fsync has failed.
     Failed,
-    /// The lane cannot be rewritten at all: a collection exceeds the maximum frame size.
+    /// The lane cannot be rewritten at all: a value exceeds the maximum frame size.
     TooLarge,
 }
 
@@ -209,7 +209,9 @@ impl LaneRewrite {
                 bytes
             }
             RewriteBatch::OffLock(key) => {
-                let bytes = store.move_off_lock(vnode, &key);
+                let Ok(bytes) = store.move_off_lock(vnode, &key) else {
+                    return RewriteStep::Failed;
+                };
                 self.force_locked = bytes.is_none();
                 bytes.unwrap_or_default()
             }

@@ -302,7 +302,7 @@ impl SegmentScan {
         batch.next += checked;
         if let Some(key) = long {
             // The frame is checked again in the next step, and is dead by then if it was moved.
-            let bytes = store.move_off_lock(vnode, &key);
+            let bytes = store.move_off_lock(vnode, &key)?;
             self.force_locked = bytes.is_none();
             moved += bytes.unwrap_or_default();
         } else if checked > 0 {

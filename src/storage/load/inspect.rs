@@ -32,7 +32,8 @@ use crate::storage::log::segment::{
     read_length_mark, read_txn_mark, segment_name, segment_number,
 };
 use crate::storage::node_state::{self, LastShutdown};
-use crate::value::record::{self, Record};
+use crate::value::record;
+use crate::value::state_part::StatePart;
 
 use super::torn_tail::{SegmentOutline, SegmentSurvey, find_torn_tail};
 use super::{CorruptRange, Corruption, TornTail};
@@ -409,9 +410,13 @@ pub(super) fn check(kind: FrameKind, payload: &[u8]) -> Result<(), WireError> {
         }
         FrameKind::Gone => malformed(payload.len() <= KEY_SIZE_MAX, "length of a key"),
         FrameKind::GcWatermark => malformed(payload.len() == size_of::<u64>(), "GC watermark"),
+        FrameKind::State | FrameKind::Join if StatePart::is_one(payload) => {
+            let is_end = StatePart::decode(payload, HashSeed(0))?.is_end();
+            malformed(is_end == (kind == FrameKind::State), "frame of a part")
+        }
         FrameKind::State | FrameKind::Join => {
             let (_, record) = record::decode(payload)?;
-            let is_part = matches!(record, Record::Delta(_) | Record::RangeDelta(_));
+            let is_part = !record.is_state();
             malformed(kind == FrameKind::Join || !is_part, "State frame with a partial record")?;
             malformed(record.verify(), "LZ4 block")
         }
@@ -427,6 +432,8 @@ type LiveBytesBySegment = SmallVec<[(u32, u32); 2]>;
 #[derive(Default)]
 struct LiveFrames {
     vnodes: HashMap<VnodeId, HashMap<Digest, LiveBytesBySegment>>,
+    /// The parts of states that are not complete yet.
+    parts: HashMap<Digest, LiveBytesBySegment>,
 }
 
 impl LiveFrames {
@@ -444,6 +451,17 @@ impl LiveFrames {
                 let needed = keys.entry(digest(key)).or_default();
                 if header.kind == FrameKind::State {
                     needed.clear();
+                }
+                if StatePart::is_one(payload) {
+                    let parts = self.parts.entry(digest(key)).or_default();
+                    if StatePart::is_first(payload) {
+                        parts.clear();
+                    }
+                    parts.push((segment, size));
+                    if header.kind == FrameKind::State {
+                        *needed = std::mem::take(parts);
+                    }
+                    return;
                 }
                 match needed.last_mut() {
                     Some((last, bytes)) if *last == segment => *bytes += size,

@@ -309,6 +309,7 @@ pub(super) fn recover_with_threads(
         parts
     })?;
     parts.into_iter().for_each(|part| report.add(part));
+    store.drop_incomplete_states();
     store.fit_tables();
     count_keys(store, layout, progress);
     let seen = (0..vnode_capacity(layout.vnodes)).map(|vnode| store.hlc(VnodeId(vnode)));

@@ -22,7 +22,8 @@ use crate::storage::store::vnode_read::fits_frame;
 use crate::storage::store::vnode_write::VnodeWrite;
 use crate::value::entry::Entry;
 use crate::value::plain_string::PlainString;
-use crate::value::record::{self, Record, encode_entry_bytes, encode_full_state, encode_plain};
+use crate::value::record::{self, Record, encode_entry, encode_entry_bytes, encode_plain};
+use crate::value::state_part::StatePart;
 
 /// A frame about one key that may be live: a State or a Join.
 #[derive(Clone, Copy, Debug)]
@@ -74,6 +75,9 @@ impl VnodeWrite<'_> {
         payload: &[u8],
     ) -> Result<(), WireError> {
         match kind {
+            FrameKind::State | FrameKind::Join if StatePart::is_one(payload) => {
+                self.replay_part(position, payload)
+            }
             FrameKind::State => self.replay_state(position, payload),
             FrameKind::Join => self.replay_join(payload),
             FrameKind::Gone if payload.is_empty() => {
@@ -93,9 +97,12 @@ impl VnodeWrite<'_> {
         let (key, record) = record::decode_with_seed(payload, self.seed())?;
         let hash = self.seed().hash_key(key);
         match &record {
-            Record::Plain(plain) => self.store_plain(hash, key, plain, position),
+            Record::Plain(plain) => {
+                self.cancel_capture(hash);
+                self.store_plain(hash, key, plain, position);
+            }
             Record::FullState(_) => {}
-            Record::Delta(_) | Record::RangeDelta(_) => return Err(WireError::Malformed("state")),
+            _ => return Err(WireError::Malformed("state")),
         }
         self.vnode.hlc = self.vnode.hlc.max(record.hlc_max());
         self.apply_flush_marker(key, &record);
@@ -123,6 +130,9 @@ impl VnodeWrite<'_> {
             Some(cold) => self.read_cold(&cold)?,
         };
         record.merge_into(&mut entry);
+        if record::is_dependent(payload) {
+            self.record_dependent_change(hash, &entry);
+        }
         self.vnode.hlc = self.vnode.hlc.max(entry.hlc_max());
         self.apply_flush_marker(key, &record);
         // Keep it as an entry even if it has the plain form, because its newest frame is not a
@@ -224,10 +234,15 @@ impl VnodeWrite<'_> {
         if !fits_frame(block) {
             return false;
         }
+        if let Some(entry) = block.large_ref().filter(|entry| entry.needs_parts()) {
+            block.record_delta_frame(journal.append_in_parts(key, entry));
+            self.cancel_capture(hash);
+            return true;
+        }
         let moved = journal.append_copy(FrameKind::State, |out| match block.encoding() {
             Encoding::Plain(plain) => encode_plain(out, key, &plain),
             Encoding::Entry(bytes) => encode_entry_bytes(out, key, bytes),
-            Encoding::Large(entry) => encode_full_state(out, key, entry),
+            Encoding::Large(entry) => encode_entry(out, key, entry),
             Encoding::ColdPlain(_) | Encoding::ColdEntry(_) => out.extend_from_slice(payload),
         });
         block.record_state_frame(moved);

@@ -21,7 +21,7 @@
 //! Because a State supersedes earlier frames, a vnode's frames must be read in write order.
 
 use crate::base::id::VnodeId;
-use crate::base::limits::{PEER_FRAME_SIZE_MAX, VNODES_MAX};
+use crate::base::limits::{PEER_FRAME_SIZE_MAX, RECORD_SIZE_MAX, VNODES_MAX};
 
 /// Bytes before the payload.
 pub const HEADER_SIZE: usize = 12;
@@ -29,10 +29,9 @@ pub const HEADER_SIZE: usize = 12;
 /// Maximum payload size: anything that fits a peer frame fits the log.
 pub const PAYLOAD_SIZE_MAX: usize = PEER_FRAME_SIZE_MAX;
 
-/// An entry whose [size](crate::value::entry::Entry::size) exceeds this may not fit one frame,
-/// since that size is only an estimate. Tests use a smaller limit so that they can reach it.
+/// Maximum estimated size of a logged record. Tests use a smaller limit so that they can reach it.
 pub(in crate::storage) const STATE_SIZE_MAX: usize =
-    if cfg!(test) { 8 << 20 } else { PAYLOAD_SIZE_MAX / 16 * 15 };
+    if cfg!(test) { 8 << 20 } else { RECORD_SIZE_MAX };
 
 const KIND_SHIFT: u32 = 12;
 const CHECKED_SIZE: usize = 6;

@@ -35,8 +35,9 @@ pub const SEGMENT_HEADER_SIZE: usize = 40;
 /// The segment format version that this program writes. It also reads all earlier ones. The frame
 /// kinds are listed in `frame`.
 ///
-/// Version 2 added GC watermark frames and transaction marks.
-pub const FORMAT: u16 = 2;
+/// Version 2 added GC watermark frames and transaction marks; version 3 states in parts, string
+/// patches and range removals.
+pub const FORMAT: u16 = 3;
 
 const MAGIC: &[u8; 8] = b"kvorumsg";
 
@@ -234,8 +235,12 @@ mod tests {
         let hex: String = HEAD.encode().iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(
             hex,
-            "6b766f72756d73670200010000010200070000000807060504030201887766554433221145560037"
+            "6b766f72756d73670300010000010200070000000807060504030201887766554433221158abb536"
         );
+        let mut released = HEAD.encode();
+        released[8] = 2;
+        released[SEGMENT_HEADER_SIZE - 4..].copy_from_slice(&[0x45, 0x56, 0x00, 0x37]);
+        assert_eq!(SegmentHeader::decode(&released), Ok(HEAD));
     }
 
     #[test]

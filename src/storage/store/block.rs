@@ -656,7 +656,7 @@ impl Block {
     }
 
     /// Records that Join frames follow the key's newest State, which is at `base`.
-    pub(super) fn record_delta_frame(&mut self, base: LogPosition) {
+    pub(in crate::storage) fn record_delta_frame(&mut self, base: LogPosition) {
         let header = self.header();
         let bytes = self.bytes_mut(header);
         header.write_position(bytes, base);
@@ -702,8 +702,8 @@ impl Block {
     pub(in crate::storage) fn footprint(&self) -> Footprint {
         let header = self.header();
         let entry = match header.flags & LARGE {
-            0 => 0,
-            _ => self.large_entry(header).map_or(0, Entry::memory),
+            0 => (0, 0),
+            _ => self.large_entry(header).map_or((0, 0), Entry::sizes),
         };
         header.overhead().with(entry)
     }

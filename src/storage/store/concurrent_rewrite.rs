@@ -6,12 +6,14 @@
 //!  locked                            in the log:  State │ Join │ Join │ …   one transaction
 //! ```
 //!
-//! Invariant: the captured changes lead from that State to the key's current value. Any other State
-//! frame for the key, and its removal, changes the position stored in its block. A flush writes no
-//! frame for the key, so it cancels the capture.
+//! Invariant: the captured changes lead from that State to the key's current value. Whatever else
+//! changes a large entry cancels the capture: a full state, a removal, a flush.
+
+use std::io;
 
 use bytes::BytesMut;
 
+use crate::base::wire::WireWrite;
 use crate::storage::log::frame::FrameKind;
 use crate::storage::log::position::LogPosition;
 use crate::value::entry::Entry;
@@ -19,6 +21,9 @@ use crate::value::record::decode_key;
 
 use super::vnode_read::fits_frame;
 use super::vnode_write::VnodeWrite;
+
+/// A capture for a state in parts is cancelled if this many bytes are not taken from it.
+const UNTAKEN_SIZE_MAX: usize = 256 << 20;
 
 /// The changes logged for one key while its State frame is built off-lock.
 #[derive(Debug)]
@@ -65,6 +70,40 @@ pub(super) fn capture_change(
 }
 
 impl VnodeWrite<'_> {
+    /// Cancels the capture of a key's changes, because of one that cannot be captured.
+    #[inline]
+    pub(in crate::storage) fn cancel_capture(&mut self, hash: u64) {
+        self.vnode.concurrent_rewrite.take_if(|captured| captured.hash == hash);
+    }
+
+    pub(super) fn is_capturing(&self) -> bool {
+        self.vnode.concurrent_rewrite.is_some()
+    }
+
+    /// Starts capturing the changes of `key`, and returns its entry, which is empty if it is
+    /// missing.
+    pub(super) fn begin_capture(&mut self, key: &[u8]) -> io::Result<Entry> {
+        self.load_locked(key)?;
+        self.capture(key, LogPosition::default(), UNTAKEN_SIZE_MAX);
+        Ok(self.read().entry(key).unwrap_or_default())
+    }
+
+    fn capture(&mut self, key: &[u8], base: LogPosition, size_max: usize) {
+        let (hash, key) = (self.seed().hash_key(key), key.to_vec());
+        let (records, ends) = (BytesMut::new(), Vec::new());
+        self.vnode.concurrent_rewrite =
+            Some(Box::new(ConcurrentRewrite { hash, key, base, records, ends, size_max }));
+    }
+
+    /// Takes the records captured so far, each varint-prefixed. `None` if the capture is cancelled.
+    pub(super) fn take_captured(&mut self) -> Option<Vec<u8>> {
+        let (captured, mut taken) = (self.vnode.concurrent_rewrite.as_mut()?, Vec::new());
+        captured.records().for_each(|record| taken.put_bytes(record));
+        captured.records.clear();
+        captured.ends.clear();
+        Some(taken)
+    }
+
     /// Captures the record of a Join frame that a group's leader has made.
     pub(in crate::storage) fn capture_join(&mut self, record: &[u8]) {
         if let (Some(_), Ok(key)) = (&self.vnode.concurrent_rewrite, decode_key(record)) {
@@ -84,14 +123,7 @@ impl VnodeWrite<'_> {
         let hash = self.seed().hash_key(key);
         let block = self.find(hash, key).filter(|block| fits_frame(block))?;
         let (entry, base) = (block.large_ref()?.clone(), block.position()?);
-        self.vnode.concurrent_rewrite = Some(Box::new(ConcurrentRewrite {
-            hash,
-            key: key.to_vec(),
-            base,
-            records: BytesMut::new(),
-            ends: Vec::new(),
-            size_max: entry.size(),
-        }));
+        self.capture(key, base, entry.size());
         Some(entry)
     }
 

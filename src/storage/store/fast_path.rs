@@ -10,7 +10,7 @@ use crate::base::id::Actor;
 use crate::base::time::Dot;
 use crate::storage::log::frame::FrameKind;
 use crate::value::element_op::{ElementOp, ElementOpResult};
-use crate::value::element_op_batch::ElementOpBatch;
+use crate::value::element_op_batch::{ADDED_SIZE_MAX, ElementOpBatch};
 use crate::value::mutation::Expire;
 
 use super::concurrent_rewrite::capture_change;
@@ -33,6 +33,9 @@ impl VnodeWrite<'_> {
         let Some(block) = self.table.find_mut(hash, key) else { return Default::default() };
         let Some(entry) = block.large_mut() else { return Default::default() };
         let (old, before) = entry.measure(seed, hash);
+        if self.store.outgrows_peers(old.1, ADDED_SIZE_MAX) {
+            return Default::default();
+        }
         let last = Dot::new(self.vnode.hlc, actor);
         let mut batch = ElementOpBatch {
             key,

@@ -179,7 +179,7 @@ fn marker_contexts(record: &Record<'_>) -> Vec<CausalContext> {
                 .map(|(_, value): (Dot, ViewValue<'_>)| value.string().into_owned());
             values.filter_map(|value| read(&value)).collect()
         }
-        Record::Delta(_) | Record::RangeDelta(_) => Vec::new(),
+        _ => Vec::new(),
     }
 }
 

@@ -1,5 +1,10 @@
 //! Memory footprints of blocks.
 
+use crate::value::paging::PAGED_SIZE_MIN;
+
+/// A collection that is paged out keeps about one byte in memory for this many of its own.
+const PAGED_BYTES_PER_INDEX_BYTE: usize = 100;
+
 /// Alignment of blocks.
 pub(super) const BLOCK_ALIGN: usize = 16;
 
@@ -32,10 +37,11 @@ pub(super) struct BlockOverhead {
 }
 
 impl BlockOverhead {
-    /// The total footprint with an entry of `entry` bytes.
-    pub(super) fn with(self, entry: usize) -> Footprint {
-        let bytes = self.bytes + entry;
-        Footprint { bytes, min_bytes: bytes.min(self.cold_bytes) }
+    /// The total footprint with an entry of this size and memory.
+    pub(super) fn with(self, (size, memory): (usize, usize)) -> Footprint {
+        let bytes = self.bytes + memory;
+        let index = if size >= PAGED_SIZE_MIN { size / PAGED_BYTES_PER_INDEX_BYTE } else { 0 };
+        Footprint { bytes, min_bytes: bytes.min(self.cold_bytes + index) }
     }
 }
 

@@ -7,7 +7,7 @@ use crate::causality::context::CausalContext;
 use crate::storage::log::frame::FrameKind;
 use crate::value::entry::Entry;
 use crate::value::plain_string::{PlainMerge, merge_plain};
-use crate::value::record::{Record, encode_plain};
+use crate::value::record::{Record, encode_plain, is_dependent};
 
 use super::block::{Block, Encoding};
 use super::vnode_read::state_digest;
@@ -24,6 +24,8 @@ pub enum MergeOutcome {
     Changed,
     /// Nothing was done: the key must be loaded first.
     Cold,
+    /// Nothing was done: the record is dependent, and the data that it changes is not here.
+    LacksBase,
 }
 
 impl VnodeWrite<'_> {
@@ -32,7 +34,7 @@ impl VnodeWrite<'_> {
     pub fn merge(&mut self, key: &[u8], record: &Record<'_>, bytes: &[u8]) -> MergeOutcome {
         match self.merge_with_watermark(key, record, bytes, Hlc::ZERO) {
             MergeOutcome::Done | MergeOutcome::Changed => MergeOutcome::Done,
-            MergeOutcome::Cold => MergeOutcome::Cold,
+            unmerged => unmerged,
         }
     }
 
@@ -98,6 +100,13 @@ impl VnodeWrite<'_> {
                 return MergeOutcome::Changed;
             }
         }
+        // The patch will be retried often, so do not copy the string each time.
+        if let (Record::Patch(patch), Some(Encoding::Plain(plain))) =
+            (record, found.map(Block::encoding))
+            && patch.is_unrelated_to(plain.dot)
+        {
+            return MergeOutcome::LacksBase;
+        }
         // An exchange may send a large collection that has arrived meanwhile. Merging it again
         // would be slow.
         let is_costly = |block: &&Block| block.is_cold() || block.large_ref().is_some();
@@ -115,6 +124,10 @@ impl VnodeWrite<'_> {
         let named = record.resolve_ranges(key, &entry);
         let (record, bytes) = named.as_ref().map_or((record, bytes), |(named, at)| (named, at));
         let coverage = record.merge_with_watermarks(&mut entry, watermark, sender_watermark);
+        if record.is_missing_from(&entry) {
+            self.put_back(hash, key, entry);
+            return MergeOutcome::LacksBase;
+        }
         let sender_watermark = match cleared.is_some_and(|seen| entry.drop_flushed(&seen)) {
             true => LoggableRecord::Insufficient,
             false => LoggableRecord::new(coverage, bytes),
@@ -142,7 +155,9 @@ impl VnodeWrite<'_> {
         if self.vnode.is_only_replica && entry.is_tombstone() || entry.is_absent() {
             return self.delete_without_tombstone(hash, key, || entry);
         }
-        if let Some(plain) = entry.as_plain() {
+        // A patched string stays an entry, so that the next patch changes it in place.
+        let is_patched = matches!(logged, LoggableRecord::Delta(record) if is_dependent(record));
+        if let Some(plain) = entry.as_plain().filter(|_| !is_patched) {
             let position =
                 self.journal.append(FrameKind::State, |out| encode_plain(out, key, &plain));
             self.release(hash, key);
@@ -158,6 +173,6 @@ fn digest_of(seed: HashSeed, hash: u64, record: &Record<'_>) -> Option<Digest> {
     match record {
         Record::Plain(plain) => Some(plain.state_digest(seed, hash)),
         Record::FullState(entry) => Some(entry.state_digest(seed, hash)),
-        Record::Delta(_) | Record::RangeDelta(_) => None,
+        _ => None,
     }
 }

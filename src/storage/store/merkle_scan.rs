@@ -92,15 +92,23 @@ impl VnodeRead<'_> {
     }
 
     /// Visits the records of all keys with these hashes, including tombstones. Cold records are
-    /// returned instead of visited: see [`Store::fetch`].
-    pub fn records_of(&self, hashes: &[u64], mut visit: impl FnMut(&[u8])) -> Vec<ColdRecord> {
+    /// returned instead of visited: see [`Store::fetch`]. A large entry is skipped if `takes`,
+    /// given its key, returns `true`.
+    pub fn records_of(
+        &self,
+        hashes: &[u64],
+        mut takes: impl FnMut(&[u8], &Entry) -> bool,
+        mut visit: impl FnMut(&[u8]),
+    ) -> Vec<ColdRecord> {
         let mut out = BytesMut::new();
         let mut cold = Vec::new();
         for hashes in hashes.chunks(PREFETCH_BATCH) {
             self.table.prefetch_blocks(hashes);
             for &hash in hashes {
                 self.table.get(hash, |(block, _)| {
-                    if block.has_hash(self.seed, hash) {
+                    if block.has_hash(self.seed, hash)
+                        && !block.large_ref().is_some_and(|entry| takes(block.key(), entry))
+                    {
                         out.clear();
                         if record_of(block, &mut out) {
                             visit(&out);
@@ -275,12 +283,19 @@ mod tests {
         hashes.truncate(40);
         let mut found = BTreeMap::new();
         store.read(VNODE, NOW, |keys| {
-            let cold = keys.records_of(&hashes, |bytes| {
-                let key = record::decode_key(bytes).expect("a record");
-                found.insert(store.seed().hash_key(key), ());
-            });
+            let cold = keys.records_of(
+                &hashes,
+                |_, _| false,
+                |bytes| {
+                    let key = record::decode_key(bytes).expect("a record");
+                    found.insert(store.seed().hash_key(key), ());
+                },
+            );
             assert!(cold.is_empty());
-            assert!(keys.records_of(&[1, 2, 3], |_| panic!("no key has these hashes")).is_empty());
+            assert!(
+                keys.records_of(&[1, 2, 3], |_, _| false, |_| panic!("no key has these hashes"))
+                    .is_empty()
+            );
         });
         assert_eq!(found.into_keys().collect::<Vec<_>>(), hashes);
     }

@@ -13,12 +13,15 @@
 //! lazy_free           freeing flushed keys in the background
 //! off_lock_write      building large collections without the lock
 //! concurrent_rewrite  logging their full state while others change them
+//! state_parts         the same in parts, for very large ones
+//! dependent_write     patches of long strings, and range removals
 //! txn                 atomic changes to several keys and vnodes
 //! resize              table sizing
 //! fast_path           fast paths for common writes
 //! counter             increments on a single node
 //! spill               evicting values to the log when memory is short
 //! cold_read           loading them again
+//! page_file           where the chunks of large collections go instead
 //! ```
 //!
 //! Invariants: a vnode's Merkle tree (except its `stale` buckets), `live`, `expiring`, `cold` and
@@ -34,6 +37,7 @@ pub(super) mod accounting;
 pub(super) mod block;
 pub mod cold_read;
 mod concurrent_rewrite;
+pub mod dependent_write;
 pub mod expire;
 pub(super) mod expiry_index;
 mod fast_path;
@@ -47,9 +51,11 @@ pub mod merge;
 pub mod merkle_scan;
 pub mod no_touch;
 pub mod off_lock_write;
+mod page_file;
 mod resize;
 mod single_node;
 mod spill;
+mod state_parts;
 pub(super) mod table;
 pub mod txn;
 pub mod vnode_read;
@@ -63,14 +69,14 @@ use std::hash::{Hash, Hasher};
 use std::ops::Deref;
 use std::ptr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::BytesMut;
 use parking_lot::Mutex;
 use smallvec::{SmallVec, smallvec};
 
 use crate::anti_entropy::merkle::{BucketSet, MerkleTree, bucket_of};
-use crate::base::hash::{Digest, HashSeed};
+use crate::base::hash::{Digest, HashSeed, PrehashedMap};
 use crate::base::id::VnodeId;
 use crate::base::prefetch::prefetch;
 use crate::base::time::{Hlc, UnixMs};
@@ -78,6 +84,7 @@ use crate::ring::database::Database;
 use crate::ring::slot::vnode_capacity;
 use crate::storage::log::frame;
 use crate::value::context_token::TokenSigner;
+use crate::value::paging::PageStore;
 use crate::value::plain_string::PlainString;
 use crate::value::record::plain_size;
 use crate::value::view::ColdMisses;
@@ -94,7 +101,9 @@ use flush_marker::{FlushMarkers, FlushSummary};
 use footprint::Footprint;
 use gc_watermark::{SLICE_MS, VnodeGc};
 use lazy_free::LazyFreeQueue;
+use page_file::PageFile;
 use spill::SpillState;
+use state_parts::PartStates;
 use table::{PREFETCH_BATCH, TableRef, VnodeTables, prefetch_from};
 use txn::StagedFrames;
 use vnode_read::VnodeRead;
@@ -134,6 +143,10 @@ pub struct Store {
     seed: HashSeed,
     token_signer: TokenSigner,
     log: Option<Arc<Log>>,
+    pub(super) pages: Option<Arc<PageFile>>,
+    parts: PartStates,
+    /// The [`dependent_write::PeerFormats`].
+    peer_formats: AtomicU8,
     /// Whether the log is being replayed, so that nothing can be appended yet.
     replaying: AtomicBool,
     /// Whether the replayed log has missing frames.
@@ -189,6 +202,8 @@ pub(super) struct VnodeState {
     forgotten_up_to: Option<Hlc>,
     /// Changes to a key whose State frame is being built off-lock.
     concurrent_rewrite: Option<Box<ConcurrentRewrite>>,
+    /// The hashes of the keys whose strings were patched, and are not compressed yet.
+    patched_strings: PrehashedMap<()>,
     /// Position of the last clear of all keys. All earlier frames are dead.
     pub(super) cleared_at: LogPosition,
     /// The generation that new frames belong to.
@@ -408,6 +423,11 @@ impl Store {
             max_hlcs: (0..vnodes).map(|_| AtomicU64::new(0)).collect(),
             seed,
             token_signer: TokenSigner::new(seed),
+            pages: log
+                .as_ref()
+                .map(|log| Arc::new(PageFile::new(log.disk().clone(), log.dir().join("pages")))),
+            parts: PartStates::default(),
+            peer_formats: AtomicU8::new(dependent_write::PeerFormats::All as u8),
             log,
             replaying: AtomicBool::new(false),
             lacks_frames: AtomicBool::new(false),
@@ -452,7 +472,18 @@ impl Store {
 
     /// Bytes of all blocks (keys, values and causal metadata), as the allocator counts them.
     pub fn memory(&self) -> usize {
-        self.blocks.bytes.load(Ordering::Relaxed)
+        let cached = |pages: &Arc<PageFile>| pages.cached_bytes().load(Ordering::Relaxed);
+        self.blocks.bytes.load(Ordering::Relaxed) + self.pages.as_ref().map_or(0, cached)
+    }
+
+    /// Where the chunks of large collections are paged out to; `None` without a log.
+    fn page_store(&self) -> Option<Arc<dyn PageStore>> {
+        Some(self.pages.clone()?)
+    }
+
+    /// Bytes of the chunks that are paged out, and the number of pages read so far.
+    pub fn page_stats(&self) -> (u64, u64) {
+        self.pages.as_ref().map_or((0, 0), |pages| (pages.used(), pages.reads()))
     }
 
     /// Bytes of the hash tables.

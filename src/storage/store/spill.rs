@@ -9,6 +9,7 @@
 //!         entry, no deltas     ─ its frame is written ─>  stub
 //!         any other            ─ appended as a State ──>  one of the two above
 //!         hardly larger than its stub: stays
+//!         large collection     the hand passes its chunks, and pages them out one by one
 //! ```
 //!
 //! Invariant: the sweep never blocks a client for long. Under one vnode's lock it visits
@@ -23,6 +24,7 @@ use crate::base::time::UnixMs;
 use crate::storage::log::frame::FrameKind;
 use crate::storage::log::position::LogPosition;
 use crate::value::entry::Entry;
+use crate::value::paging::PageSweep;
 use crate::value::view::ValueKind;
 
 use super::accounting::{BlockStats, decoded};
@@ -41,6 +43,13 @@ const APPENDED_PER_LOCK: usize = 64 << 10;
 
 /// Limit on bytes appended per call, since they stay in memory until the next write(2).
 const APPENDED_MAX: usize = 1 << 20;
+
+/// Chunks visited, and bytes paged out, per lock acquisition.
+const CHUNKS_PER_LOCK: usize = 1_024;
+const PAGED_PER_LOCK: usize = 128 << 10;
+
+/// Limit on bytes paged out per call.
+const PAGED_MAX: usize = 8 << 20;
 
 /// Minimum and maximum number of buckets that one call may visit.
 const BUCKETS_MIN: usize = 128;
@@ -227,8 +236,12 @@ impl Store {
         let (excess, each) = (used - target, self.spillable_per_bucket());
         let mut bucket_budget = (BUCKETS_MIN + OVERSCAN_FACTOR * excess / each).min(BUCKETS_MAX);
         let (vnodes, mut idle) = (self.vnodes.len(), 0);
-        let (mut appended, mut found, mut steps) = (0, 0, 0);
-        while self.used() > target && idle < vnodes && bucket_budget > 0 && appended < APPENDED_MAX
+        let (mut appended, mut paged, mut found, mut steps) = (0, 0, 0, 0);
+        while self.used() > target
+            && idle < vnodes
+            && bucket_budget > 0
+            && appended < APPENDED_MAX
+            && paged < PAGED_MAX
         {
             let next = self.sweep.next.fetch_add(1, Ordering::Relaxed) % vnodes;
             let passed = steps / vnodes * BUCKETS_PER_LOCK;
@@ -246,7 +259,13 @@ impl Store {
             self.sweep.scanned.fetch_add(swept.scanned, Ordering::Relaxed);
             bucket_budget = bucket_budget.saturating_sub(swept.scanned);
             appended += swept.appended;
+            paged += swept.paged;
             found += swept.found;
+            if swept.is_in_collection {
+                // Its chunks are all visited before the hand moves on, like as many keys.
+                self.sweep.next.store(next, Ordering::Relaxed);
+                steps -= 1;
+            }
             idle = if swept.idle { idle + 1 } else { 0 };
         }
         let step = slack.min(BACKOFF_BYTES);
@@ -292,11 +311,12 @@ impl Store {
     }
 }
 
-/// Stored size of a block's value, whether it is hot or cold.
+/// The stored size of what must be in memory to change a block's value.
 fn size_of_value(block: &Block) -> usize {
     match block.encoding() {
         Encoding::Plain(plain) => plain.value.bytes.len(),
         Encoding::Entry(bytes) => bytes.len(),
+        Encoding::Large(entry) if entry.is_paged_by_chunks() => 0,
         Encoding::Large(entry) => entry.size(),
         Encoding::ColdPlain(stub) => stub.len,
         Encoding::ColdEntry(stub) => stub.len,
@@ -309,6 +329,10 @@ struct SweepResult {
     scanned: usize,
     /// Bytes of the blocks that were appended.
     appended: usize,
+    /// Bytes that were paged out.
+    paged: usize,
+    /// Whether the hand has stopped within a large collection.
+    is_in_collection: bool,
     /// Bytes of the blocks that were spilled, or may be on the next pass.
     found: usize,
     /// Whether the whole vnode has nothing to spill.
@@ -360,9 +384,11 @@ impl VnodeWrite<'_> {
         let (seed, journal, store) = (self.seed(), self.journal, self.store);
         let buckets = self.table.buckets();
         let bucket_budget = bucket_budget.min(buckets.saturating_sub(passed));
-        let (mut scanned, mut appended, mut found) = (0, 0, 0);
+        let (mut scanned, mut appended, mut paged, mut found) = (0, 0, 0, 0);
+        let mut is_in_collection = false;
         while scanned < bucket_budget
             && appended < APPENDED_PER_LOCK
+            && !is_in_collection
             && self.vnode.idle_buckets < buckets
         {
             scanned += 1;
@@ -373,6 +399,21 @@ impl VnodeWrite<'_> {
             let hot = self.table.block_at(at).filter(|block| !block.is_cold());
             let Some(block) = hot else { continue };
             let before = block.footprint();
+            if let Some(entry) = block.large_mut().filter(|entry| entry.is_paged_by_chunks())
+                && let Some(pages) = store.page_store()
+            {
+                let bytes = PAGED_PER_LOCK.saturating_sub(paged).max(1);
+                let mut sweep = PageSweep::new(&pages, CHUNKS_PER_LOCK, bytes);
+                is_in_collection = !entry.page_out(&mut sweep);
+                self.vnode.clock_hand -= usize::from(is_in_collection);
+                scanned -= usize::from(is_in_collection);
+                (paged, found) = (paged + sweep.freed, found + sweep.freed + sweep.spared);
+                let after = block.footprint();
+                self.resize_blocks(before, after);
+                // Reads load chunks without telling the vnode, so it is never idle.
+                self.vnode.idle_buckets = 0;
+                continue;
+            }
             match decide_spill(block, before, journal) {
                 SpillDecision::Keep => continue,
                 SpillDecision::Append if !appends => continue,
@@ -408,6 +449,8 @@ impl VnodeWrite<'_> {
         SweepResult {
             scanned,
             appended,
+            paged,
+            is_in_collection,
             found,
             idle: bucket_budget == 0 || self.vnode.idle_buckets >= buckets,
         }

@@ -10,7 +10,7 @@ use bytes::BytesMut;
 use smallvec::SmallVec;
 
 use crate::base::hash::{Digest, HashSeed};
-use crate::base::limits::CHECK_RECORD_SIZE_MAX;
+use crate::base::limits::{CHECK_RECORD_SIZE_MAX, RECORD_SIZE_MAX};
 use crate::base::time::{Hlc, UnixMs};
 use crate::causality::context::CausalContext;
 use crate::causality::summary::{EntrySummary, ObservedEntry};
@@ -18,7 +18,7 @@ use crate::storage::log::frame::STATE_SIZE_MAX;
 use crate::value::context_token::TokenSigner;
 use crate::value::encoded_view::view_encoded;
 use crate::value::entry::Entry;
-use crate::value::record::{encode_entry_bytes, encode_full_state, encode_plain};
+use crate::value::record::{encode_entry, encode_entry_bytes, encode_plain};
 use crate::value::view::{AccessInfo, ColdMisses, KeyReader, KeyView, ViewValue};
 
 use super::accounting::{BlockStats, decoded, earliest};
@@ -205,6 +205,12 @@ impl<'a> VnodeRead<'a> {
         Some(EntrySummary { digest: state_digest(self.seed, hash, block), context })
     }
 
+    /// Whether the full state of `key` fits in one record.
+    pub fn fits_record(&self, key: &[u8]) -> bool {
+        let large = self.find(self.seed.hash_key(key), key).and_then(Block::large_ref);
+        large.is_none_or(|entry| entry.size() <= RECORD_SIZE_MAX)
+    }
+
     /// Appends the record of the full local state of `key`. Returns `false` if the key is unknown,
     /// or if it is cold, in which case it is recorded as missing.
     pub fn record(&self, key: &[u8], out: &mut BytesMut) -> bool {
@@ -354,10 +360,10 @@ fn field_expiry_of(block: &Block) -> Option<UnixMs> {
     }
 }
 
-/// Whether a block's full state fits one frame. No command makes a collection too large for that,
-/// but concurrent additions on several replicas can.
+/// Whether a block's full state can be logged. No command makes the siblings of a string too large
+/// for a frame, but concurrent writes on several replicas can.
 pub(in crate::storage) fn fits_frame(block: &Block) -> bool {
-    block.large_ref().is_none_or(|entry| entry.size() <= STATE_SIZE_MAX)
+    block.large_ref().is_none_or(|entry| entry.largest_record_size() <= STATE_SIZE_MAX)
 }
 
 /// Appends the record of a block's full state. Returns `false` if the block is cold.
@@ -365,7 +371,7 @@ pub(in crate::storage) fn record_of(block: &Block, out: &mut BytesMut) -> bool {
     match block.encoding() {
         Encoding::Plain(plain) => encode_plain(out, block.key(), &plain),
         Encoding::Entry(bytes) => encode_entry_bytes(out, block.key(), bytes),
-        Encoding::Large(entry) => encode_full_state(out, block.key(), entry),
+        Encoding::Large(entry) => encode_entry(out, block.key(), entry),
         Encoding::ColdPlain(_) | Encoding::ColdEntry(_) => return false,
     }
     true

@@ -19,6 +19,7 @@ use smallvec::SmallVec;
 
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::id::Actor;
+use crate::base::limits::WHOLE_COLLECTION_SIZE_MAX;
 use crate::base::time::{Dot, Hlc, UnixMs};
 use crate::ring::database::{Database, flush_marker_scope};
 use crate::storage::log::frame::FrameKind;
@@ -31,7 +32,8 @@ use crate::value::gc::RecordCoverage;
 use crate::value::mutation::{Amount, EditBatch, Expire, Mutation};
 use crate::value::plain_string::{PlainString, expire_after, write_count_after_set};
 use crate::value::record::{
-    encode_entry_bytes, encode_full_state, encode_plain, encode_write, encoded_size,
+    encode_entry, encode_entry_bytes, encode_full_state, encode_plain, encode_write, encoded_size,
+    is_dependent,
 };
 use crate::value::view::{ColdMisses, KeyReader, KeyView};
 
@@ -242,6 +244,9 @@ impl VnodeWrite<'_> {
                 self.delete_without_tombstone(hash, key, || tombstone(dot, now));
                 true
             }
+            Mutation::Edit(edits) if self.outgrows_hint(role, hash, key, edits) => {
+                return Err(ApplyError::RecordTooLarge);
+            }
             Mutation::Edit(edits) if !matches!(role, LocalRole::Fallback(Some(_))) => {
                 self.edit_large(hash, key, edits, dot, out)
             }
@@ -253,6 +258,14 @@ impl VnodeWrite<'_> {
         };
         self.vnode.hlc = last;
         Ok(dot)
+    }
+
+    /// Whether edits on a fallback replica would make a collection too large to hand off.
+    #[inline]
+    fn outgrows_hint(&self, role: LocalRole, hash: u64, key: &[u8], edits: &EditBatch<'_>) -> bool {
+        let is_too_large = |entry: &Entry| entry.size() + edits.size() > WHOLE_COLLECTION_SIZE_MAX;
+        matches!(role, LocalRole::Fallback(_))
+            && self.find(hash, key).and_then(Block::large_ref).is_some_and(is_too_large)
     }
 
     /// The common write: a string whose causal history is its own dot. Returns `false` if the
@@ -336,6 +349,9 @@ impl VnodeWrite<'_> {
         let Some(block) = found else { return false };
         let Some(entry) = block.large_mut() else { return false };
         let (old, before) = entry.measure(seed, hash);
+        if self.store.outgrows_peers(old.1, edits.size()) {
+            return false;
+        }
         let field_expiry = entry.first_field_expiry();
         let Some(delta) = entry.edit_single(edits, dot, now) else { return false };
         let size = match &delta {
@@ -350,19 +366,18 @@ impl VnodeWrite<'_> {
         let is_large = entry.is_large();
         let (new, after) = entry.measure(seed, hash);
         self.vnode.track_expiry(hash, field_expiry, entry.first_field_expiry(), self.now);
+        capture_change(&mut self.vnode.concurrent_rewrite, hash, key, write);
         if size < new.1 {
             if is_only_replica {
                 journal.append(FrameKind::Join, write);
             } else {
                 journal.append_bytes(FrameKind::Join, &out[start..]);
             }
-            capture_change(&mut self.vnode.concurrent_rewrite, hash, key, write);
             if block.has_no_deltas() {
                 block.record_delta_frame(block.position().unwrap_or_default());
             }
         } else {
-            let position =
-                journal.append(FrameKind::State, |out| encode_full_state(out, key, entry));
+            let position = journal.append(FrameKind::State, |out| encode_entry(out, key, entry));
             block.record_state_frame(position);
         }
         let shrunk =
@@ -396,7 +411,21 @@ impl VnodeWrite<'_> {
         );
         let mut entry = self.take_entry(hash, key);
         let previous = self.begin_change(hash, key, &mut entry);
+        let start = out.len();
+        if matches!(role, LocalRole::Replica)
+            && self.apply_dependent(key, change, dot, &mut entry, out)
+        {
+            let (encoded, record) = (encode_if_small(&entry), LoggableRecord::Delta(&out[start..]));
+            self.log_entry(hash, key, &mut entry, &encoded, previous, record);
+            return Ok(dot.hlc);
+        }
+        let outgrows_peers = |edits: &EditBatch<'_>| {
+            entry.is_large() && self.store.outgrows_peers(entry.size(), edits.size())
+        };
         let applied = match role {
+            _ if matches!(change, Mutation::Edit(edits) if outgrows_peers(edits)) => {
+                Err(ApplyError::RecordTooLarge)
+            }
             LocalRole::Replica => entry.apply(change, dot, self.now),
             LocalRole::Fallback(forgotten) => {
                 entry.apply_as_fallback(change, dot, self.now, forgotten)
@@ -411,7 +440,6 @@ impl VnodeWrite<'_> {
         };
         // A command on a collection makes several writes with consecutive dots.
         let last = dot.hlc.max(entry.hlc_max());
-        let start = out.len();
         if let Some(plain) = entry.as_plain() {
             encode_plain(out, key, &plain);
             let position = self.journal.append_bytes(FrameKind::State, &out[start..]);
@@ -461,19 +489,30 @@ impl VnodeWrite<'_> {
         let is_large = encoded.is_empty();
         let size = || if is_large { entry.size() } else { encoded.len() };
         let is_shorter = |record: &[u8]| record.len() < encoded_size(key.len(), size());
+        match record_kind {
+            LoggableRecord::Delta(record) => {
+                let write = |out: &mut BytesMut| out.extend_from_slice(record);
+                capture_change(&mut self.vnode.concurrent_rewrite, hash, key, write);
+                if is_dependent(record) {
+                    self.record_dependent_change(hash, entry);
+                }
+            }
+            LoggableRecord::State(_) | LoggableRecord::Insufficient => self.cancel_capture(hash),
+        }
         let (base, no_deltas) = match (record_kind, previous.base) {
             (LoggableRecord::State(record), _) => {
                 (self.journal.append_bytes(FrameKind::State, record), true)
             }
             (LoggableRecord::Delta(record), Some(base)) if is_shorter(record) => {
                 self.journal.append_bytes(FrameKind::Join, record);
-                capture_change(&mut self.vnode.concurrent_rewrite, hash, key, |out| {
-                    out.extend_from_slice(record)
-                });
                 (base, false)
             }
+            // Otherwise the entry is about as large as the record, which fits in a frame.
+            (LoggableRecord::Insufficient, _) if entry.needs_parts() => {
+                (self.journal.append_in_parts(key, entry), false)
+            }
             _ if is_large => {
-                let write = |out: &mut BytesMut| encode_full_state(out, key, entry);
+                let write = |out: &mut BytesMut| encode_entry(out, key, entry);
                 (self.journal.append(FrameKind::State, write), true)
             }
             _ => {
@@ -740,6 +779,7 @@ impl VnodeWrite<'_> {
     pub(super) fn take_block(&mut self, hash: u64, key: &[u8]) -> Option<Block> {
         let block = self.table.remove(hash, key)?;
         self.vnode.key_count -= 1;
+        self.cancel_capture(hash);
         let old = BlockStats::of(self.seed(), hash, &block);
         self.reaccount(hash, &old, &BlockStats::NONE);
         Some(block)
@@ -859,7 +899,7 @@ fn tombstone(dot: Dot, now: UnixMs) -> Entry {
 fn needs_value(plain: &PlainString<'_>, change: &Mutation<'_>, now: UnixMs) -> bool {
     match change {
         Mutation::Put { .. } | Mutation::Delete => false,
-        Mutation::Increment(_) | Mutation::Expire(_) => plain.is_visible(now),
+        Mutation::Patch(_) | Mutation::Increment(_) | Mutation::Expire(_) => plain.is_visible(now),
         Mutation::WithContext(seen) => !seen.context.contains(plain.dot),
         // A command that edits a collection found none here, so the string is discarded.
         Mutation::Edit(_) | Mutation::Create(_) | Mutation::Copy(_) => false,

@@ -1,4 +1,4 @@
-//! Tests of the storage engine under faults: full disks, oversized collections, threads that panic.
+//! Tests of the storage engine under faults: full disks, oversized values, threads that panic.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use crate::storage::log::position::LogPosition;
 use crate::storage::log::syncer::LostRange;
 use crate::storage::log::tests::sim_disk::SimDisk;
 use crate::storage::store::Store;
-use crate::value::mutation::{Edit, Mutation};
+use crate::value::mutation::{Edit, Expire, Mutation};
 use crate::value::view::ValueKind;
 
 // ---- full disk ----
@@ -120,23 +120,23 @@ fn noise(seed: u64, len: usize) -> Vec<u8> {
     bytes
 }
 
-/// Concurrent additions on several replicas can make a collection this large.
+/// The limit is lower in tests. Concurrent writes on several replicas can exceed the real one.
 #[test]
-fn oversized_collection_blocks_compaction_and_survives() {
+fn oversized_string_blocks_compaction_and_survives() {
     let disk = SimDisk::default();
     let mut rig = StoreFixture::open(Arc::new(disk.clone()), log_dir()).unwrap();
-    for round in 0..45 {
-        let name = format!("field {}", round % 9).into_bytes();
-        let field = Edit::field(name, noise(round, 1 << 20));
-        rig.apply(b"long", &Mutation::edit_one(ValueKind::Hash, field));
+    for round in 0..5 {
+        let value = noise(round, 9 << 20).into();
+        rig.apply(b"long", &Mutation::Put { value, expire: Expire::Clear });
     }
+    (0..2).for_each(|_| rig.apply(b"long", &Mutation::Expire(None)));
     rig.write_random_ops(1, 300);
     rig.log.roll().unwrap();
     let before = rig.state();
     rig.store.set_budget(1);
     (0..1_000).for_each(|_| rig.store.spill_if_needed(NOW));
     rig.store.set_budget(0);
-    rig.compactor.compact_small_lanes();
+    assert!(rig.shared.request());
     rig.run();
     let status = rig.shared.status();
     assert_eq!(status.stuck.len(), 1, "{status:?}");

@@ -88,7 +88,7 @@ impl Collection {
         collection.actors.push(Actor(0));
         let context = LeafContext { kind, actors: &[Actor(0)] };
         let (mut leaves, mut nth, mut scratch) = (LeafBuilder::default(), 0, Vec::new());
-        for leaf in self.chunks.iter() {
+        self.for_each_leaf(|leaf| {
             let lower = if kind == ValueKind::List { FIRST_STEP + nth } else { leaf.lower };
             leaves.start_leaf(Leaf::with_origin(Hlc(nth), lower));
             for (_, item) in leaf.items(self.leaf_context()) {
@@ -115,7 +115,7 @@ impl Collection {
                 }
                 nth += 1;
             }
-        }
+        });
         collection.set_leaves(ChunkList::from_runs(leaves.finish()));
         collection
     }
@@ -125,7 +125,7 @@ impl Collection {
         let (kind, context) = (self.kind, self.leaf_context());
         let (mut removed, mut nth, mut expiring) = (indexes.iter().copied().peekable(), 0, 0);
         let mut leaves = LeafBuilder::default();
-        for leaf in self.chunks.iter() {
+        self.for_each_leaf(|leaf| {
             // Small leaves are merged.
             if leaves.is_full(LEAF_SIZE_TARGET / 2) {
                 let is_first = kind != ValueKind::List && leaves.is_new();
@@ -139,7 +139,7 @@ impl Collection {
                 }
                 nth += 1;
             }
-        }
+        });
         self.set_leaves(ChunkList::from_runs(leaves.finish()));
         (self.expiring, self.score_index) = (expiring, None);
         self.tail_offsets.clear();

@@ -24,7 +24,7 @@ pub(in crate::value) fn register_of(cell: &Cell<'_>) -> Register {
 }
 
 /// The update that writes a cell unchanged.
-pub(super) fn cell_to_update<'a>(cell: &Cell<'a>) -> CellUpdate<'a> {
+pub(in crate::value) fn cell_to_update<'a>(cell: &Cell<'a>) -> CellUpdate<'a> {
     match *cell {
         Cell::Single { dot, value, expire_at } => CellUpdate::Single { dot, value, expire_at },
         Cell::Register(_) => CellUpdate::Register(register_of(cell)),

@@ -11,22 +11,31 @@
 //! height, which is enough: a million elements take a few thousand chunks.
 //!
 //! Clones share their chunks (copy-on-write), so cloning a large collection is cheap and does not
-//! block other requests.
+//! block other requests. A chunk may be [paged out](crate::value::paging); a search reads only the
+//! chunk that it ends in.
 //!
 //! Invariants: there is at least one run. A run is empty only if it is the only one, and a single
 //! run is stored outside any chunk. The cached counts and keys match the runs.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use smallvec::SmallVec;
 
 use crate::base::prefetch::prefetch;
+use crate::value::paging::PageSweep;
+
+use super::chunk::{Chunk, PAGE_OVERHEAD, PagedRun, memory_of};
+use super::slice_deque::SliceDeque;
 
 /// Maximum runs per chunk. With one more, it exactly fills a power-of-two vector.
 const RUNS_MAX: usize = if cfg!(test) { 15 } else { 63 };
 
 /// Runs in a newly built or split chunk.
 const RUNS_TARGET: usize = RUNS_MAX.div_ceil(2);
+
+/// A chunk that takes more memory than this is split when it is paged out.
+const PAGE_MEMORY_MAX: usize = if cfg!(test) { 4 << 10 } else { 36 << 10 };
 
 /// Counts are summed in branch-free blocks of this length.
 const SUM_BLOCK_LEN: usize = 64;
@@ -52,19 +61,36 @@ pub(super) struct ChunkPosition {
     run: usize,
 }
 
+impl ChunkPosition {
+    /// The index of its chunk.
+    pub(super) const fn chunk(self) -> usize {
+        self.chunk
+    }
+
+    /// Its index within the chunk.
+    pub(super) const fn run(self) -> usize {
+        self.run
+    }
+}
+
 /// A two-level, copy-on-write list of runs.
 #[derive(Clone, Debug)]
 pub(super) struct ChunkList<R> {
     /// A single run is stored inline, without allocation.
     only: Option<R>,
-    chunks: Vec<Arc<Vec<R>>>,
+    chunks: SliceDeque<Arc<Chunk<R>>>,
     /// Each chunk's first key and element count, so that a search does not touch the chunks it
     /// skips.
-    lower_bounds: Vec<u64>,
-    counts: Vec<u32>,
+    lower_bounds: SliceDeque<u64>,
+    counts: SliceDeque<u32>,
     /// Total number of elements and of runs.
     len: usize,
     runs: usize,
+    /// The memory that the chunks with a page would take if they were resident, and their number.
+    paged_bytes: usize,
+    pages: u32,
+    /// The next chunk that the CLOCK hand visits.
+    hand: u32,
 }
 
 fn count_of<R: ElementRun>(runs: &[R]) -> usize {
@@ -78,15 +104,18 @@ fn search_step<R: ElementRun>(runs: &[R], run: usize, step: u32, key: u64) -> us
     std::hint::select_unpredictable(runs[next].lower() <= key, next, run)
 }
 
-impl<R: ElementRun + Clone> ChunkList<R> {
+impl<R: PagedRun> ChunkList<R> {
     /// No runs; valid only during construction.
     const EMPTY: ChunkList<R> = ChunkList {
         only: None,
-        chunks: Vec::new(),
-        lower_bounds: Vec::new(),
-        counts: Vec::new(),
+        chunks: SliceDeque::new(),
+        lower_bounds: SliceDeque::new(),
+        counts: SliceDeque::new(),
         len: 0,
         runs: 0,
+        paged_bytes: 0,
+        pages: 0,
+        hand: 0,
     };
 
     /// A list of one run.
@@ -110,15 +139,34 @@ impl<R: ElementRun + Clone> ChunkList<R> {
         let count = count_of(&runs);
         self.len += count;
         self.runs += runs.len();
-        self.counts.insert(at, count as u32);
-        self.lower_bounds.insert(at, runs[0].lower());
-        self.chunks.insert(at, Arc::new(runs));
+        self.insert_chunk(at, runs[0].lower(), count, Chunk::new(runs));
+    }
+
+    fn insert_chunk(&mut self, at: usize, lower: u64, count: usize, chunk: Chunk<R>) {
+        self.counts.insert(at, count as u32, || 0);
+        self.lower_bounds.insert(at, lower, || 0);
+        self.chunks.insert(at, Arc::new(chunk), Self::placeholder);
+    }
+
+    fn placeholder() -> Arc<Chunk<R>> {
+        Arc::new(Chunk::new(Vec::new()))
+    }
+
+    /// The runs of a chunk, for changing them.
+    #[inline]
+    fn chunk_mut(&mut self, at: usize) -> &mut Vec<R> {
+        let chunk = Arc::make_mut(&mut self.chunks[at]);
+        if let Some(memory) = chunk.page_memory() {
+            self.paged_bytes -= memory;
+            self.pages -= 1;
+        }
+        chunk.runs_mut()
     }
 
     /// Moves the run inline if only one is left.
     fn unpack_only(&mut self) {
         if self.runs == 1 {
-            *self = ChunkList::from_run(Arc::make_mut(&mut self.chunks[0]).remove(0));
+            *self = ChunkList::from_run(self.chunk_mut(0).remove(0));
         }
     }
 
@@ -131,7 +179,41 @@ impl<R: ElementRun + Clone> ChunkList<R> {
     /// The runs of a chunk.
     #[inline]
     fn chunk(&self, at: usize) -> &[R] {
-        self.chunks.get(at).map_or(self.only.as_slice(), |runs| runs)
+        self.chunks.get(at).map_or(self.only.as_slice(), |chunk| chunk.runs())
+    }
+
+    /// The number of runs in a chunk.
+    #[inline]
+    fn chunk_len(&self, at: usize) -> usize {
+        self.chunks.get(at).map_or(1, |chunk| chunk.len())
+    }
+
+    /// Whether the run at `position` is in memory.
+    pub(super) fn is_loaded(&self, position: ChunkPosition) -> bool {
+        self.chunks.get(position.chunk).is_none_or(|chunk| chunk.loaded().is_some())
+    }
+
+    /// The runs of a chunk, for a scan: they do not stay in memory if they were paged out.
+    #[inline]
+    pub(super) fn peek(&self, chunk: usize) -> Cow<'_, [R]> {
+        self.chunks.get(chunk).map_or(Cow::Borrowed(self.only.as_slice()), |chunk| chunk.peek())
+    }
+
+    /// [Peeks](Self::peek) at each chunk from the one with this index on.
+    pub(super) fn peek_from(&self, chunk: usize) -> impl Iterator<Item = Cow<'_, [R]>> {
+        (chunk..self.chunks.len().max(1)).map(|chunk| self.peek(chunk))
+    }
+
+    /// The first run of the chunk after that of `position`.
+    pub(super) fn next_chunk(&self, position: ChunkPosition) -> Option<ChunkPosition> {
+        let chunk = position.chunk + 1;
+        (chunk < self.chunks.len()).then_some(ChunkPosition { chunk, run: 0 })
+    }
+
+    /// The last run of the chunk before that of `position`.
+    pub(super) fn previous_chunk(&self, position: ChunkPosition) -> Option<ChunkPosition> {
+        let chunk = position.chunk.checked_sub(1)?;
+        Some(ChunkPosition { chunk, run: self.chunk_len(chunk) - 1 })
     }
 
     /// The only run, if there is only one.
@@ -154,13 +236,18 @@ impl<R: ElementRun + Clone> ChunkList<R> {
     #[inline]
     pub(super) fn last(&self) -> ChunkPosition {
         let chunk = self.chunks.len().saturating_sub(1);
-        ChunkPosition { chunk, run: self.chunk(chunk).len() - 1 }
+        ChunkPosition { chunk, run: self.chunk_len(chunk) - 1 }
+    }
+
+    /// The chunk in which [`ChunkList::find`] ends.
+    pub(super) fn chunk_where(&self, mut begins: impl FnMut(&R) -> bool) -> usize {
+        self.chunks.partition_point(|chunk| begins(chunk.head())).saturating_sub(1)
     }
 
     /// The last run for which `begins` is true, or else the first run. The predicate must be true
     /// for a prefix of the runs and false for the rest.
     pub(super) fn find(&self, mut begins: impl FnMut(&R) -> bool) -> ChunkPosition {
-        let chunk = self.chunks.partition_point(|runs| begins(&runs[0])).saturating_sub(1);
+        let chunk = self.chunk_where(&mut begins);
         ChunkPosition { chunk, run: self.chunk(chunk).partition_point(begins).saturating_sub(1) }
     }
 
@@ -200,7 +287,7 @@ impl<R: ElementRun + Clone> ChunkList<R> {
     pub(super) fn find_hash_near(&self, position: ChunkPosition, hash: u64) -> ChunkPosition {
         let is_near = self.lower_bounds.get(position.chunk).is_some_and(|&from| from <= hash)
             && self.lower_bounds.get(position.chunk + 1).is_none_or(|&to| hash < to)
-            && position.run < self.chunk(position.chunk).len();
+            && position.run < self.chunk_len(position.chunk);
         if is_near { self.walk(position, hash) } else { self.find_hash(hash) }
     }
 
@@ -219,8 +306,9 @@ impl<R: ElementRun + Clone> ChunkList<R> {
         positions
     }
 
+    /// The chunk that covers a key.
     #[inline]
-    fn chunk_of(&self, key: u64) -> usize {
+    pub(super) fn chunk_of(&self, key: u64) -> usize {
         self.lower_bounds.partition_point(|&lower| lower <= key).saturating_sub(1)
     }
 
@@ -257,7 +345,7 @@ impl<R: ElementRun + Clone> ChunkList<R> {
         // Scale to 32 bits so that the product fits; that is precise enough for a guess.
         let shift = 32u32.saturating_sub((to - from).leading_zeros());
         let (part, whole) = (hash.saturating_sub(from) >> shift, ((to - from) >> shift).max(1));
-        let count = self.chunk(chunk).len() as u64;
+        let count = self.chunk_len(chunk) as u64;
         ChunkPosition { chunk, run: (part * count / whole).min(count - 1) as usize }
     }
 
@@ -326,10 +414,10 @@ impl<R: ElementRun + Clone> ChunkList<R> {
     /// The run after that one.
     pub(super) fn next(&self, position: ChunkPosition) -> Option<ChunkPosition> {
         let ChunkPosition { chunk, run } = position;
-        if run + 1 < self.chunk(chunk).len() {
+        if run + 1 < self.chunk_len(chunk) {
             return Some(ChunkPosition { chunk, run: run + 1 });
         }
-        (chunk + 1 < self.chunks.len()).then_some(ChunkPosition { chunk: chunk + 1, run: 0 })
+        self.next_chunk(position)
     }
 
     /// The run before that one.
@@ -338,18 +426,18 @@ impl<R: ElementRun + Clone> ChunkList<R> {
         if run > 0 {
             return Some(ChunkPosition { chunk, run: run - 1 });
         }
-        let chunk = chunk.checked_sub(1)?;
-        Some(ChunkPosition { chunk, run: self.chunk(chunk).len() - 1 })
+        self.previous_chunk(position)
     }
 
-    /// Every run, in order.
+    /// Every run, in order. Loads the chunks that it reaches.
     pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = &R> {
         (0..self.chunks.len().max(1)).flat_map(|chunk| self.chunk(chunk))
     }
 
     /// Mutates every run. The callback must not change counts or keys.
-    pub(super) fn for_each_mut(&mut self, act: impl FnMut(&mut R)) {
-        self.chunks.iter_mut().flat_map(Arc::make_mut).chain(&mut self.only).for_each(act);
+    pub(super) fn for_each_mut(&mut self, mut act: impl FnMut(&mut R)) {
+        (0..self.chunks.len()).for_each(|at| self.chunk_mut(at).iter_mut().for_each(&mut act));
+        self.only.iter_mut().for_each(act);
     }
 
     /// Changes a run.
@@ -361,7 +449,7 @@ impl<R: ElementRun + Clone> ChunkList<R> {
     ) -> T {
         let run = match &mut self.only {
             Some(only) => only,
-            None => &mut Arc::make_mut(&mut self.chunks[position.chunk])[position.run],
+            None => &mut self.chunk_mut(position.chunk)[position.run],
         };
         let before = run.count();
         let done = act(run);
@@ -393,15 +481,15 @@ impl<R: ElementRun + Clone> ChunkList<R> {
             debug_assert_eq!(self.len(), 0, "the only run can be removed only when empty");
             return;
         }
-        let removed = Arc::make_mut(&mut self.chunks[chunk]).remove(run);
+        let removed = self.chunk_mut(chunk).remove(run);
         self.recount(chunk, removed.count(), 0);
         self.runs -= 1;
-        if self.chunks[chunk].is_empty() {
-            self.chunks.remove(chunk);
-            self.lower_bounds.remove(chunk);
-            self.counts.remove(chunk);
+        if self.chunk_len(chunk) == 0 {
+            self.chunks.remove(chunk, Self::placeholder);
+            self.lower_bounds.remove(chunk, || 0);
+            self.counts.remove(chunk, || 0);
         } else if run == 0 {
-            self.lower_bounds[chunk] = self.chunks[chunk][0].lower();
+            self.lower_bounds[chunk] = self.chunk(chunk)[0].lower();
         }
         self.unpack_only();
     }
@@ -418,7 +506,7 @@ impl<R: ElementRun + Clone> ChunkList<R> {
         if position.run == 0 {
             self.lower_bounds[position.chunk] = run.lower();
         }
-        let runs = Arc::make_mut(&mut self.chunks[position.chunk]);
+        let runs = self.chunk_mut(position.chunk);
         if runs.len() == runs.capacity() {
             runs.reserve_exact((runs.len() + 1).next_power_of_two() - runs.len());
         }
@@ -439,7 +527,7 @@ impl<R: ElementRun + Clone> ChunkList<R> {
     /// Adds a run at the front or back. It must not stay empty.
     pub(super) fn push_run(&mut self, first: bool, run: R) -> ChunkPosition {
         let (end, beyond) = if first { (self.first(), 0) } else { (self.last(), 1) };
-        if self.chunk(end.chunk).len() < RUNS_MAX {
+        if self.chunk_len(end.chunk) < RUNS_MAX {
             return self.insert(ChunkPosition { run: end.run + beyond, ..end }, run);
         }
         // Growth at an end leaves full chunks behind.
@@ -447,15 +535,87 @@ impl<R: ElementRun + Clone> ChunkList<R> {
         ChunkPosition { chunk: end.chunk + beyond, run: 0 }
     }
 
-    /// Approximate heap bytes of the list itself, without the runs' contents.
-    pub(super) fn memory(&self) -> usize {
+    /// Approximate heap bytes of the list, if all runs' contents together have `contents` bytes.
+    /// Chunks that have a page do not count.
+    pub(super) fn memory(&self, contents: usize) -> usize {
         if self.runs == 1 {
-            return 0;
+            return contents;
         }
-        // Per chunk: the vector, its reference counts, pointer, key and count.
-        let chunks = self.chunks.len() * (size_of::<Vec<R>>() + 16 + 8 + 8 + 4);
+        // Per chunk: itself, its reference counts, pointer, key and count.
+        let chunks = self.chunks.len() * (size_of::<Chunk<R>>() + 16 + 8 + 8 + 4);
         // Vectors that grow by doubling are three quarters full on average.
-        (self.runs * size_of::<R>() + chunks) * 4 / 3
+        let runs = contents + self.runs * size_of::<R>() * 4 / 3;
+        runs.saturating_sub(self.paged_bytes) + chunks * 4 / 3 + self.pages as usize * PAGE_OVERHEAD
+    }
+
+    /// Whether any chunk has a page.
+    pub(super) const fn has_pages(&self) -> bool {
+        self.pages > 0
+    }
+
+    /// Advances the CLOCK hand, and returns whether it has passed all chunks. `head_of` gives what
+    /// [`ChunkList::find`] needs of a chunk's first run, if that is used.
+    pub(super) fn page_out(
+        &mut self,
+        sweep: &mut PageSweep<'_>,
+        head_of: impl Fn(&R) -> Option<R>,
+    ) -> bool {
+        while let Some(chunk) = self.chunks.get(self.hand as usize) {
+            if sweep.visits_left == 0 || sweep.freed >= sweep.freed_max {
+                return false;
+            }
+            let (at, memory) = (self.hand as usize, chunk.loaded().map(memory_of));
+            sweep.visits_left -= 1;
+            self.hand += 1;
+            let is_shared = sweep.takes_all && Arc::strong_count(chunk) > 1;
+            if memory.is_none() && !is_shared {
+                continue;
+            }
+            let memory = memory.unwrap_or(0);
+            if !sweep.takes_all && chunk.take_visited() {
+                sweep.spared += memory;
+            } else if let Some(uncached) = chunk.uncached() {
+                self.chunks[at] = Arc::new(uncached);
+                sweep.freed += memory;
+            } else if self.write_chunk(at, sweep, &head_of).is_some() {
+                sweep.freed += memory;
+            } else {
+                // The page store is full.
+                self.hand = self.chunks.len() as u32;
+            }
+        }
+        true
+    }
+
+    /// Replaces a resident chunk by pages. `None`, having done nothing, if there is no space.
+    fn write_chunk(
+        &mut self,
+        at: usize,
+        sweep: &PageSweep<'_>,
+        head_of: impl Fn(&R) -> Option<R>,
+    ) -> Option<()> {
+        let mut rest = self.chunks[at].loaded()?;
+        let mut written = SmallVec::<[(u64, usize, Chunk<R>); 1]>::new();
+        while !rest.is_empty() {
+            let pages = memory_of(rest).div_ceil(PAGE_MEMORY_MAX).max(1);
+            let runs = rest.split_off(..rest.len().div_ceil(pages))?;
+            let chunk = Chunk::write(runs, head_of(&runs[0]), sweep.store)?;
+            written.push((runs[0].lower(), count_of(runs), chunk));
+        }
+        for (nth, (lower, count, chunk)) in written.into_iter().enumerate() {
+            self.paged_bytes += chunk.page_memory().unwrap_or(0);
+            self.pages += 1;
+            match nth {
+                0 => (self.counts[at], self.chunks[at]) = (count as u32, Arc::new(chunk)),
+                _ => self.insert_chunk(at + nth, lower, count, chunk),
+            }
+        }
+        Some(())
+    }
+
+    /// Returns the CLOCK hand to the first chunk.
+    pub(super) const fn rewind_hand(&mut self) {
+        self.hand = 0;
     }
 }
 
@@ -463,7 +623,26 @@ impl<R: ElementRun + Clone> ChunkList<R> {
 mod tests {
     use proptest::prelude::*;
 
+    use crate::base::wire::{Cursor, WireError, WireWrite};
+    use crate::value::paging::tests::memory_pages;
+
     use super::*;
+
+    impl PagedRun for Vec<u32> {
+        fn memory(&self) -> usize {
+            // Large enough for chunks to be split into pages.
+            200 * self.len()
+        }
+
+        fn write(&self, out: &mut Vec<u8>) {
+            out.put_varint(self.len() as u64);
+            self.iter().for_each(|&number| out.put_u32(number));
+        }
+
+        fn read(cursor: &mut Cursor<'_>) -> Result<Vec<u32>, WireError> {
+            (0..cursor.varint()?).map(|_| cursor.u32()).collect()
+        }
+    }
 
     impl ElementRun for Vec<u32> {
         fn count(&self) -> usize {
@@ -484,7 +663,13 @@ mod tests {
         fn chunk_list_matches_vec_model(steps in proptest::collection::vec((any::<u32>(), 0u8..10), 0..3_000)) {
             let mut chunk_list = ChunkList::from_run(Vec::new());
             let (mut list, mut earlier) = (Vec::new(), chunk_list.first());
+            let pages = memory_pages();
             for (number, what) in steps {
+                let head_of = |run: &Vec<u32>| Some(run[..1].to_vec());
+                if number % 16 == 0 {
+                    chunk_list.page_out(&mut PageSweep::of_all(&pages), head_of);
+                    chunk_list.rewind_hand();
+                }
                 let (least, most) = (list.first(), list.last());
                 let end = match what {
                     0 if least.is_some_and(|&least| number < least) => Some(true),
@@ -522,7 +707,7 @@ mod tests {
                 prop_assert_eq!(chunk_list.runs, chunk_list.iter().count());
                 prop_assert_eq!(chunk_list.only.is_some(), chunk_list.runs == 1);
                 let cached = chunk_list.lower_bounds.iter().copied().zip(chunk_list.counts.iter().copied());
-                prop_assert!(chunk_list.chunks.iter().map(|runs| (runs[0].lower(), count_of(runs) as u32)).eq(cached));
+                prop_assert!(chunk_list.chunks.iter().map(|chunk| (chunk.runs()[0].lower(), count_of(chunk.runs()) as u32)).eq(cached));
                 let keys = [number, number / 2, !number].map(u64::from);
                 let positions = keys.map(|key| chunk_list.find(|run| run.lower() <= key));
                 prop_assert_eq!(keys.map(|key| chunk_list.find_key(key)), positions);

@@ -26,13 +26,18 @@ mod append;
 mod bulk_build;
 mod capacity;
 pub(super) mod cell;
+mod chunk;
 mod chunk_list;
 mod element_op;
 mod expiry;
+mod external_sort;
 mod layout;
 pub(super) mod leaf;
+mod paging;
+pub(super) mod range_removal;
 pub(super) mod range_scan;
 pub(super) mod score_index;
+mod slice_deque;
 mod split;
 mod update;
 
@@ -257,12 +262,24 @@ impl Collection {
         Some(to_element(self.kind, &self.chunks.run(position).item(self.leaf_context(), at)))
     }
 
-    /// Iterates over all leaves, prefetching a few ahead.
-    fn leaves(&self) -> impl Iterator<Item = &Leaf> {
-        let mut ahead = self.chunks.iter().skip(PREFETCH_DISTANCE);
-        self.chunks.iter().inspect(move |_| ahead.next().into_iter().for_each(Leaf::prefetch))
+    /// Visits all leaves, prefetching a few ahead. Those that are paged out stay so.
+    fn for_each_leaf(&self, mut visit: impl FnMut(&Leaf)) {
+        for leaves in self.chunks.peek_from(0) {
+            for (nth, leaf) in leaves.iter().enumerate() {
+                leaves.get(nth + PREFETCH_DISTANCE).into_iter().for_each(Leaf::prefetch);
+                visit(leaf);
+            }
+        }
     }
 
+    /// The elements of a chunk, copied so that it need not stay in memory.
+    fn copy_elements(&self, position: ChunkPosition) -> Vec<Element<'static>> {
+        let leaves = self.chunks.peek(position.chunk());
+        let items = leaves.iter().flat_map(|leaf| leaf.items(self.leaf_context()));
+        items.map(|(_, item)| to_element(self.kind, &item).into_owned()).collect()
+    }
+
+    /// All elements. Loads the chunks that it reaches.
     fn items(&self) -> impl Iterator<Item = LeafItem<'_>> {
         let context = self.leaf_context();
         self.chunks.iter().flat_map(move |leaf| leaf.items(context).map(|(_, item)| item))
@@ -284,17 +301,18 @@ impl Collection {
     /// Like `items().all`, in plain loops: nested iterators cost more than decoding an element.
     #[inline]
     fn all_items(&self, mut predicate: impl FnMut(&LeafItem<'_>) -> bool) -> bool {
-        let (context, mut next) = (self.leaf_context(), Some(self.chunks.first()));
-        while let Some(position) = next {
-            let (leaf, mut at) = (self.chunks.run(position), 0);
-            while at < leaf.bytes.len() {
-                let item = leaf.item(context, at);
-                if !predicate(&item) {
-                    return false;
+        let context = self.leaf_context();
+        for leaves in self.chunks.peek_from(0) {
+            for leaf in leaves.iter() {
+                let mut at = 0;
+                while at < leaf.bytes.len() {
+                    let item = leaf.item(context, at);
+                    if !predicate(&item) {
+                        return false;
+                    }
+                    at = item.end;
                 }
-                at = item.end;
             }
-            next = self.chunks.next(position);
         }
         true
     }
@@ -322,6 +340,7 @@ impl Collection {
         let context = self.leaf_context();
         let mut next = self.chunks.locate(index);
         let mut leaf: Option<(&Leaf, usize)> = None;
+        let mut copied = Vec::new().into_iter();
         std::iter::from_fn(move || {
             loop {
                 if let Some((run, at)) = leaf
@@ -331,7 +350,15 @@ impl Collection {
                     leaf = Some((run, item.end));
                     return Some(to_element(context.kind, &item));
                 }
+                if let Some(element) = copied.next() {
+                    return Some(element);
+                }
                 let (position, skip) = next?;
+                if !self.chunks.is_loaded(position) {
+                    copied = self.copy_elements(position).into_iter();
+                    next = self.chunks.next_chunk(position).map(|position| (position, 0));
+                    continue;
+                }
                 let run = self.chunks.run(position);
                 leaf = Some((run, self.offset(position, skip)));
                 next = self.chunks.next(position).map(|position| (position, 0));
@@ -344,6 +371,14 @@ impl Collection {
         let (context, mut left) = (self.leaf_context(), count);
         let mut next = self.chunks.locate(index);
         while let Some((position, skip)) = next.filter(|_| left > 0) {
+            if !self.chunks.is_loaded(position) {
+                for element in self.copy_elements(position).iter().take(left) {
+                    visit(&element.value);
+                    left -= 1;
+                }
+                next = self.chunks.next_chunk(position).map(|position| (position, 0));
+                continue;
+            }
             let leaf = self.chunks.run(position);
             let mut at = self.offset(position, skip);
             while at < leaf.bytes.len() && left > 0 {
@@ -368,13 +403,21 @@ impl Collection {
     pub(super) fn iter_back_from(&self, index: usize) -> impl Iterator<Item = Element<'_>> {
         let context = self.leaf_context();
         let mut next = index.checked_sub(1).and_then(|last| self.chunks.locate(last));
-        let mut items: Vec<LeafItem<'_>> = Vec::new();
+        let (mut items, mut copied) = (Vec::<LeafItem<'_>>::new(), Vec::new());
         std::iter::from_fn(move || {
             loop {
                 if let Some(item) = items.pop() {
                     return Some(to_element(context.kind, &item));
                 }
+                if let Some(element) = copied.pop() {
+                    return Some(element);
+                }
                 let (position, last) = next?;
+                if !self.chunks.is_loaded(position) {
+                    copied = self.copy_elements(position);
+                    next = self.chunks.previous_chunk(position).map(|at| (at, usize::MAX - 1));
+                    continue;
+                }
                 let leaf = self.chunks.run(position);
                 items
                     .extend(leaf.items(context).map(|(_, item)| item).take(last.saturating_add(1)));
@@ -482,7 +525,7 @@ impl Collection {
     pub(super) fn memory(&self) -> usize {
         let score_index = self.score_index.as_ref().map_or(0, |score_index| score_index.memory());
         let tail = self.tail_offsets.capacity() * size_of::<u32>();
-        self.capacity_bytes + self.chunks.memory() + score_index + self.expiry_index_memory() + tail
+        self.chunks.memory(self.capacity_bytes) + score_index + self.expiry_index_memory() + tail
     }
 
     /// Bytes of all elements.
@@ -519,15 +562,15 @@ impl Collection {
     /// two passes: the first computes the length prefix.
     fn encode_leaves(&self, origin: LeafOrigin, out: &mut impl WireWrite) {
         let mut size = ByteCounter::default();
-        self.leaves().for_each(|leaf| leaf.encode_all_rebased(self.kind, origin, &mut size));
+        self.for_each_leaf(|leaf| leaf.encode_all_rebased(self.kind, origin, &mut size));
         out.put_varint(size.0 as u64);
         out.reserve_hint(size.0);
         let mut buffer = Vec::new();
-        for leaf in self.leaves() {
+        self.for_each_leaf(|leaf| {
             buffer.clear();
             leaf.encode_all_rebased(self.kind, origin, &mut buffer);
             out.put(&buffer);
-        }
+        });
     }
 
     /// Decodes a collection. LZ4 blocks are not checked: see [`Collection::verify`].

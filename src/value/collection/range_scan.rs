@@ -11,8 +11,7 @@ use crate::value::element::position_in_steps;
 use crate::value::view::ValueKind;
 
 use super::cell::{cell_to_update, digest_of};
-use super::chunk_list::ChunkPosition;
-use super::leaf::{Leaf, LeafItem};
+use super::leaf::{Cell, CellUpdate, Leaf, LeafItem};
 use super::{Collection, LeafContext};
 
 /// The digest and count of the scanned part of a range.
@@ -24,6 +23,15 @@ pub struct RangeSummary {
     pub count: usize,
     /// Where to resume, if the scan stopped early.
     pub next: Option<u64>,
+}
+
+/// The approximate encoded size of an element.
+fn size_of_item(item: &LeafItem<'_>) -> usize {
+    item.name.bytes().len()
+        + match item.cell {
+            Cell::Single { value, .. } => value.bytes.len() + size_of::<u64>(),
+            Cell::Register(bytes) => bytes.len(),
+        }
 }
 
 impl Collection {
@@ -46,48 +54,97 @@ impl Collection {
         }
     }
 
-    /// The leaf with the first element whose order key is at least `from`.
-    fn first_leaf_from(&self, from: u64) -> ChunkPosition {
+    /// Whether the first element whose order key is at least `from` is in this leaf or a later one.
+    fn starts_before(&self, leaf: &Leaf, from: u64) -> bool {
         match self.kind {
-            _ if self.only_leaf().is_some() => self.chunks.first(),
             // Several leaves may start with the same key.
-            ValueKind::List => self.chunks.find(|leaf| self.leaf_lower_bound(leaf) < from),
-            _ => self.chunks.find_hash(from),
+            ValueKind::List => self.leaf_lower_bound(leaf) < from,
+            _ => leaf.lower <= from,
         }
     }
 
-    /// Visits the elements in a range, leaf by leaf. Stops at a leaf boundary after `limit`
-    /// elements and returns where to resume.
-    fn visit_range<'a>(
-        &'a self,
+    /// Visits the elements in a range, leaf by leaf, without keeping pages in memory. `visit`
+    /// returns each one's weight. Stops at a leaf boundary once they weigh `limit`, and returns
+    /// where to resume.
+    fn visit_range(
+        &self,
         range: &RangeInclusive<u64>,
         limit: usize,
-        mut visit: impl FnMut(LeafItem<'a>),
+        mut visit: impl FnMut(LeafItem<'_>) -> usize,
     ) -> Option<u64> {
         let context = LeafContext { kind: self.kind, actors: &self.actors };
-        let is_small = self.only_leaf().is_some();
-        let (mut next, mut count, mut last) = (Some(self.first_leaf_from(*range.start())), 0, None);
-        while let Some(position) = next {
-            let leaf = self.chunks.run(position);
-            let begin = self.leaf_lower_bound(leaf);
-            if !is_small && begin > *range.end() {
-                return None;
-            }
-            // Never stop between elements with the same order key.
-            if !is_small && count >= limit && last.is_some_and(|last| begin > last) {
-                return Some(begin);
-            }
-            for (_, item) in leaf.items(context) {
-                let order = self.order_key(item.name.bytes());
-                if range.contains(&order) {
-                    count += 1;
-                    last = last.max(Some(order));
-                    visit(item);
+        let (is_small, from) = (self.only_leaf().is_some(), *range.start());
+        let chunk = match self.kind {
+            ValueKind::List => self.chunks.chunk_where(|leaf| self.starts_before(leaf, from)),
+            _ => self.chunks.chunk_of(from),
+        };
+        let (mut weight, mut last) = (0, None);
+        for leaves in self.chunks.peek_from(chunk) {
+            let first = leaves.partition_point(|leaf| self.starts_before(leaf, from));
+            for leaf in &leaves[first.saturating_sub(1)..] {
+                let begin = self.leaf_lower_bound(leaf);
+                if !is_small && begin > *range.end() {
+                    return None;
+                }
+                // Never stop between elements with the same order key.
+                if !is_small && weight >= limit && last.is_some_and(|last| begin > last) {
+                    return Some(begin);
+                }
+                for (_, item) in leaf.items(context) {
+                    let order = self.order_key(item.name.bytes());
+                    if range.contains(&order) {
+                        last = last.max(Some(order));
+                        weight += visit(item);
+                    }
                 }
             }
-            next = self.chunks.next(position);
         }
         None
+    }
+
+    /// Where a range that starts at `from` and has about `size` bytes is followed by the next.
+    pub(in crate::value) fn next_range_start(&self, from: u64, size: usize) -> Option<u64> {
+        self.visit_range(&(from..=u64::MAX), size, |item| size_of_item(&item))
+    }
+
+    /// Whether the elements in these ranges have more than about `size` bytes.
+    pub(in crate::value) fn exceeds_in(&self, ranges: &[RangeInclusive<u64>], size: usize) -> bool {
+        let mut total = 0;
+        ranges.iter().any(|range| {
+            self.visit_range(range, size - total, |item| {
+                total += size_of_item(&item);
+                size_of_item(&item)
+            });
+            total >= size
+        })
+    }
+
+    /// A copy, only for encoding, of about `size` bytes of elements from the order key `from` on.
+    /// Also returns where the rest starts.
+    pub(in crate::value) fn copy_part(&self, from: u64, size: usize) -> (Collection, Option<u64>) {
+        let mut part = Collection::for_appending(self.kind, self.seed, size);
+        let next = self.visit_range(&(from..=u64::MAX), size, |item| {
+            part.append(item.name.bytes(), &cell_to_update(&item.cell));
+            size_of_item(&item)
+        });
+        (part, next)
+    }
+
+    /// Calls `change` with each element in a range, and returns the updates other than `Keep`.
+    pub(in crate::value) fn collect_updates(
+        &self,
+        range: &RangeInclusive<u64>,
+        mut change: impl FnMut(&[u8], &Cell<'_>) -> CellUpdate<'static>,
+    ) -> Vec<(Vec<u8>, CellUpdate<'static>)> {
+        let mut updates = Vec::new();
+        self.visit_range(range, usize::MAX, |item| {
+            match change(item.name.bytes(), &item.cell) {
+                CellUpdate::Keep => {}
+                update => updates.push((item.name.bytes().to_vec(), update)),
+            }
+            1
+        });
+        updates
     }
 
     /// The digest of a range, stopping after about `limit` elements.
@@ -101,6 +158,7 @@ impl Collection {
         let next = self.visit_range(range, limit, |item| {
             sum = sum.plus(digest_of(hasher, self.kind, item.name.bytes(), &item.cell));
             count += 1;
+            1
         });
         RangeSummary { sum, count, next }
     }
@@ -108,7 +166,10 @@ impl Collection {
     /// The names in a range.
     pub(in crate::value) fn names_in(&self, range: &RangeInclusive<u64>) -> Vec<Vec<u8>> {
         let mut names = Vec::new();
-        self.visit_range(range, usize::MAX, |item| names.push(item.name.bytes().to_vec()));
+        self.visit_range(range, usize::MAX, |item| {
+            names.push(item.name.bytes().to_vec());
+            1
+        });
         names
     }
 
@@ -118,6 +179,7 @@ impl Collection {
         for range in ranges {
             self.visit_range(range, usize::MAX, |item| {
                 part.update(item.name.bytes(), |_| cell_to_update(&item.cell));
+                1
             });
         }
         part

@@ -8,9 +8,11 @@
 use std::cmp::Ordering;
 
 use crate::base::prefetch::prefetch_all;
-use crate::base::wire::{StackBuffer, WireWrite};
+use crate::base::wire::{Cursor, StackBuffer, WireError, WireWrite};
+use crate::value::paging::PageSweep;
 
 use super::capacity::{copy_fitted, shrink_if_sparse, splice};
+use super::chunk::PagedRun;
 use super::chunk_list::{BatchVec, ChunkList, ChunkPosition, ElementRun};
 
 /// A run is split above this size.
@@ -38,6 +40,23 @@ impl ElementRun for ScoreRun {
     #[inline]
     fn lower(&self) -> u64 {
         score_sort_key(self.first_score)
+    }
+}
+
+impl PagedRun for ScoreRun {
+    /// Runs are always at least half full.
+    fn memory(&self) -> usize {
+        self.bytes.len() + self.bytes.len().div_ceil(4)
+    }
+
+    fn write(&self, out: &mut Vec<u8>) {
+        out.put_varint(u64::from(self.count));
+        out.put_bytes(&self.bytes);
+    }
+
+    fn read(cursor: &mut Cursor<'_>) -> Result<ScoreRun, WireError> {
+        let count = cursor.varint()? as u32;
+        Ok(ScoreRun::from_bytes(cursor.bytes()?, count))
     }
 }
 
@@ -309,9 +328,45 @@ impl ScoreIndex {
         })
     }
 
-    /// Approximate heap bytes. Runs are always at least half full.
+    /// Whether any chunk has a page.
+    pub(super) const fn has_pages(&self) -> bool {
+        self.chunks.has_pages()
+    }
+
+    /// Advances the CLOCK hand. Returns whether it has passed all chunks.
+    pub(super) fn page_out(&mut self, sweep: &mut PageSweep<'_>) -> bool {
+        self.chunks.page_out(sweep, |run| {
+            let mut head = ScoreRun::default();
+            head.push(run.first_score, run.first_name());
+            Some(head)
+        })
+    }
+
+    /// Returns the CLOCK hand to the first chunk.
+    pub(super) const fn rewind_hand(&mut self) {
+        self.chunks.rewind_hand();
+    }
+
+    /// Visits `count` members from an index on, in order. The chunks after the first do not stay in
+    /// memory if they were paged out.
+    pub(super) fn for_each_from(&self, index: usize, count: usize, mut visit: impl FnMut(&[u8])) {
+        let Some((position, mut skip)) = self.chunks.locate(index) else { return };
+        let (mut left, mut first_run) = (count, position.run());
+        for runs in self.chunks.peek_from(position.chunk()) {
+            let items = runs[std::mem::take(&mut first_run)..].iter().flat_map(ScoreRun::items);
+            for (_, name) in items.skip(std::mem::take(&mut skip)).take(left) {
+                visit(name);
+                left -= 1;
+            }
+            if left == 0 {
+                return;
+            }
+        }
+    }
+
+    /// Approximate heap bytes.
     pub(super) fn memory(&self) -> usize {
-        self.used_bytes + self.used_bytes / 4 + self.chunks.memory()
+        self.chunks.memory(self.used_bytes + self.used_bytes / 4)
     }
 }
 

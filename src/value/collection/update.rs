@@ -305,14 +305,17 @@ impl Collection {
         &mut self,
         mut change: impl FnMut(&[u8], &Cell<'_>) -> CellUpdate<'static>,
     ) {
-        let (mut changes, mut removed) = (Vec::new(), Vec::new());
-        for (index, item) in self.items().enumerate() {
-            match change(item.name.bytes(), &item.cell) {
+        // Removing many at once rebuilds the collection in memory.
+        let can_rebuild = !self.has_pages();
+        let (mut changes, mut removed, mut index) = (Vec::new(), Vec::new(), 0);
+        self.for_each_cell(|name, cell| {
+            match change(name, cell) {
                 CellUpdate::Keep => {}
-                CellUpdate::Remove => removed.push(index),
-                new => changes.push((item.name.bytes().to_vec(), new)),
+                CellUpdate::Remove if can_rebuild => removed.push(index),
+                new => changes.push((name.to_vec(), new)),
             }
-        }
+            index += 1;
+        });
         if changes.is_empty() && self.is_large() && removed.len() > self.len() / 8 {
             return self.remove_many(&removed);
         }

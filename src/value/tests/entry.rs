@@ -666,6 +666,8 @@ fn reencode(bytes: &[u8]) -> Result<Vec<u8>, WireError> {
         Record::FullState(entry) => encode_full_state(&mut out, key, entry),
         Record::Delta(fragment) => encode_delta(&mut out, key, fragment),
         Record::RangeDelta(part) => crate::value::record::encode_range_delta(&mut out, key, part),
+        // Their own tests cover them.
+        Record::Patch(_) | Record::RangeRemoval(_) => out.extend_from_slice(bytes),
     }
     // Whatever decodes can be verified, merged and viewed.
     let is_valid = record.verify();

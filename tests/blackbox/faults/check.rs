@@ -118,7 +118,7 @@ fn read_all(
     let read = |(&key, kind): (&&'_ str, &Kind)| match kind {
         Kind::Set => format!("SMEMBERS {key}"),
         Kind::Hash => format!("HKEYS {key}"),
-        Kind::SortedSet => format!("ZRANGE {key} 0 -1"),
+        Kind::SortedSet => format!("ZRANGEBYSCORE {key} 0 +inf"),
         Kind::List => format!("LRANGE {key} 0 -1"),
         Kind::Key | Kind::Counter => format!("GET {key}"),
     };

@@ -109,6 +109,7 @@ impl<'a> Worker<'a> {
                 let step = match self.rng.u8(..10) {
                     0 => self.transaction(&mut client),
                     1 => self.pipeline(&mut client, 6),
+                    2 if self.rng.u8(..4) == 0 => self.fill_and_trim(&mut client),
                     _ => self.pipeline(&mut client, 1),
                 };
                 step.ok().map(|()| client)
@@ -132,7 +133,11 @@ impl<'a> Worker<'a> {
         let request = match self.rng.u8(..20) {
             0..2 => {
                 let value = self.ledger.unique();
-                let set = command(&["SET", &key, &value.to_string()]);
+                // The first group's register is a long string, which is replicated by patches.
+                let set = match group {
+                    0 => command(&["SETRANGE", &key, "5000", &format!("{value:020}")]),
+                    _ => command(&["SET", &key, &value.to_string()]),
+                };
                 Some((set, Purpose::Register { key, write: Some(value) }))
             }
             2..5 => Some((command(&["GET", &key]), Purpose::Register { key, write: None })),
@@ -186,6 +191,15 @@ impl<'a> Worker<'a> {
             self.record(purpose, sent, reply);
         }
         state
+    }
+
+    /// Adds members with negative scores to a sorted set, and removes them as one range. The items,
+    /// whose scores are positive, must stay.
+    fn fill_and_trim(&mut self, client: &mut Client) -> io::Result<()> {
+        let (key, id) = (self.ledger.key(self.rng.usize(..GROUPS), "zset"), self.ledger.unique());
+        let mut fill = command(&["ZADD", &key]);
+        fill.extend((1..=150).flat_map(|nth| [format!("-{nth}"), format!("{}:{nth}", id % 4)]));
+        client.pipeline([fill, command(&["ZREMRANGEBYSCORE", &key, "-inf", "(0"])]).map(drop)
     }
 
     fn transaction(&mut self, client: &mut Client) -> io::Result<()> {
@@ -271,5 +285,5 @@ impl<'a> Worker<'a> {
 
 /// What a register holds. Text that is no number becomes 0, which is never written.
 pub(super) fn register_value(reply: &Value) -> Option<u64> {
-    (!reply.is_nil()).then(|| text(reply).parse().unwrap_or(0))
+    (!reply.is_nil()).then(|| text(reply).trim_start_matches('\0').parse().unwrap_or(0))
 }

@@ -6,6 +6,7 @@ pub(crate) mod coordinator_handover;
 pub(crate) mod frozen_nodes;
 pub(crate) mod healing;
 pub(crate) mod hinted_handoff;
+pub(crate) mod large_values;
 pub(crate) mod linearizability;
 pub(crate) mod node_failures;
 pub(crate) mod replication_resume;

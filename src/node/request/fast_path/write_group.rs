@@ -9,8 +9,8 @@
 //! that acknowledges a write has all earlier ones. Each write keeps its own dot, record and reply.
 //! If too few replicas acknowledge, all writes of the group are uncertain.
 //!
-//! Invariant: only the group's last record may be large, because a large record is acknowledged
-//! after those that follow it.
+//! Invariant: only the group's last record may be large or dependent, because such a record may be
+//! acknowledged after those that follow it.
 
 use std::sync::Arc;
 
@@ -27,6 +27,7 @@ use crate::node::common::{Request, Submitted, VnodeRequest};
 use crate::node::replication::backpressure::LARGE;
 use crate::resp::reply::Reply;
 use crate::storage::store::vnode_write::VnodeWrite;
+use crate::value::record::dependent_records;
 
 use crate::node::request::Executor;
 use crate::node::request::admission::FastPathPermit;
@@ -44,6 +45,8 @@ pub struct WriteGroup {
     /// Bytes of its records.
     size: usize,
     writes: u32,
+    /// Whether its last record is dependent.
+    is_closed: bool,
 }
 
 impl WriteGroup {
@@ -72,6 +75,7 @@ impl Executor {
             reply_start: out.bytes.len(),
             size: 0,
             writes: 0,
+            is_closed: false,
         })
     }
 
@@ -90,6 +94,7 @@ impl Executor {
         };
         let vnode = self.cluster.vnode_at(request.args[1], slot);
         let fits = group.size + request.size() + (out.bytes.len() - group.reply_start) < LARGE
+            && !group.is_closed
             // Clients blocked on a key are served before the next write.
             && batch.ready_keys.is_empty()
             && self.is_covered(&group.permit, request, vnode);
@@ -105,6 +110,8 @@ impl Executor {
             }
         }
         group.size += batch.records.bytes.len();
+        group.is_closed =
+            batch.records.iter().any(|bytes| dependent_records(bytes).next().is_some());
         group.writes += 1;
         true
     }

@@ -16,6 +16,7 @@ use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::time::Hlc;
 use crate::peer::stream_receiver::BackgroundMerge;
 
+use super::dependent_record::SharedWaitingRecords;
 use super::merge::MergeResult;
 use crate::node::request::Executor;
 
@@ -40,7 +41,7 @@ impl Executor {
         &self,
         peer: MemberIndex,
         complete: PartialRecord,
-        may_drop: bool,
+        (may_drop, waiting): (bool, SharedWaitingRecords),
         propagate: impl FnOnce(VnodeId) + Send + 'static,
     ) {
         let Some(node) = self.weak_self.upgrade() else { return };
@@ -48,8 +49,13 @@ impl Executor {
         node.replication.begin_large_merge(peer);
         tokio::spawn(async move {
             let executor = node.clone();
-            let mut merged =
-                tokio::task::spawn_blocking(move || executor.merge_and_commit(&complete));
+            let mut merged = tokio::task::spawn_blocking(move || {
+                let merged = executor.merge_and_commit(&complete);
+                if merged.lacks_base {
+                    executor.add_waiting_record(peer, &waiting, &complete);
+                }
+                merged
+            });
             let merged = loop {
                 match timeout(KEEPALIVE_INTERVAL, &mut merged).await {
                     Ok(merged) => break merged.unwrap_or_default(),
@@ -60,9 +66,9 @@ impl Executor {
                 // The other replicas may have run their exchanges in the meantime.
                 propagate(vnode);
             }
-            let is_done = merged.is_stored || may_drop;
+            let is_done = !merged.lacks_base && (merged.is_stored || may_drop);
             node.replication.end_large_merge(peer, position, is_done);
-            if !is_done {
+            if !is_done && !merged.lacks_base {
                 // The record is resent on the next link.
                 node.replication.close_link(peer);
             }
@@ -76,6 +82,6 @@ impl Executor {
         let merged = self.merge_direct(&mut batch, complete.vnode, &complete.record, Hlc::ZERO);
         let is_stored =
             self.commit_batch_blocking(&mut batch).is_ok() && !self.engine.is_ignoring_changes();
-        MergeResult { is_stored, ..merged }
+        MergeResult { is_stored: is_stored && !merged.lacks_base, ..merged }
     }
 }

@@ -15,6 +15,7 @@ use crate::storage::store::off_lock_write::{self, KeySnapshot};
 use crate::storage::store::vnode_write::VnodeWrite;
 use crate::value::record::{self, LARGE_RECORD_SIZE, Record};
 
+use super::dependent_record::SharedWaitingRecords;
 use crate::node::request::Executor;
 use crate::node::request::offload::OFF_LOCK_ATTEMPTS;
 use crate::node::request::txn::sorted_vnodes;
@@ -26,6 +27,19 @@ pub(in crate::node) struct MergeResult {
     pub(in crate::node) is_stored: bool,
     /// Whether it was new, and its author can no longer send it to the other replicas.
     pub(in crate::node) is_orphan: bool,
+    /// Whether it is not stored because it is, or contains, a dependent record without its base.
+    pub(in crate::node) lacks_base: bool,
+}
+
+impl MergeResult {
+    fn of(merged: MergeOutcome) -> MergeResult {
+        let lacks_base = merged == MergeOutcome::LacksBase;
+        MergeResult {
+            is_stored: !lacks_base && merged != MergeOutcome::Cold,
+            is_orphan: false,
+            lacks_base,
+        }
+    }
 }
 
 /// A decoded record from a peer.
@@ -51,10 +65,13 @@ impl Executor {
         (peer, number): (MemberIndex, u64),
         vnode: VnodeId,
         bytes: &[u8],
+        waiting: &SharedWaitingRecords,
     ) {
-        if !self.merge_encoded(batch, vnode, bytes, None).is_stored
-            && self.accepts_changes_for(vnode)
-        {
+        let merged = self.merge_encoded(batch, vnode, bytes, None);
+        if merged.lacks_base {
+            let position = self.replication.begin_large_record(peer, number);
+            waiting.lock().add(position, vnode, bytes, self.cluster.monotonic_now());
+        } else if !merged.is_stored && self.accepts_changes_for(vnode) {
             self.replication.begin_large_record(peer, number);
             self.replication.close_link(peer);
         }
@@ -62,7 +79,7 @@ impl Executor {
 
     /// If not, this node is not quorum-eligible and recovers the vnode later: its WAL is failing,
     /// or it does not know the vnode's ring yet.
-    fn accepts_changes_for(&self, vnode: VnodeId) -> bool {
+    pub(super) fn accepts_changes_for(&self, vnode: VnodeId) -> bool {
         !self.engine.is_ignoring_changes() && vnode.0 < self.cluster.routes.vnodes()
     }
 
@@ -79,7 +96,7 @@ impl Executor {
     }
 
     /// Without `peer_watermark` the orphan check, which takes two locks, is skipped.
-    fn merge_encoded(
+    pub(super) fn merge_encoded(
         &self,
         batch: &mut Batch,
         vnode: VnodeId,
@@ -125,7 +142,7 @@ impl Executor {
                 let is_new = merged == MergeOutcome::Changed;
                 let is_orphan =
                     is_new && peer_watermark.is_some() && self.is_orphaned(vnode, &record);
-                return MergeResult { is_stored: merged != MergeOutcome::Cold, is_orphan };
+                return MergeResult { is_orphan, ..MergeResult::of(merged) };
             }
             Ok(_) => error!(vnode = vnode.0, "a peer sent a record that does not verify"),
             Err(reason) => error!(vnode = vnode.0, %reason, "a peer sent an unreadable record"),
@@ -134,7 +151,7 @@ impl Executor {
     }
 
     /// Whether a record has a write above the GC watermark by an incarnation that has ended.
-    fn is_orphaned(&self, vnode: VnodeId, record: &Record<'_>) -> bool {
+    pub(super) fn is_orphaned(&self, vnode: VnodeId, record: &Record<'_>) -> bool {
         let (own, watermark) = (self.engine.actor(), self.engine.store.gc_watermark(vnode));
         record
             .has_write_by(watermark, |actor| actor != own && self.engine.node_state.is_over(actor))
@@ -171,7 +188,7 @@ impl Executor {
             IncomingRecord { vnode, key, record, bytes }
         });
         let merged = self.merge_all(batch, &all.collect::<SmallVec<[_; 4]>>(), Hlc::ZERO);
-        MergeResult { is_stored: merged != MergeOutcome::Cold, is_orphan: false }
+        MergeResult::of(merged)
     }
 
     /// Merges records, atomically if there are several.
@@ -278,7 +295,7 @@ impl Executor {
                         txn.write_vnode(one.vnode).expect("the transaction has locked the vnode");
                     merged = one.merge(&mut keys, peer_watermark);
                 }
-                if merged != MergeOutcome::Done {
+                if merged != MergeOutcome::Done && all != MergeOutcome::LacksBase {
                     all = merged;
                 }
             }

@@ -6,3 +6,4 @@ pub(super) mod key_files;
 pub(super) mod large_values;
 pub(super) mod rewrite;
 pub(super) mod snapshot;
+pub(super) mod state_parts;

@@ -228,8 +228,8 @@ fn large_collections_are_moved_off_lock() {
     let rig = mostly_dead(&disk, 1, 100);
     let key = b"set:1";
     let (vnode, before) = (vnode_of(key), rig.state());
-    let bytes = rig.store.move_off_lock(vnode, key).expect("it is there");
+    let bytes = rig.store.move_off_lock(vnode, key).unwrap().expect("it is there");
     assert_eq!(rig.state(), before);
     assert!(bytes > 400 * "member 000".len(), "{bytes}");
-    assert_eq!(rig.store.move_off_lock(vnode, b"none"), None);
+    assert_eq!(rig.store.move_off_lock(vnode, b"none").unwrap(), None);
 }

@@ -1,0 +1,92 @@
+//! Sends a very large entry to a peer in [parts](crate::value::state_part), at the rate of the
+//! exchange's other work.
+//!
+//! Invariant: nothing follows the last part until the peer has acknowledged it, because the peer
+//! merges the entry in the background.
+
+use std::time::Duration;
+
+use bytes::BytesMut;
+use tokio::task::block_in_place;
+use tokio::time::sleep;
+
+use crate::base::id::VnodeId;
+use crate::base::time::{Hlc, UnixMs};
+use crate::handoff::rate_control;
+use crate::node::common::slab::SlabKey;
+use crate::node::replication::pending_rpc::PendingRpc;
+use crate::peer::message::{Message as Frame, PUT_FROM_EXCHANGE};
+use crate::value::entry::Entry;
+use crate::value::state_part::PartEncoder;
+
+use super::RepairService;
+use super::exchange::ExchangeSession;
+
+/// Interval between checks for the last acknowledgement.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+impl RepairService {
+    /// Sends the snapshot `entry` of `key`, taken after the vnode's GC watermark was `watermark`.
+    /// Returns whether the peer has acknowledged it.
+    pub(super) async fn send_in_parts(
+        &self,
+        session: &mut ExchangeSession,
+        (vnode, watermark): (VnodeId, Hlc),
+        key: &[u8],
+        mut entry: Entry,
+    ) -> bool {
+        block_in_place(|| self.engine.store.memory_cap().enforce(&mut entry));
+        let (mut encoder, mut part) = (PartEncoder::new(key), Vec::new());
+        let last = loop {
+            while let Some(wait) = self.exchange_wait(session).filter(|_| !session.link.is_closed())
+            {
+                sleep(wait).await;
+            }
+            part.clear();
+            let is_end = !encoder.encode_elements(&entry, &mut part);
+            if is_end {
+                encoder.encode_end(&mut part);
+            }
+            let Some(id) = self.send_part(session, vnode, watermark, &part) else { return false };
+            if is_end {
+                break SlabKey::of(id & !PUT_FROM_EXCHANGE);
+            }
+            tokio::task::yield_now().await;
+        };
+        block_in_place(|| drop(entry));
+        self.metrics.exchange_entries_sent.add(1);
+        while !session.link.is_closed() && self.await_without_deadline(last) {
+            sleep(POLL_INTERVAL).await;
+            self.renew_exchange_lock(session.peer, vnode);
+        }
+        session.last_sent = self.exchanges.now();
+        !session.link.is_closed()
+    }
+
+    /// Returns the id under which the part will be acknowledged; `None` if the link is closed.
+    fn send_part(
+        &self,
+        session: &ExchangeSession,
+        vnode: VnodeId,
+        gc_watermark: Hlc,
+        record: &[u8],
+    ) -> Option<u64> {
+        let cost = rate_control::cost(1, record.len());
+        let (id, mut frame) = (self.register_transfer(session.peer, vnode, cost), BytesMut::new());
+        Frame::PutWithWatermark { id, vnode, gc_watermark, record }.encode(&mut frame);
+        self.metrics.exchange_bytes_sent.add(frame.len() as u64);
+        self.exchanges.budget.lock().spend(frame.len());
+        self.replication.rate_limiter(session.peer).on_sent(cost);
+        self.renew_exchange_lock(session.peer, vnode);
+        session.link.append(&frame, 0).ok().map(|_| id)
+    }
+
+    /// Whether a transfer is still unacknowledged. It will not time out: the merge takes as long as
+    /// the entry is large, and if it fails, the peer closes the link.
+    fn await_without_deadline(&self, transfer: SlabKey) -> bool {
+        let mut pending = self.replication.pending_rpcs.lock();
+        let Some(PendingRpc::Transfer(sent)) = pending.find(transfer) else { return false };
+        sent.deadline = UnixMs(u64::MAX);
+        true
+    }
+}

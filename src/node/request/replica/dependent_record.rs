@@ -1,0 +1,109 @@
+//! Replica side of dependent records: drives the [waiting records](super::waiting_records) of a
+//! link.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use crate::base::id::MemberIndex;
+use crate::node::common::batch::Batch;
+use crate::node::request::Executor;
+use crate::peer::message::Message;
+use crate::peer::outbox::Outbox;
+use crate::peer::stream_receiver::BackgroundMerge;
+
+use super::large_record::PartialRecord;
+use super::waiting_records::{WAIT_MS, WaitingRecords};
+
+/// The waiting records of a link, shared by its reader and a timer task.
+pub(in crate::node) type SharedWaitingRecords = Arc<Mutex<WaitingRecords>>;
+
+impl Executor {
+    /// Retries the records from `peer` that wait. Returns those to acknowledge once `batch` is
+    /// committed.
+    pub(in crate::node) fn retry_waiting_records(
+        &self,
+        batch: &mut Batch,
+        peer: MemberIndex,
+        shared: &SharedWaitingRecords,
+    ) -> Vec<BackgroundMerge> {
+        let mut waiting = shared.lock();
+        if waiting.is_empty() {
+            return Vec::new();
+        }
+        let mut has_failed = false;
+        let done = waiting.retry(|vnode, bytes| {
+            let merged = self.merge_encoded(batch, vnode, bytes, None);
+            has_failed |=
+                !merged.is_stored && !merged.lacks_base && self.accepts_changes_for(vnode);
+            !merged.lacks_base
+        });
+        if has_failed {
+            // All are resent on the next link.
+            self.replication.close_link(peer);
+            return Vec::new();
+        }
+        self.watch(peer, shared, &mut waiting);
+        done
+    }
+
+    /// Adds a large record that has been found to wait outside the link's reader.
+    pub(super) fn add_waiting_record(
+        &self,
+        peer: MemberIndex,
+        shared: &SharedWaitingRecords,
+        large: &PartialRecord,
+    ) {
+        let mut waiting = shared.lock();
+        waiting.add(large.position, large.vnode, &large.record, self.cluster.monotonic_now());
+        self.watch(peer, shared, &mut waiting);
+    }
+
+    /// Makes sure that the entries of records that go on waiting are requested.
+    fn watch(
+        &self,
+        peer: MemberIndex,
+        shared: &SharedWaitingRecords,
+        waiting: &mut WaitingRecords,
+    ) {
+        if let Some(link) = self.replication.outbox(peer).filter(|_| !waiting.is_empty()) {
+            self.request_entries(&link, waiting);
+            if !std::mem::replace(&mut waiting.has_timer, true) {
+                tokio::spawn(run_timer(self.weak_self.clone(), peer, link, Arc::downgrade(shared)));
+            }
+        }
+    }
+
+    fn request_entries(&self, link: &Outbox, waiting: &mut WaitingRecords) {
+        let Some((id, keys)) = waiting.take_due(self.cluster.monotonic_now()) else { return };
+        self.metrics.entries_requested.add(keys.len() as u64);
+        for (nth, key) in keys.iter().enumerate() {
+            let id = if nth + 1 == keys.len() { id } else { 0 };
+            // If the link is down, the records are resent on the next one.
+            let _ = link.send(&Message::EntryRequest { id, key });
+        }
+    }
+}
+
+/// Requests the entries of records that have waited too long, and tells the peer that its writes
+/// are not lost, until none waits.
+async fn run_timer(
+    executor: Weak<Executor>,
+    peer: MemberIndex,
+    link: Arc<Outbox>,
+    shared: Weak<Mutex<WaitingRecords>>,
+) {
+    while !link.is_closed() {
+        sleep(Duration::from_millis(WAIT_MS / 2)).await;
+        let (Some(executor), Some(shared)) = (executor.upgrade(), shared.upgrade()) else { return };
+        let mut waiting = shared.lock();
+        if waiting.is_empty() {
+            waiting.has_timer = false;
+            return;
+        }
+        executor.request_entries(&link, &mut waiting);
+        executor.replication.send_merge_keepalive(peer);
+    }
+}

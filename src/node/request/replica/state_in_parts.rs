@@ -1,0 +1,92 @@
+//! Replica side of an entry that a peer's exchange sends in [parts](crate::value::state_part).
+//!
+//! ```text
+//!  link ─► part ─► part ─► … ─► End ─► blocking thread: merge, log ─► acknowledged
+//! ```
+//!
+//! The peer's exchanges send nothing else until End is acknowledged. Its stream goes on.
+
+use tracing::error;
+
+use crate::base::id::{MemberIndex, VnodeId};
+use crate::base::time::Hlc;
+use crate::base::wire::WireError;
+use crate::node::request::Executor;
+use crate::node::request::offload::OFF_LOCK_ATTEMPTS;
+use crate::storage::store::merge::MergeOutcome;
+use crate::value::entry::Entry;
+use crate::value::record::Record;
+use crate::value::state_part::{PartAssembly, StatePart};
+
+use super::merge::MergeResult;
+
+impl Executor {
+    /// Adds a part to the state that is arriving on a link. Returns its key and entry once it is
+    /// complete.
+    pub(in crate::node) fn add_state_part(
+        &self,
+        arriving: &mut Option<Box<PartAssembly>>,
+        bytes: &[u8],
+    ) -> Result<Option<Box<PartAssembly>>, WireError> {
+        let (store, begun) = (&self.engine.store, arriving.take());
+        tokio::task::block_in_place(|| {
+            let part = StatePart::decode(bytes, store.seed())?;
+            let assembly = match part.index {
+                0 => Some(Box::new(PartAssembly::new(part.key, store.seed(), store.memory_cap()))),
+                _ => begun.filter(|begun| begun.expects(&part)),
+            };
+            let mut assembly = assembly.ok_or(WireError::Malformed("order of parts"))?;
+            let is_end = part.is_end();
+            assembly.add(part)?;
+            if is_end {
+                return Ok(Some(assembly));
+            }
+            *arriving = Some(assembly);
+            Ok(None)
+        })
+    }
+
+    /// Merges a complete state from `peer` in the background, and passes the result to `done` once
+    /// it is in the WAL. If that fails, the link is closed, so that the exchange starts again.
+    pub(in crate::node) fn merge_assembled(
+        &self,
+        (peer, peer_watermark): (MemberIndex, Hlc),
+        vnode: VnodeId,
+        assembly: Box<PartAssembly>,
+        done: impl FnOnce(MergeResult) + Send + 'static,
+    ) {
+        let Some(executor) = self.weak_self.upgrade() else { return };
+        tokio::task::spawn_blocking(move || {
+            if !executor.accepts_changes_for(vnode) {
+                return done(MergeResult::default());
+            }
+            let (key, theirs) = assembly.finish();
+            match executor.merge_state(vnode, &key, &theirs, peer_watermark) {
+                Some(merged) => done(merged),
+                None => executor.replication.close_link(peer),
+            }
+        });
+    }
+
+    fn merge_state(
+        &self,
+        vnode: VnodeId,
+        key: &[u8],
+        theirs: &Entry,
+        peer_watermark: Hlc,
+    ) -> Option<MergeResult> {
+        let merge = || self.engine.store.merge_in_parts(vnode, key, theirs.clone(), peer_watermark);
+        let merged = (0..OFF_LOCK_ATTEMPTS).find_map(|_| merge().transpose())?;
+        let merged = merged
+            .inspect_err(|why| error!(vnode = vnode.0, %why, "cannot store a peer's large entry"))
+            .ok()?;
+        let mut batch = self.batch();
+        self.begin(&mut batch);
+        self.blocked.signal_changed_keys(&mut batch, [key]);
+        self.engine.require_commit(&mut batch, vnode);
+        self.commit_batch_blocking(&mut batch).ok()?;
+        let history = Record::FullState(Entry::from_context(theirs.context().clone()));
+        let is_orphan = merged == MergeOutcome::Changed && self.is_orphaned(vnode, &history);
+        Some(MergeResult { is_stored: true, is_orphan, lacks_base: false })
+    }
+}

@@ -1,0 +1,149 @@
+//! Writes that are logged and replicated as [dependent records](crate::value::record): patches of
+//! long strings, and range removals.
+//!
+//! A patched string stays decoded and uncompressed, so that the next patch changes it in place.
+//! Once it has rested, it is compressed again.
+
+use std::sync::atomic::Ordering;
+
+use bytes::BytesMut;
+
+use crate::base::id::VnodeId;
+use crate::base::limits::WHOLE_COLLECTION_SIZE_MAX;
+use crate::base::time::{Dot, UnixMs};
+use crate::storage::log::frame::FrameKind;
+use crate::value::entry::Entry;
+use crate::value::mutation::Mutation;
+use crate::value::range_removal::{REMOVED_BY_NAME_MAX, REMOVED_MIN};
+use crate::value::record::encode_full_state;
+use crate::value::register::PackedBuf;
+
+use super::Store;
+use super::vnode_write::VnodeWrite;
+
+/// A patched string is compressed when it has not been written for this long.
+const REST_MS: u64 = 10_000;
+
+/// What the other members can be sent.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PeerFormats {
+    /// All kinds of records.
+    All = 0,
+    /// The same, but a member is unreachable. Its fallback replica would need a whole collection to
+    /// merge a range removal.
+    Degraded = 1,
+    /// A member may not read dependent records, nor states in parts.
+    Basic = 2,
+}
+
+impl Store {
+    /// Sets what the other members can be sent.
+    pub fn set_peer_formats(&self, formats: PeerFormats) {
+        self.peer_formats.store(formats as u8, Ordering::Relaxed);
+    }
+
+    fn peer_formats(&self) -> PeerFormats {
+        [PeerFormats::All, PeerFormats::Degraded, PeerFormats::Basic]
+            [usize::from(self.peer_formats.load(Ordering::Relaxed))]
+    }
+
+    /// Whether adding `added` bytes to a collection of `size` would make it too large for a member
+    /// that can only receive it whole.
+    #[inline]
+    pub(super) fn outgrows_peers(&self, size: usize, added: usize) -> bool {
+        (size..size + added).contains(&WHOLE_COLLECTION_SIZE_MAX)
+            && self.peer_formats() == PeerFormats::Basic
+    }
+
+    /// Whether a vnode has patched strings that are not compressed yet.
+    pub fn has_patched_strings(&self, vnode: VnodeId) -> bool {
+        !self.state(vnode).patched_strings.is_empty()
+    }
+
+    /// Compresses a vnode's patched strings that have rested. Takes long, but holds no lock while
+    /// it compresses.
+    pub fn compress_rested_strings(&self, vnode: VnodeId, now: UnixMs) {
+        let hashes: Vec<u64> = self.state(vnode).patched_strings.keys().copied().collect();
+        for hash in hashes {
+            if self.log().is_some_and(|log| log.write_error().is_some()) {
+                return;
+            }
+            let rested = self.write(vnode, now, |keys| keys.take_rested_string(hash));
+            if let Some((key, dot, raw)) = rested {
+                let packed = PackedBuf::pack(raw.as_packed().bytes);
+                self.write(vnode, now, |keys| keys.store_compressed(hash, &key, dot, packed));
+            }
+        }
+    }
+}
+
+impl VnodeWrite<'_> {
+    /// Applies `change` to `entry` as a replica, and appends a dependent record to `out`. Returns
+    /// `false`, having done nothing, if the change needs another kind of record.
+    pub(super) fn apply_dependent(
+        &self,
+        key: &[u8],
+        change: &Mutation<'_>,
+        dot: Dot,
+        entry: &mut Entry,
+        out: &mut BytesMut,
+    ) -> bool {
+        match (change, self.store.peer_formats()) {
+            (Mutation::Patch(_), PeerFormats::Basic) => false,
+            (Mutation::Patch(edit), _) => entry.patch_string(key, edit, (dot, self.now), out),
+            (Mutation::Edit(edits), formats) if entry.has_large_collection() => {
+                let count_min = match formats {
+                    PeerFormats::All => REMOVED_MIN,
+                    // A larger collection exists only if all members have read such records.
+                    PeerFormats::Basic if entry.size() <= WHOLE_COLLECTION_SIZE_MAX => {
+                        return false;
+                    }
+                    PeerFormats::Degraded | PeerFormats::Basic => REMOVED_BY_NAME_MAX,
+                };
+                entry.remove_ranges(key, (edits, count_min), (dot, self.now), out)
+            }
+            _ => false,
+        }
+    }
+
+    /// Records that a dependent record has changed `entry`.
+    pub(in crate::storage) fn record_dependent_change(&mut self, hash: u64, entry: &Entry) {
+        if !entry.has_large_collection() {
+            self.vnode.patched_strings.insert(hash, ());
+        }
+    }
+
+    /// The key, dot and value of the patched string with this hash, if it has rested. It then no
+    /// longer counts as patched.
+    fn take_rested_string(&mut self, hash: u64) -> Option<(Vec<u8>, Dot, PackedBuf)> {
+        let seed = self.seed();
+        let block = self.table.get(hash, |(block, _)| block.has_hash(seed, hash));
+        let rested = block.and_then(|(block, _)| {
+            let (dot, value) = block.large_ref()?.uncompressed_string()?;
+            Some((block.key().to_vec(), dot, value))
+        });
+        if rested.as_ref().is_some_and(|(_, dot, _)| dot.hlc.ms().0 + REST_MS > self.now.0) {
+            return None;
+        }
+        self.vnode.patched_strings.remove(&hash);
+        rested
+    }
+
+    fn store_compressed(&mut self, hash: u64, key: &[u8], dot: Dot, packed: PackedBuf) {
+        let large = self.find(hash, key).and_then(|block| block.large_ref());
+        if large.is_none_or(Entry::has_large_collection) {
+            return;
+        }
+        let mut entry = self.take_entry(hash, key);
+        if !entry.repack_string(dot, packed) {
+            return self.put_back(hash, key, entry);
+        }
+        let write = |out: &mut BytesMut| encode_full_state(out, key, &entry);
+        let position = self.journal.append_copy(FrameKind::State, write);
+        self.release(hash, key);
+        match entry.as_plain() {
+            Some(plain) => self.store_plain(hash, key, &plain, position),
+            None => self.replay_entry(hash, key, entry, position, true),
+        }
+    }
+}

@@ -1,0 +1,234 @@
+//! The page file: holds the chunks of large collections that are [paged out](crate::value::paging).
+//!
+//! It is created on first use and unlinked at once, so it ends with the process and is never
+//! synced. Space is allocated in extents of whole blocks, by best fit.
+//!
+//! Invariant: free extents neither overlap nor touch, and none ends at the end of the used space.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tracing::error;
+
+use crate::storage::log::disk::{Disk, DiskFile, remove_if_exists};
+use crate::value::paging::{PageId, PageStore};
+
+/// The unit of allocation. A write of part of a block would have to read it first.
+const BLOCK_SIZE: u64 = 4 << 10;
+
+/// Bytes by which the file is shortened at once.
+const SHRINK_STEP: u64 = 8 << 20;
+
+/// Which parts of the file are free.
+#[derive(Debug, Default)]
+struct ExtentAllocator {
+    /// The lengths of the free extents, by offset.
+    by_offset: BTreeMap<u64, u64>,
+    /// Their lengths and offsets.
+    by_len: BTreeSet<(u64, u64)>,
+    /// Everything from here on is free.
+    end: u64,
+    /// The greatest `end` since the file was last shortened.
+    file_len: u64,
+    used: u64,
+}
+
+impl ExtentAllocator {
+    fn allocate(&mut self, len: u64) -> u64 {
+        self.used += len;
+        let Some(&(free, offset)) = self.by_len.range((len, 0)..).next() else {
+            self.end += len;
+            self.file_len = self.file_len.max(self.end);
+            return self.end - len;
+        };
+        self.remove(offset, free);
+        if free > len {
+            self.insert(offset + len, free - len);
+        }
+        offset
+    }
+
+    fn free(&mut self, mut offset: u64, mut len: u64) {
+        self.used -= len;
+        if let Some(&after) = self.by_offset.get(&(offset + len)) {
+            self.remove(offset + len, after);
+            len += after;
+        }
+        if let Some((&start, &before)) = self.by_offset.range(..offset).next_back()
+            && start + before == offset
+        {
+            self.remove(start, before);
+            (offset, len) = (start, len + before);
+        }
+        match offset + len == self.end {
+            true => self.end = offset,
+            false => self.insert(offset, len),
+        }
+    }
+
+    fn insert(&mut self, offset: u64, len: u64) {
+        self.by_offset.insert(offset, len);
+        self.by_len.insert((len, offset));
+    }
+
+    fn remove(&mut self, offset: u64, len: u64) {
+        self.by_offset.remove(&offset);
+        self.by_len.remove(&(len, offset));
+    }
+}
+
+/// The page store of a key store.
+#[derive(Debug)]
+pub(in crate::storage) struct PageFile {
+    disk: Arc<dyn Disk>,
+    path: PathBuf,
+    file: OnceLock<Arc<dyn DiskFile>>,
+    extents: Mutex<ExtentAllocator>,
+    cached_bytes: AtomicUsize,
+    reads: AtomicU64,
+}
+
+/// The space that a page of `len` bytes takes.
+const fn extent_len(len: u32) -> u64 {
+    (len as u64 / BLOCK_SIZE + 1) * BLOCK_SIZE
+}
+
+/// Runs `act`, which waits for the disk, while the runtime's other tasks move to another thread.
+fn run_blocking<T>(act: impl FnOnce() -> T) -> T {
+    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(act),
+        _ => act(),
+    }
+}
+
+impl PageFile {
+    pub(super) fn new(disk: Arc<dyn Disk>, path: PathBuf) -> PageFile {
+        PageFile {
+            disk,
+            path,
+            file: OnceLock::new(),
+            extents: Mutex::default(),
+            cached_bytes: AtomicUsize::new(0),
+            reads: AtomicU64::new(0),
+        }
+    }
+
+    /// Bytes of all pages.
+    pub(super) fn used(&self) -> u64 {
+        self.extents.lock().used
+    }
+
+    /// Number of pages read so far.
+    pub(super) fn reads(&self) -> u64 {
+        self.reads.load(Ordering::Relaxed)
+    }
+
+    /// Returns some of the free space at the file's end to the file system. Returns whether there
+    /// may be more. Blocks on the disk.
+    pub(in crate::storage) fn shrink(&self) -> bool {
+        let mut extents = self.extents.lock();
+        let len = extents.file_len.saturating_sub(SHRINK_STEP).max(extents.end);
+        let is_worthwhile = len == 0 || extents.file_len - len == SHRINK_STEP;
+        let Some(file) = self.file.get().filter(|_| is_worthwhile && len < extents.file_len) else {
+            return false;
+        };
+        extents.file_len = len;
+        file.set_len(len).is_ok()
+    }
+
+    /// The file, which is created under the allocator's lock.
+    fn open(&self, _locked: &mut ExtentAllocator) -> io::Result<&Arc<dyn DiskFile>> {
+        if let Some(file) = self.file.get() {
+            return Ok(file);
+        }
+        remove_if_exists(&*self.disk, &self.path)?;
+        let file = self.disk.create(&self.path)?;
+        self.disk.remove(&self.path)?;
+        Ok(self.file.get_or_init(|| file))
+    }
+
+    fn try_read(&self, page: PageId) -> io::Result<Vec<u8>> {
+        let file = self.file.get().ok_or(io::ErrorKind::NotFound)?;
+        let mut bytes = vec![0; page.len as usize];
+        if file.read_if_cached(page.offset, &mut bytes)?.is_none() {
+            run_blocking(|| file.read_at(page.offset, &mut bytes))?;
+        }
+        match crc32fast::hash(&bytes) == page.checksum {
+            true => Ok(bytes),
+            false => Err(io::Error::new(io::ErrorKind::InvalidData, "wrong checksum")),
+        }
+    }
+}
+
+impl PageStore for PageFile {
+    fn write(&self, bytes: &[u8]) -> Option<PageId> {
+        let len = u32::try_from(bytes.len()).ok()?;
+        let (file, offset) = {
+            let mut extents = self.extents.lock();
+            (self.open(&mut extents).ok()?, extents.allocate(extent_len(len)))
+        };
+        let page = PageId { offset, len, checksum: crc32fast::hash(bytes) };
+        let mut blocks = Vec::with_capacity(extent_len(len) as usize);
+        blocks.extend_from_slice(bytes);
+        blocks.resize(extent_len(len) as usize, 0);
+        if file.write_at(offset, &blocks).is_err() {
+            self.free(page);
+            return None;
+        }
+        Some(page)
+    }
+
+    /// A command may be half done when it needs a page, so a lost one ends the process, like a lost
+    /// page of swap space.
+    fn read(&self, page: PageId) -> Vec<u8> {
+        self.reads.fetch_add(1, Ordering::Relaxed);
+        self.try_read(page).unwrap_or_else(|why| {
+            error!(%why, "cannot read the page file; stopping, a restart rebuilds it from the WAL");
+            std::process::exit(1)
+        })
+    }
+
+    fn free(&self, page: PageId) {
+        self.extents.lock().free(page.offset, extent_len(page.len));
+    }
+
+    fn cached_bytes(&self) -> &AtomicUsize {
+        &self.cached_bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn extents_never_overlap_and_all_space_returns(
+            steps in proptest::collection::vec((any::<bool>(), 1..9u64), 0..300),
+        ) {
+            let (mut extents, mut held) = (ExtentAllocator::default(), Vec::<(u64, u64)>::new());
+            for (frees, len) in steps {
+                if frees && !held.is_empty() {
+                    let (offset, len) = held.swap_remove(len as usize * 7 % held.len());
+                    extents.free(offset, len);
+                } else {
+                    let offset = extents.allocate(len);
+                    prop_assert!(held.iter().all(|&(at, n)| at + n <= offset || offset + len <= at));
+                    held.push((offset, len));
+                }
+                let end = held.iter().map(|(at, len)| at + len).max().unwrap_or(0);
+                prop_assert_eq!(extents.end, end);
+                prop_assert_eq!(extents.used + extents.by_offset.values().sum::<u64>(), end);
+            }
+            held.into_iter().for_each(|(offset, len)| extents.free(offset, len));
+            prop_assert!(extents.end == 0 && extents.by_len.is_empty());
+        }
+    }
+}

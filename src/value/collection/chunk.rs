@@ -1,0 +1,188 @@
+//! A chunk: some consecutive runs of a chunk list, and the unit of [paging](crate::value::paging).
+//!
+//! Invariant: a chunk that has a page equals it. Its runs are then only a cache, which the page
+//! store counts.
+
+use std::borrow::Cow;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use crate::base::wire::{Cursor, WireError};
+use crate::value::paging::{Page, PageStore};
+
+use super::chunk_list::ElementRun;
+
+/// Approximate bytes of memory that a chunk with a page takes in addition to a resident one.
+pub(super) const PAGE_OVERHEAD: usize = 112;
+
+/// A run that can be paged out.
+pub(super) trait PagedRun: ElementRun + Clone {
+    /// Its heap bytes.
+    fn memory(&self) -> usize;
+
+    /// Appends its bytes.
+    fn write(&self, out: &mut Vec<u8>);
+
+    /// Restores it, with the same [memory](Self::memory).
+    fn read(cursor: &mut Cursor<'_>) -> Result<Self, WireError>;
+}
+
+/// What stays in memory of a chunk that is paged out.
+#[derive(Debug)]
+struct ChunkPage<R> {
+    page: Page,
+    runs: u32,
+    /// The memory of the runs when they are loaded.
+    memory: u32,
+    /// A run that sorts like the first, if runs are searched by more than their key.
+    head: Option<Box<R>>,
+}
+
+/// Consecutive runs, in memory or in a page.
+#[derive(Debug)]
+pub(super) struct Chunk<R> {
+    runs: OnceLock<Vec<R>>,
+    page: Option<Arc<ChunkPage<R>>>,
+    /// Whether it was used since the CLOCK hand last passed.
+    is_visited: AtomicBool,
+}
+
+/// The memory of runs, including their place in a vector that is three quarters full.
+pub(super) fn memory_of<R: PagedRun>(runs: &[R]) -> usize {
+    runs.iter().map(R::memory).sum::<usize>() + size_of_val(runs) * 4 / 3
+}
+
+impl<R: PagedRun> ChunkPage<R> {
+    fn read(&self) -> Vec<R> {
+        let bytes = self.page.read();
+        let mut cursor = Cursor::new(&bytes);
+        (0..self.runs).map(|_| R::read(&mut cursor).expect("a page has what was written")).collect()
+    }
+}
+
+impl<R> Chunk<R> {
+    /// A resident chunk.
+    pub(super) fn new(runs: Vec<R>) -> Chunk<R> {
+        Chunk { runs: OnceLock::from(runs), page: None, is_visited: AtomicBool::new(false) }
+    }
+
+    fn of_page(page: Arc<ChunkPage<R>>) -> Chunk<R> {
+        Chunk { runs: OnceLock::new(), page: Some(page), is_visited: AtomicBool::new(false) }
+    }
+
+    /// The runs, if they are in memory.
+    pub(super) fn loaded(&self) -> Option<&[R]> {
+        self.runs.get().map(Vec::as_slice)
+    }
+
+    /// The memory that the runs take when loaded, if the chunk has a page.
+    #[inline]
+    pub(super) fn page_memory(&self) -> Option<usize> {
+        self.page.as_ref().map(|page| page.memory as usize)
+    }
+
+    /// The number of runs.
+    #[inline]
+    pub(super) fn len(&self) -> usize {
+        match (self.runs.get(), &self.page) {
+            (Some(runs), _) => runs.len(),
+            (None, page) => page.as_ref().map_or(0, |page| page.runs as usize),
+        }
+    }
+
+    /// Clears the visited flag, and returns it.
+    pub(super) fn take_visited(&self) -> bool {
+        self.is_visited.swap(false, Ordering::Relaxed)
+    }
+
+    /// The same chunk without its cached runs; `None` if it is resident.
+    pub(super) fn uncached(&self) -> Option<Chunk<R>> {
+        self.page.clone().map(Chunk::of_page)
+    }
+
+    /// Adds the cached runs to the page store's count, or subtracts them.
+    fn count_cached(&self, is_added: bool) {
+        let Some(ChunkPage { page, memory, .. }) = self.page.as_deref() else { return };
+        match is_added {
+            true => page.store.cached_bytes().fetch_add(*memory as usize, Ordering::Relaxed),
+            false => page.store.cached_bytes().fetch_sub(*memory as usize, Ordering::Relaxed),
+        };
+    }
+}
+
+impl<R: PagedRun> Chunk<R> {
+    /// Writes runs to a page. `None` if there is no space.
+    pub(super) fn write(
+        runs: &[R],
+        head: Option<R>,
+        store: &Arc<dyn PageStore>,
+    ) -> Option<Chunk<R>> {
+        let memory = memory_of(runs);
+        let mut bytes = Vec::with_capacity(memory);
+        runs.iter().for_each(|run| run.write(&mut bytes));
+        Some(Chunk::of_page(Arc::new(ChunkPage {
+            page: Page::write(store, &bytes)?,
+            runs: runs.len() as u32,
+            memory: u32::try_from(memory).ok()?,
+            head: head.map(Box::new),
+        })))
+    }
+
+    /// The runs, loaded if necessary.
+    #[inline]
+    pub(super) fn runs(&self) -> &[R] {
+        if !self.is_visited.load(Ordering::Relaxed) {
+            self.is_visited.store(true, Ordering::Relaxed);
+        }
+        self.loaded().unwrap_or_else(|| self.load())
+    }
+
+    #[cold]
+    fn load(&self) -> &[R] {
+        self.runs.get_or_init(|| {
+            let runs = self.page.as_ref().expect("a chunk has runs or a page").read();
+            self.count_cached(true);
+            runs
+        })
+    }
+
+    /// The runs, for a scan: they are not cached, and this does not count as a use.
+    pub(super) fn peek(&self) -> Cow<'_, [R]> {
+        match (self.loaded(), &self.page) {
+            (None, Some(page)) => Cow::Owned(page.read()),
+            (loaded, _) => Cow::Borrowed(loaded.unwrap_or_default()),
+        }
+    }
+
+    /// A run that sorts like the first.
+    pub(super) fn head(&self) -> &R {
+        let head = self.page.as_ref().and_then(|page| page.head.as_deref());
+        head.unwrap_or_else(|| &self.loaded().unwrap_or_else(|| self.load())[0])
+    }
+
+    /// The runs, for changing them. The chunk becomes resident.
+    #[inline]
+    pub(super) fn runs_mut(&mut self) -> &mut Vec<R> {
+        if self.page.is_some() {
+            self.load();
+            self.count_cached(false);
+            self.page = None;
+        }
+        *self.is_visited.get_mut() = true;
+        self.runs.get_mut().expect("a resident chunk has runs")
+    }
+}
+
+impl<R: PagedRun> Clone for Chunk<R> {
+    fn clone(&self) -> Chunk<R> {
+        self.uncached().unwrap_or_else(|| Chunk::new(self.peek().into_owned()))
+    }
+}
+
+impl<R> Drop for Chunk<R> {
+    fn drop(&mut self) {
+        if self.runs.get().is_some() {
+            self.count_cached(false);
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! [Paging](crate::value::paging) of a collection's leaves and score index.
+//!
+//! ```text
+//! page of leaves   { hlc u64 │ lower u64 │ count varint │ capacity varint │ bytes, prefixed } …
+//! ```
+
+use crate::base::time::Dot;
+use crate::base::wire::{Cursor, WireError, WireWrite};
+use crate::value::compressed::PackedBytes;
+use crate::value::paging::{PAGED_SIZE_MIN, PageSweep};
+use crate::value::view::ValueKind;
+
+use super::Collection;
+use super::cell::for_each_cell_dot;
+use super::chunk::PagedRun;
+use super::leaf::{CellUpdate, Leaf, LeafContext};
+
+impl PagedRun for Leaf {
+    fn memory(&self) -> usize {
+        self.bytes.capacity()
+    }
+
+    fn write(&self, out: &mut Vec<u8>) {
+        out.put_u64(self.hlc);
+        out.put_u64(self.lower);
+        out.put_varint(u64::from(self.count));
+        out.put_varint(self.bytes.capacity() as u64);
+        out.put_bytes(&self.bytes);
+    }
+
+    fn read(cursor: &mut Cursor<'_>) -> Result<Leaf, WireError> {
+        let (hlc, lower, count) = (cursor.u64()?, cursor.u64()?, cursor.varint()? as u32);
+        let mut bytes = Vec::with_capacity(cursor.varint()? as usize);
+        bytes.extend_from_slice(cursor.bytes()?);
+        Ok(Leaf { bytes, hlc, lower, count, ..Leaf::default() })
+    }
+}
+
+/// A leaf with only the name of a list leaf's first element.
+fn head_of(leaf: &Leaf, context: LeafContext<'_>) -> Leaf {
+    let (first, mut dot) = (leaf.item(context, 0), Dot::default());
+    for_each_cell_dot(&first.cell, |one| dot = one);
+    let mut head = Leaf { hlc: leaf.hlc, lower: leaf.lower, ..Leaf::default() };
+    let empty = CellUpdate::Single { dot, value: PackedBytes::raw(&[]), expire_at: None };
+    head.push(context, first.name.bytes(), &empty);
+    head
+}
+
+impl Collection {
+    /// Whether any chunk has a page.
+    pub(in crate::value) fn has_pages(&self) -> bool {
+        self.chunks.has_pages() || self.score_index.as_ref().is_some_and(|index| index.has_pages())
+    }
+
+    /// Whether the collection goes to disk by chunks.
+    pub(in crate::value) fn is_paged_by_chunks(&self) -> bool {
+        self.used_bytes >= PAGED_SIZE_MIN && self.is_large() || self.has_pages()
+    }
+
+    /// Advances the CLOCK hand. Returns whether it has passed all chunks.
+    pub(in crate::value) fn page_out(&mut self, sweep: &mut PageSweep<'_>) -> bool {
+        let context = LeafContext { kind: self.kind, actors: &self.actors };
+        let head = |leaf: &Leaf| (context.kind == ValueKind::List).then(|| head_of(leaf, context));
+        self.chunks.page_out(sweep, head)
+            && self.score_index.as_mut().is_none_or(|index| index.page_out(sweep))
+    }
+
+    /// Returns the CLOCK hand to the first chunk.
+    pub(in crate::value) fn rewind_hand(&mut self) {
+        self.chunks.rewind_hand();
+        self.score_index.iter_mut().for_each(|index| index.rewind_hand());
+    }
+}

@@ -1,0 +1,112 @@
+//! Index ranges of a list or a sorted set, for [range removals](crate::value::range_removal).
+
+use std::ops::Range;
+
+use crate::value::element::OwnedName;
+use crate::value::view::ValueKind;
+
+use super::Collection;
+use super::cell::score_of;
+use super::leaf::{Cell, CellUpdate};
+use super::score_index::compare_members;
+
+/// A place in the order of a sorted set or, with a score of zero, of a list.
+pub(in crate::value) type SortKey = (f64, OwnedName);
+
+impl Collection {
+    /// The place of the element at an index, which must exist.
+    pub(in crate::value) fn sort_key_at(&self, index: usize) -> SortKey {
+        let mut found = None;
+        self.for_each_ranked(index..index + 1, |name, cell| {
+            let score = if self.kind == ValueKind::Zset { score_of(cell) } else { 0.0 };
+            found = Some((score, OwnedName::from_slice(name)));
+        });
+        found.expect("the index is within the collection")
+    }
+
+    /// The number of elements before a place, and at it if `is_inclusive`.
+    pub(in crate::value) fn count_up_to(&self, place: &SortKey, is_inclusive: bool) -> usize {
+        let is_below = |score: f64, name: &[u8]| {
+            let order = compare_members((score, name), (place.0, &place.1));
+            order.is_lt() || is_inclusive && order.is_eq()
+        };
+        match (self.kind, &self.score_index) {
+            (_, Some(index)) => index.count_below(is_below),
+            (ValueKind::Zset, None) => {
+                let members = self.sorted_members();
+                members.partition_point(|(score, at)| {
+                    is_below(*score, &self.small_bytes()[at.clone()])
+                })
+            }
+            _ => {
+                let position = self.find_leaf(&place.1);
+                let items = self.chunks.run(position).items(self.leaf_context());
+                let below = items.take_while(|(_, item)| is_below(place.0, item.name.bytes()));
+                self.chunks.count_before(position) + below.count()
+            }
+        }
+    }
+
+    /// Visits the elements in an index range, in the order of the list or sorted set.
+    pub(in crate::value) fn for_each_ranked(
+        &self,
+        indexes: Range<usize>,
+        mut visit: impl FnMut(&[u8], &Cell<'_>),
+    ) {
+        if self.kind == ValueKind::Zset {
+            return self.for_each_member(indexes, |name| {
+                visit(name, &self.cell(name).expect("the score index has only members"));
+            });
+        }
+        let Some((position, mut skip)) = self.chunks.locate(indexes.start) else { return };
+        let (mut left, mut first) = (indexes.len(), position.run());
+        for leaves in self.chunks.peek_from(position.chunk()) {
+            for leaf in &leaves[std::mem::take(&mut first)..] {
+                let items = leaf.items(self.leaf_context()).skip(std::mem::take(&mut skip));
+                for (_, item) in items.take(left) {
+                    visit(item.name.bytes(), &item.cell);
+                    left -= 1;
+                }
+                if left == 0 {
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Visits the names of a sorted set's members in an index range.
+    fn for_each_member(&self, indexes: Range<usize>, mut visit: impl FnMut(&[u8])) {
+        match &self.score_index {
+            Some(index) => index.for_each_from(indexes.start, indexes.len(), visit),
+            None => {
+                let members = self.sorted_members().into_iter().skip(indexes.start);
+                members.take(indexes.len()).for_each(|(_, at)| visit(&self.small_bytes()[at]));
+            }
+        }
+    }
+
+    /// Removes the elements in an index range of a list or sorted set, and visits each.
+    pub(in crate::value) fn remove_ranked(
+        &mut self,
+        indexes: Range<usize>,
+        mut visit: impl FnMut(&[u8], &Cell<'_>),
+    ) {
+        /// Members whose leaves are prefetched together.
+        const BATCH_LEN: usize = 32;
+        if self.kind != ValueKind::Zset {
+            return self.remove_range(indexes.start, indexes.len(), visit);
+        }
+        let mut names: Vec<OwnedName> = Vec::with_capacity(BATCH_LEN);
+        for done in (0..indexes.len()).step_by(BATCH_LEN) {
+            let batch = indexes.start..indexes.start + BATCH_LEN.min(indexes.len() - done);
+            self.for_each_member(batch, |name| names.push(OwnedName::from_slice(name)));
+            self.prefetch(names.iter().map(|name| &name[..]));
+            for name in names.drain(..) {
+                self.update(&name, |cell| {
+                    cell.into_iter().for_each(|cell| visit(&name, cell));
+                    CellUpdate::Remove
+                });
+            }
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! Tests of paging, and what other tests of very large values share.
+
+use std::collections::HashMap;
+use std::sync::atomic::Ordering;
+
+use fastrand::Rng;
+use parking_lot::Mutex;
+
+use crate::base::hash::HashSeed;
+use crate::base::time::{Dot, Hlc};
+use crate::value::element::Element;
+use crate::value::mutation::{Amount, Edit, Mutation};
+use crate::value::tests::entry::{NOW, apply, dot};
+use crate::value::view::ValueKind;
+
+use super::*;
+
+pub(crate) const SEED: HashSeed = HashSeed(42);
+pub(crate) const KINDS: [ValueKind; 4] =
+    [ValueKind::List, ValueKind::Hash, ValueKind::Set, ValueKind::Zset];
+
+/// A page store in memory.
+#[derive(Debug, Default)]
+pub(crate) struct MemoryPages {
+    pages: Mutex<HashMap<u64, Vec<u8>>>,
+    writes: AtomicUsize,
+    reads: AtomicUsize,
+    cached_bytes: AtomicUsize,
+    /// Writes fail after this many, unless it is 0.
+    writes_max: usize,
+}
+
+impl PageStore for MemoryPages {
+    fn write(&self, bytes: &[u8]) -> Option<PageId> {
+        let nth = self.writes.fetch_add(1, Ordering::Relaxed);
+        if (1..=nth).contains(&self.writes_max) {
+            return None;
+        }
+        self.pages.lock().insert(nth as u64, bytes.to_vec());
+        Some(PageId { offset: nth as u64, len: bytes.len() as u32, checksum: 0 })
+    }
+
+    fn read(&self, page: PageId) -> Vec<u8> {
+        self.reads.fetch_add(1, Ordering::Relaxed);
+        self.pages.lock()[&page.offset].clone()
+    }
+
+    fn free(&self, page: PageId) {
+        self.pages.lock().remove(&page.offset).expect("a page is freed once");
+    }
+
+    fn cached_bytes(&self) -> &AtomicUsize {
+        &self.cached_bytes
+    }
+}
+
+pub(crate) fn memory_pages() -> Arc<dyn PageStore> {
+    Arc::new(MemoryPages::default())
+}
+
+fn name(nth: usize) -> Vec<u8> {
+    format!("element {nth:032}").into_bytes()
+}
+
+/// The edit that adds element `nth`.
+pub(crate) fn addition(kind: ValueKind, nth: usize) -> Edit<'static> {
+    match kind {
+        ValueKind::List => Edit::PushRight(name(nth).into()),
+        ValueKind::Hash => Edit::field(name(nth), name(nth * 7)),
+        ValueKind::Zset => Edit::score(name(nth), (nth * 7_919 % 500) as f64),
+        _ => Edit::member(name(nth)),
+    }
+}
+
+/// The next write of `node` to `entry`.
+pub(crate) fn next_dot(entry: &Entry, node: u16) -> Dot {
+    Dot { hlc: Hlc(entry.hlc_max().0 + 1), ..dot(1, node) }
+}
+
+/// A collection of `len` elements.
+pub(crate) fn filled(kind: ValueKind, len: usize) -> Entry {
+    let mut entry = Entry::new();
+    entry.set_seed(SEED);
+    apply(&mut entry, &Mutation::edit(kind, (0..len).map(|nth| addition(kind, nth))), dot(1, 1));
+    entry.cache_digest(SEED, 0);
+    entry
+}
+
+/// A random edit of a collection that has `len` elements, more than 100.
+pub(crate) fn random_edit(rng: &mut Rng, kind: ValueKind, len: usize) -> Mutation<'static> {
+    let (index, nth) = (rng.usize(..len - 60), rng.usize(..len + len / 8));
+    let edit = match (kind, rng.u8(..8)) {
+        (ValueKind::List, 0) => Edit::PushLeft(name(nth).into()),
+        (ValueKind::List, 1) => Edit::Insert { index, value: name(nth).into() },
+        (ValueKind::List, 2) => Edit::SetAt { index, value: vec![7; rng.usize(..250)].into() },
+        (ValueKind::List, 3) => Edit::RemoveRange { index: 0, count: 1 },
+        (ValueKind::List, 4) => Edit::RemoveRange { index: len - 1, count: 1 },
+        (ValueKind::List | ValueKind::Zset, 5) => {
+            Edit::RemoveRange { index, count: rng.usize(1..9) }
+        }
+        (ValueKind::Zset, 0) => {
+            Edit::Add { name: name(nth).into(), amount: Amount::Float(1.5, 0.0) }
+        }
+        (ValueKind::Hash | ValueKind::Set | ValueKind::Zset, 1..=3) => Edit::remove(name(nth)),
+        _ => addition(kind, nth),
+    };
+    Mutation::edit_one(kind, edit)
+}
+
+/// The number of elements.
+pub(crate) fn len_of(entry: &Entry) -> usize {
+    entry.collections.iter().map(Collection::len).sum()
+}
+
+/// What commands can read of a collection, by every route.
+pub(crate) fn observed(entry: &Entry, kind: ValueKind, at: usize) -> Vec<Element<'static>> {
+    let view = entry.view(NOW).expect("visible");
+    let all = view.collection(kind).expect("of that type");
+    let mut seen: Vec<_> = all.range(at..at + 300).chain(all.range_rev(at..at + 300)).collect();
+    match kind {
+        ValueKind::List => {
+            all.for_each_value(at..at + 300, |value| seen.push(Element::item(value.to_vec())))
+        }
+        ValueKind::Zset => {
+            seen.extend(all.rank(&name(at)).and_then(|rank| all.at(rank)));
+            seen.extend(all.at(all.count_below((at % 500) as f64, true)));
+        }
+        _ => seen.extend(all.get(&name(at)).into_iter().chain(all.scan(0, 50).0)),
+    }
+    seen.into_iter().map(Element::into_owned).collect()
+}
+
+#[test]
+fn paged_collection_behaves_like_a_resident_one_and_frees_everything() {
+    for (seed, kind) in (0..8).zip(KINDS.into_iter().cycle()) {
+        // The second time the store runs full.
+        let store = Arc::new(MemoryPages { writes_max: seed / 4 * 150, ..MemoryPages::default() });
+        let (pages, mut rng): (Arc<dyn PageStore>, _) =
+            (store.clone(), Rng::with_seed(seed as u64));
+        let (mut resident, mut paged) = (filled(kind, 3_000), filled(kind, 3_000));
+        let mut snapshot = (resident.clone(), paged.clone());
+        for step in 0..1_500 {
+            let (edit, dot) = (random_edit(&mut rng, kind, len_of(&paged)), next_dot(&paged, 1));
+            assert_eq!(apply(&mut paged, &edit, dot), apply(&mut resident, &edit, dot));
+            paged.page_out(&mut PageSweep::new(&pages, rng.usize(..40), usize::MAX));
+            let at = rng.usize(..len_of(&paged));
+            if step % 10 == 0 {
+                assert_eq!(observed(&paged, kind, at), observed(&resident, kind, at), "{kind:?}");
+            }
+            if step % 300 == 0 {
+                assert!(snapshot.0 == snapshot.1, "a snapshot has changed");
+                snapshot = (resident.clone(), paged.clone());
+            }
+        }
+        assert!(store.reads.load(Ordering::Relaxed) > 100, "{kind:?}");
+        // Another key hash makes it compute the digest.
+        assert_eq!(paged.digest(SEED, 1), resident.digest(SEED, 1));
+        assert_eq!(paged.digest(SEED, 0), resident.digest(SEED, 0));
+        let [mut ours, mut theirs] = [Vec::new(), Vec::new()];
+        paged.encode(&mut ours);
+        resident.encode(&mut theirs);
+        assert!(ours == theirs, "{kind:?}");
+        drop((paged, snapshot));
+        assert_eq!((store.pages.lock().len(), store.cached_bytes.load(Ordering::Relaxed)), (0, 0));
+    }
+}
+
+#[test]
+fn lookup_reads_one_page_and_scan_caches_none() {
+    let store = Arc::new(MemoryPages::default());
+    let pages: Arc<dyn PageStore> = store.clone();
+    let mut entry = filled(ValueKind::Hash, 20_000);
+    let resident = entry.memory();
+    entry.page_out_all(&pages);
+    assert!(entry.memory() < resident / 8, "{} of {resident}", entry.memory());
+    entry.digest(SEED, 1);
+    assert_eq!(store.cached_bytes.load(Ordering::Relaxed), 0);
+    let before = store.reads.load(Ordering::Relaxed);
+    let view = entry.view(NOW).expect("visible");
+    assert!(view.collection(ValueKind::Hash).expect("a hash").contains(&name(77)));
+    assert_eq!(store.reads.load(Ordering::Relaxed), before + 1);
+}
+
+#[test]
+fn detached_snapshot_does_not_keep_what_the_original_loads() {
+    let pages = memory_pages();
+    let mut entry = filled(ValueKind::Set, 5_000);
+    entry.page_out_all(&pages);
+    let mut snapshot = entry.clone();
+    snapshot.page_out_all(&pages);
+    observed(&entry, ValueKind::Set, 2_000);
+    assert!(pages.cached_bytes().load(Ordering::Relaxed) > 0);
+    entry.page_out_all(&pages);
+    assert_eq!(pages.cached_bytes().load(Ordering::Relaxed), 0);
+}

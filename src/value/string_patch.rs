@@ -1,0 +1,205 @@
+//! A patch: a write to a long string, given as the bytes in which it differs from the string that
+//! it replaces.
+//!
+//! It means what a SET of the whole result would, and merges like that. But a replica can only
+//! merge it while it stores that earlier string, its *base*.
+//!
+//! ```text
+//! context │ dot │ base dot │ expires u8 [ expire_at varint ] │ length varint
+//!         │ { offset varint │ bytes, varint-prefixed } …
+//! ```
+
+use std::borrow::Cow;
+
+use crate::base::limits::VALUE_SIZE_MAX;
+use crate::base::time::{Dot, UnixMs};
+use crate::base::wire::{Cursor, WireError, WireWrite};
+use crate::causality::context::CausalContext;
+
+use super::apply::AuthorRole;
+use super::entry::{Entry, KeyMeta};
+use super::record::STRING_PATCH;
+use super::register::{CounterBase, PackedBuf, Register, Sibling, decode_dot, encode_dot};
+use super::view::ValueKind;
+
+/// A shorter string is written whole.
+pub const PATCHED_SIZE_MIN: usize = if cfg!(test) { 512 } else { 4 << 10 };
+
+/// Bytes that [`StringEdit::between`] compares at once.
+const COMPARED_SIZE: usize = 64;
+
+/// A change of some bytes of a string.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct StringEdit<'a> {
+    /// The new length. Added bytes are zero unless a piece covers them.
+    pub len: usize,
+    /// Offsets, and the bytes to write there. They end within the new length.
+    pub pieces: Vec<(usize, Cow<'a, [u8]>)>,
+}
+
+impl<'a> StringEdit<'a> {
+    /// Writes `bytes` at `offset` of a string of `len` bytes, which grows if necessary.
+    pub fn at(len: usize, offset: usize, bytes: Cow<'a, [u8]>) -> StringEdit<'a> {
+        StringEdit { len: len.max(offset + bytes.len()), pieces: [(offset, bytes)].into() }
+    }
+
+    /// The edit that turns `old` into `new`, which is as long.
+    pub fn between(old: &[u8], new: &[u8]) -> StringEdit<'static> {
+        let mut edit = StringEdit { len: new.len(), pieces: Vec::new() };
+        let blocks = old.chunks(COMPARED_SIZE).zip(new.chunks(COMPARED_SIZE)).enumerate();
+        for (nth, (old, new)) in blocks.filter(|(_, (old, new))| old != new) {
+            let differs = |at: &usize| old[*at] != new[*at];
+            let first = (0..new.len()).find(differs).unwrap_or(0);
+            let last = (0..new.len()).rfind(differs).unwrap_or(0);
+            edit.pieces.push((nth * COMPARED_SIZE + first, new[first..=last].to_vec().into()));
+        }
+        edit
+    }
+
+    /// Applies the edit.
+    pub fn apply_to(&self, string: &mut Vec<u8>) {
+        if self.len > string.capacity() {
+            // Doubling would hide up to half of the memory from the accounting.
+            string.reserve_exact(self.len + string.len() / 8 - string.len());
+        }
+        string.resize(self.len, 0);
+        for (offset, bytes) in &self.pieces {
+            string[*offset..offset + bytes.len()].copy_from_slice(bytes);
+        }
+    }
+
+    /// The result of applying it to `string`.
+    pub fn applied_to(&self, string: &[u8]) -> Vec<u8> {
+        let mut result = Vec::with_capacity(self.len.max(string.len()));
+        result.extend_from_slice(string);
+        self.apply_to(&mut result);
+        result
+    }
+}
+
+/// A write that replaces a string by an edit of it.
+#[derive(Clone, PartialEq, Debug)]
+pub struct StringPatch<'a> {
+    /// The author's context after the write.
+    pub(super) context: CausalContext,
+    pub(super) dot: Dot,
+    base: Dot,
+    expire_at: Option<UnixMs>,
+    edit: StringEdit<'a>,
+}
+
+impl<'a> StringPatch<'a> {
+    /// Whether a plain string written as `dot` is neither the base nor a successor of the patch.
+    pub fn is_unrelated_to(&self, dot: Dot) -> bool {
+        dot != self.base && (dot.actor != self.dot.actor || dot.hlc < self.dot.hlc)
+    }
+
+    /// Decodes a patch from all of `bytes`.
+    pub(super) fn decode(bytes: &'a [u8]) -> Result<StringPatch<'a>, WireError> {
+        const MALFORMED: WireError = WireError::Malformed("patch");
+        let mut cursor = Cursor::new(bytes);
+        let context = CausalContext::decode(&mut cursor)?;
+        let (dot, base) = (decode_dot(&mut cursor)?, decode_dot(&mut cursor)?);
+        let expire_at = match cursor.u8()? {
+            0 => None,
+            1 => Some(UnixMs(cursor.varint()?)),
+            _ => return Err(MALFORMED),
+        };
+        let len = cursor.varint()?;
+        let is_ordered = base < dot && context.contains(base) && context.contains(dot);
+        if !is_ordered || len > VALUE_SIZE_MAX as u64 {
+            return Err(MALFORMED);
+        }
+        let mut edit = StringEdit { len: len as usize, pieces: Vec::new() };
+        while !cursor.is_empty() {
+            let (offset, bytes) = (cursor.varint()?, cursor.bytes()?);
+            if offset.saturating_add(bytes.len() as u64) > len {
+                return Err(MALFORMED);
+            }
+            edit.pieces.push((offset as usize, bytes.into()));
+        }
+        Ok(StringPatch { context, dot, base, expire_at, edit })
+    }
+}
+
+impl Entry {
+    /// Applies `edit` on a replica as the write `dot`, and appends its patch record to `out`.
+    /// Returns `false`, having done nothing, unless the entry is one visible string.
+    ///
+    /// # Panics
+    /// As [`Entry::apply`].
+    pub fn patch_string(
+        &mut self,
+        key: &[u8],
+        edit: &StringEdit<'_>,
+        (dot, now): (Dot, UnixMs),
+        out: &mut impl WireWrite,
+    ) -> bool {
+        let (Some((base, ..)), [_], []) =
+            (self.string.as_single(), &self.meta[..], &self.collections[..])
+        else {
+            return false;
+        };
+        let visible = self.visible(now).filter(|_| !self.needs_expired_removal(now, false));
+        let Some((_, expire_at)) = visible else { return false };
+        let Some(value) = self.string.take_value(base) else { return false };
+        self.record_own_write(dot, AuthorRole::Replica);
+        self.meta[0] = KeyMeta { dot, kind: ValueKind::String, expire_at };
+        self.string = register_of(dot, value.edited(|string| edit.apply_to(string)));
+        out.put_u8(STRING_PATCH);
+        out.put_bytes(key);
+        self.context.encode(out);
+        encode_dot(out, dot);
+        encode_dot(out, base);
+        out.put_u8(u8::from(expire_at.is_some()));
+        expire_at.into_iter().for_each(|at| out.put_varint(at.0));
+        out.put_varint(edit.len as u64);
+        for (offset, bytes) in &edit.pieces {
+            out.put_varint(*offset as u64);
+            out.put_bytes(bytes);
+        }
+        true
+    }
+
+    /// Merges a patch. Does nothing if its write is unknown and its base is not stored.
+    pub(super) fn merge_patch(&mut self, patch: &StringPatch<'_>) {
+        let StringPatch { context, dot, base, expire_at, edit } = patch;
+        let value = match self.context.contains(*dot) {
+            // A merge never takes the value of a known write.
+            true => PackedBuf::pack(&[]),
+            // The merge removes the base, so its buffer is free.
+            false => match self.string.take_value(*base) {
+                Some(value) => value.edited(|string| edit.apply_to(string)),
+                None => return,
+            },
+        };
+        self.merge(&Entry {
+            context: context.clone(),
+            meta: [KeyMeta { dot: *dot, kind: ValueKind::String, expire_at: *expire_at }].into(),
+            string: register_of(*dot, value),
+            ..Entry::new()
+        });
+    }
+
+    /// The string with its dot, if it is the only one and is stored uncompressed.
+    pub fn uncompressed_string(&self) -> Option<(Dot, PackedBuf)> {
+        let (dot, value, _) = self.string.as_single()?;
+        (!value.as_packed().lz4).then(|| (dot, value.clone()))
+    }
+
+    /// Stores the string of the write `dot` as `packed`. Returns `false` if it is not the only one.
+    pub fn repack_string(&mut self, dot: Dot, packed: PackedBuf) -> bool {
+        let is_current = self.string.as_single().is_some_and(|(only, ..)| only == dot);
+        if is_current {
+            self.string = register_of(dot, packed);
+        }
+        is_current
+    }
+}
+
+fn register_of(dot: Dot, value: PackedBuf) -> Register {
+    Register::from_sibling(Sibling::new(dot, CounterBase::Value(value)))
+}
+
+#[cfg(test)]
+mod tests;
