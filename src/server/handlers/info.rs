@@ -327,8 +327,8 @@ fn write_memory(server: &Server, text: &mut InfoWriter) {
     text.field("mem_allocator", "jemalloc");
     text.field("hot_keys", memory.hot_keys);
     text.field("cold_keys", memory.cold_keys);
-    text.field("paged_bytes", memory.paged);
     text.counters(server, MetricSection::Memory);
+    text.field("paged_bytes", memory.paged);
 }
 
 fn write_stats(server: &Server, text: &mut InfoWriter) {

@@ -80,26 +80,25 @@ fn sighup_does_not_stop_the_node() {
     assert!(cluster.terminate(1).success());
 }
 
-/// A hash stops growing at `maxmemory`. It can still be read and deleted.
+/// A hash goes to disk by chunks. A string that does not fit stops growing.
 #[test]
-fn collection_cannot_outgrow_maxmemory() {
+fn collection_can_outgrow_maxmemory_but_a_string_cannot() {
     let cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--maxmemory 4mb"));
     let mut client = cluster.client(1);
     let value = |nth: u64| noise(nth, 1_000);
     let set =
         |nth: u64| vec![b"HSET".to_vec(), b"h".to_vec(), nth.to_string().into_bytes(), value(nth)];
-    let sets = (0..8_000).map(set);
-    let replies = client.pipeline(sets).expect("an answer to each");
-    let (done, rejected): (Vec<_>, Vec<_>) =
-        replies.iter().partition(|&reply| *reply == Value::Integer(1));
-    assert!(done.len() > 3_000 && done.len() < 4_500, "{} fields", done.len());
-    assert!(rejected.iter().all(|reply| reply.error_code() == Some("OOM")), "{:?}", rejected[0]);
-    for _ in 0..10 {
-        assert_eq!(client.run("HGET h 7").expect("an answer"), Value::bulk(value(7)));
-    }
-    assert_eq!(client.run("SET other value").expect("an answer"), Value::ok());
+    let replies = client.pipeline((0..8_000).map(set)).expect("an answer to each");
+    assert!(replies.iter().all(|reply| *reply == Value::Integer(1)));
+    assert_eq!(client.run("HGET h 7").expect("an answer"), Value::bulk(value(7)));
     assert_eq!(client.run("DEL h").expect("an answer"), Value::Integer(1));
-    assert_eq!(client.call(&set(1)).expect("an answer"), Value::Integer(1));
+    let append = |nth: u64| vec![b"APPEND".to_vec(), b"s".to_vec(), noise(nth, 100_000)];
+    let replies = client.pipeline((1..=80).map(append)).expect("an answer to each");
+    let (rejected, done): (Vec<_>, Vec<_>) =
+        replies.iter().partition(|reply| reply.error_code() == Some("OOM"));
+    assert!(done.len() > 30 && done.len() < 46, "{} appended, {} not", done.len(), rejected.len());
+    assert_eq!(client.run("SET other value").expect("an answer"), Value::ok());
+    assert_eq!(client.run("DEL s").expect("an answer"), Value::Integer(1));
 }
 
 /// A pool of connections must not keep the buffers of its largest replies.
