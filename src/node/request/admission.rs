@@ -3,8 +3,8 @@
 //!
 //! ```text
 //!  general path ───────────────────────────────────────────► admit
-//!  same-key run, part of a split command ► admit_fast_path ─► admit
-//!  single node, write group ─► issue_permit ─► admit_fast_path ─► admit
+//!  same-key run, part of a split command ► admit_fast_path ─► plan_fast_path ─► admit
+//!  single node, write group ─────────────► issue_permit ────► plan_fast_path ─► admit
 //! ```
 //!
 //! Invariant: no request runs on its coordinator without [`Executor::admit`], so a rule added there
@@ -42,6 +42,8 @@ pub struct FastPathPermit {
     quorum: Quorum,
     /// How many nodes must have a write before it is acknowledged.
     pub(super) w: u8,
+    /// Whether it holds only for writes that one other replica has been asked about.
+    pub(super) needs_precheck: bool,
     allows_writes: bool,
     allows_growth: bool,
 }
@@ -97,6 +99,19 @@ impl Executor {
         vnode: VnodeId,
         now: UnixMs,
     ) -> Option<u8> {
+        let plan = self.plan_fast_path(request, vnode, now)?;
+        (!plan.needs_quorum_round(request.writes())).then_some(plan.effective.w)
+    }
+
+    /// The plan of a request that the general path would coordinate here and now, on this node's
+    /// own replica and without fallback replicas.
+    #[inline]
+    fn plan_fast_path(
+        &self,
+        request: &Request<'_>,
+        vnode: VnodeId,
+        now: UnixMs,
+    ) -> Option<QuorumPlan> {
         let routes = &self.cluster.routes;
         let route =
             self.cluster.admission_for(request).route_client_request(vnode, &request.traits());
@@ -108,8 +123,7 @@ impl Executor {
             && !self.handover.has_queued_requests(vnode)
             && !self.must_throttle_write(request, vnode);
         let plan = runs_now.then(|| self.admit(request, vnode, now).ok())??;
-        let is_direct = plan.fallbacks.is_empty() && !plan.needs_quorum_round(request.writes());
-        is_direct.then_some(plan.effective.w)
+        plan.fallbacks.is_empty().then_some(plan)
     }
 
     /// Whether a write must wait for the replication streams. A group does not use them.
@@ -141,8 +155,11 @@ impl Executor {
         if self.engine.damaged.any() || self.engine.has_memory_limit() {
             return None;
         }
-        Some(FastPathPermit {
-            w: self.admit_fast_path(first, vnode, now)?,
+        let plan = self.plan_fast_path(first, vnode, now)?;
+        let needs_precheck = plan.needs_quorum_round(first.writes());
+        (!needs_precheck || first.writes() && plan.needs_one_peer()).then(|| FastPathPermit {
+            w: plan.effective.w,
+            needs_precheck,
             quorum: self.cluster.quorum_for(first),
             allows_writes: first.writes(),
             allows_growth: first.spec.flags.has(Flag::Denyoom),

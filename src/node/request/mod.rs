@@ -14,7 +14,7 @@ mod inflight;
 mod invoke;
 mod offload;
 mod parked;
-mod quorum;
+pub mod quorum;
 pub(super) mod replica;
 mod scan;
 mod slowlog;

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  │ GET a │ SET b 1 │      │ LPUSH q a │ LPUSH q b │      │ SET a 1 │ SET b 2 │
-//!  └ single node ────┘      └ same-key run ─────────┘      └ write group ──────┘
+//!  └ single node ────┘      └ same-key run ─────────┘      └ leader run ───────┘
 //! ```
 //!
 //! Each begins with [`Session::admit_fast_path`], and returns how many requests it has run. If
@@ -201,60 +201,6 @@ impl Session {
         (0..run).for_each(|_| self.track_pending(Submitted::Pending, expected));
         self.window.account(requests[..run].iter().map(|(_, length)| length).sum());
         run
-    }
-
-    /// Runs as many of `requests` as can form a write group, and returns their number. `slots`
-    /// holds the slots of their first arguments.
-    pub(in crate::server) fn dispatch_write_group(
-        &mut self,
-        server: &Server,
-        requests: &[(Arguments<'_>, usize)],
-        slots: &[Slot],
-        out: &mut Reply,
-    ) -> usize {
-        let [(first, _), (second, _), ..] = requests else { return 0 };
-        if first[0] != second[0] || !self.order.is_empty() || self.measures_each() {
-            return 0;
-        }
-        let spec = match self.admit_fast_path(server, first) {
-            Some(spec) if spec.is_single_key_write() && spec.is_single_key_nonblocking() => spec,
-            _ => return 0,
-        };
-        let (node, mark) = (&server.node, out.bytes.len());
-        let leading = self.request(spec, first, Some(slots[0]));
-        let Some(mut group) = node.executor.begin_write_group(&self.batch, &leading, out) else {
-            return 0;
-        };
-        out.protocol = self.protocol;
-        let (placement, mut size) = (node.cluster.key_placement(), 0);
-        for ((args, length), &slot) in requests.iter().zip(slots) {
-            let (request, mark) = (self.request(spec, args, Some(slot)), out.bytes.len());
-            let is_run = is_same(args[0], first[0])
-                && spec.accepts_arg_count(args.len())
-                && is_stored_verbatim(self.database, args[1], placement)
-                && node.executor.run_in_write_group(&mut self.batch, &mut group, &request, out);
-            if !is_run {
-                break;
-            }
-            size += length;
-            if out.bytes.get(mark) == Some(&b'-') {
-                self.record_error(server, args, &out.bytes[mark..]);
-            }
-        }
-        if group.writes() == 0 {
-            return 0;
-        }
-        self.last_command = spec.name;
-        self.timer.ran = Some(spec);
-        self.record_w(server, &leading);
-        match node.executor.end_write_group(&mut self.batch, &group, out, &self.replies) {
-            Submitted::Replied => self.queue_reply(out, mark),
-            pending => {
-                (0..group.writes()).for_each(|_| self.track_pending(pending, ExpectedReply::Write));
-                self.window.account(size);
-            }
-        }
-        group.writes()
     }
 }
 

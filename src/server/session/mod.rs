@@ -25,6 +25,7 @@ pub(super) mod pipeline;
 pub(super) mod script_fetch;
 pub(super) mod subscriptions;
 pub(super) mod tracking;
+mod write_group;
 
 use std::future::poll_fn;
 use std::io;
@@ -66,6 +67,7 @@ use pipeline::{StopReason, WRITE_EARLY};
 use script_fetch::ScriptFetch;
 use subscriptions::Subscriptions;
 use tracking::TrackingState;
+use write_group::PrecheckedRun;
 
 /// Bytes requested from one read(2).
 const READ_SIZE: usize = 16 << 10;
@@ -139,6 +141,7 @@ pub(super) struct Session {
     is_read_closed: bool,
     /// The in-flight requests that later ones may have to wait for.
     pub(super) order: KeyOrder,
+    prechecked: PrecheckedRun,
     /// Set while the last request is a blocking command. Nothing else runs until it is answered.
     pub(super) blocked: Option<BlockingWait>,
     pub(super) timer: CommandTimer,
@@ -296,6 +299,7 @@ impl Session {
             write_at: WRITE_EARLY,
             is_read_closed: false,
             order: KeyOrder::default(),
+            prechecked: PrecheckedRun::default(),
             timer: CommandTimer::default(),
             pause_mode: None,
             tracking: None,

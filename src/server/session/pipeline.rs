@@ -197,7 +197,14 @@ impl Session {
                     };
                 }
                 if run == 0 && may_group {
-                    run = self.dispatch_write_group(server, left, &slots[at..], out);
+                    let next = (left, &input[consumed..]);
+                    match self.dispatch_write_group(server, next, &slots[at..], out) {
+                        Ok(count) => run = count,
+                        Err(reason) => {
+                            stopped = Some(reason);
+                            break;
+                        }
+                    }
                     // If one write group is not possible, the next one rarely is.
                     may_group = run > 0;
                 }
@@ -209,6 +216,7 @@ impl Session {
                 }
                 let next = left.get(run).map(|(next, _)| &next[..]);
                 self.measure(server, args, run, next);
+                self.prechecked.advance(run);
                 requests += run as u64;
                 consumed += left[..run].iter().map(|(_, length)| length).sum::<usize>();
                 left = &left[run..];

@@ -38,6 +38,7 @@ impl Executor {
             return None;
         }
         self.issue_permit(request, self.cluster.vnode_at(request.args[1], slot), batch.now)
+            .filter(|permit| !permit.needs_precheck)
     }
 
     /// Executes a [single-key](crate::command::spec::Spec::is_single_key_nonblocking) request if

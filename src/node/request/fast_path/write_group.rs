@@ -33,7 +33,7 @@ use crate::node::request::Executor;
 use crate::node::request::admission::FastPathPermit;
 
 /// Stands for any vnode of a ring with the layout `together`.
-const ANY_VNODE: VnodeId = VnodeId(0);
+pub(in crate::node::request) const ANY_VNODE: VnodeId = VnodeId(0);
 
 /// Consecutive writes that share one admission check and one acknowledgement tally.
 #[derive(Debug)]
@@ -53,6 +53,12 @@ impl WriteGroup {
     /// The number of writes in the group.
     pub const fn writes(&self) -> usize {
         self.writes as usize
+    }
+
+    /// Whether its writes must have passed a
+    /// [precheck](crate::node::request::quorum::group_precheck).
+    pub const fn needs_precheck(&self) -> bool {
+        self.permit.needs_precheck
     }
 }
 
@@ -98,11 +104,20 @@ impl Executor {
             // Clients blocked on a key are served before the next write.
             && batch.ready_keys.is_empty()
             && self.is_covered(&group.permit, request, vnode);
+        let mark = out.bytes.len();
         let is_run = fits
             && (self.put_in_write_group(batch, request, vnode, out)
                 || self.run_locally(batch, VnodeRequest { request, vnode }, out).is_ok());
         if !is_run {
             return false;
+        }
+        if group.needs_precheck() {
+            if batch.records.ends.is_empty() {
+                // Its reply reveals a state, which the general path confirms like that of a read.
+                out.bytes.truncate(mark);
+                return false;
+            }
+            self.metrics.quorum_prechecks.bump();
         }
         for record in batch.records.iter() {
             for recipient in &group.recipients {

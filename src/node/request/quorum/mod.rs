@@ -5,6 +5,7 @@
 //! and the peers' replies into merges, command runs and events.
 
 pub(super) mod digest_read;
+pub mod group_precheck;
 pub(super) mod hedge;
 pub(super) mod key_order;
 pub(super) mod read_failover;
@@ -37,6 +38,7 @@ use crate::storage::store::vnode_read::VnodeRead;
 use super::Executor;
 use super::invoke::AbsentKeys;
 use digest_read::DigestRead;
+use group_precheck::GroupPrecheck;
 use key_order::QueuePosition;
 
 /// The key that replicas are asked about for a script or transaction that declares none. Such a
@@ -48,11 +50,12 @@ const PROBE_KEY: &[u8] = b"";
 #[derive(Debug, Default)]
 pub(super) struct OperationTable(pub(super) Mutex<Slab<OperationSlot>>);
 
-/// A digest read or a full operation.
+/// A digest read, a group precheck or a full operation.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "most are digest reads")]
 pub(super) enum OperationSlot {
     Digest(DigestRead),
+    Precheck(GroupPrecheck),
     Full(Arc<Mutex<QuorumTask>>),
 }
 
@@ -78,7 +81,7 @@ impl OperationTable {
         }
         match all.remove(slab_key)? {
             OperationSlot::Digest(read) => Some(read),
-            OperationSlot::Full(_) => None,
+            OperationSlot::Precheck(_) | OperationSlot::Full(_) => None,
         }
     }
 }
@@ -419,7 +422,7 @@ impl Executor {
         }
         match all.find(slab_key)? {
             OperationSlot::Full(operation) => Some(operation.clone()),
-            OperationSlot::Digest(_) => None,
+            OperationSlot::Digest(_) | OperationSlot::Precheck(_) => None,
         }
     }
 
@@ -464,7 +467,9 @@ impl Executor {
 
     /// Handles an operation that has exceeded the hedge delay. Returns whether it is still waiting.
     pub(super) fn on_operation_slow(&self, batch: &mut Batch, slab_key: SlabKey) -> bool {
-        let Some(operation) = self.operation(slab_key) else { return false };
+        let Some(operation) = self.operation(slab_key) else {
+            return self.abandon_precheck(batch, slab_key);
+        };
         let mut operation = operation.lock();
         let outstanding =
             operation.machine.pending_peers().filter_map(|peer| self.cluster.routes.index(peer));
@@ -511,6 +516,7 @@ impl Executor {
         let now = batch.now;
         let is_late = |one: &OperationSlot| match one {
             OperationSlot::Digest(read) => read.is_late(now),
+            OperationSlot::Precheck(precheck) => precheck.is_late(now),
             OperationSlot::Full(one) => one.try_lock().is_some_and(|one| one.deadline <= now),
         };
         let mut late: Vec<SlabKey> = self.operations.0.lock().keys_where(is_late);
@@ -520,6 +526,7 @@ impl Executor {
             late.retain(|slab_key| !progressing.contains(slab_key));
         }
         for slab_key in late {
+            self.abandon_precheck(batch, slab_key);
             self.update_operation_by_key(batch, slab_key, operation::QuorumOperation::on_deadline);
         }
         self.expire_rpcs(now);

@@ -121,12 +121,11 @@ impl Executor {
         verdict: CheckResponse<'_>,
     ) {
         if id & CHECK_DIGEST_READ != 0 {
-            return self.on_digest_read_reply(
-                batch,
-                peer,
-                SlabKey::of(id & !CHECK_DIGEST_READ),
-                verdict,
-            );
+            let slab_key = SlabKey::of(id & !CHECK_DIGEST_READ);
+            if !self.on_precheck_reply(batch, peer, slab_key, &verdict) {
+                self.on_digest_read_reply(batch, peer, slab_key, verdict);
+            }
+            return;
         }
         self.on_rpc_reply(batch, peer, id, |batch, operation, rpc| {
             self.interpret_verdict(batch, operation, rpc, &verdict)
