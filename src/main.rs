@@ -9,9 +9,9 @@ use tikv_jemallocator::Jemalloc;
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
 
-/// Background threads return free memory after half a second; by default the next allocating thread
-/// would, after ten seconds. Small allocations share slabs of 64 KiB, because jemalloc never frees
-/// its per-slab metadata.
+/// Background threads return free memory after a tenth of a second, because paging frees hundreds
+/// of megabytes per second; by default the next allocating thread would, after ten seconds. Small
+/// allocations share slabs of 64 KiB, because jemalloc never frees its per-slab metadata.
 ///
 /// jemalloc reads this symbol before `main`, as a C pointer to a C string. Exporting a name is
 /// unsafe because two symbols of one name would be undefined behaviour; this name is the documented
@@ -19,8 +19,8 @@ static ALLOCATOR: Jemalloc = Jemalloc;
 /// is a plain pointer, and the text ends with NUL.
 #[allow(unsafe_code)]
 #[unsafe(export_name = "_rjem_malloc_conf")]
-pub static ALLOCATOR_SETTINGS: &[u8; 82] =
-    b"background_thread:true,dirty_decay_ms:500,muzzy_decay_ms:500,slab_sizes:1-4096:16\0";
+pub static ALLOCATOR_SETTINGS: &[u8; 80] =
+    b"background_thread:true,dirty_decay_ms:100,muzzy_decay_ms:0,slab_sizes:1-4096:16\0";
 
 fn main() -> ExitCode {
     kvorum::cli::main()

@@ -76,6 +76,7 @@ impl UnwrittenBytes {
     /// The write failed. The frames are still pending.
     pub(in crate::storage) fn write_out(&mut self, log: &Log) -> Result<(), LogError> {
         log.write_out(&self.commit)?;
+        log.pace_background_writes(&self.commit);
         self.commit.clear();
         self.bytes = 0;
         Ok(())

@@ -715,13 +715,18 @@ impl Lane {
     /// Runs on the maintenance thread: preallocates the next segment if requested, and retries a
     /// failed write if `retry`.
     pub(super) fn maintain(&self, context: &LaneContext, retry: bool) {
-        let active = unpack_position(self.written()).segment;
-        if self.prealloc_requested_for.load(Ordering::Acquire) == active && active > 0 {
-            self.preallocate(context);
-        }
+        self.preallocate_if_requested(context);
         if retry && self.writer.lock().failed.is_some() {
             // `write_out` records its own errors.
             let _ = self.write_out(context, POSITION_MAX, true);
+        }
+    }
+
+    /// Returns when the next segment is preallocated, if the active one is half full.
+    pub(super) fn preallocate_if_requested(&self, context: &LaneContext) {
+        let active = unpack_position(self.written()).segment;
+        if self.prealloc_requested_for.load(Ordering::Acquire) == active && active > 0 {
+            self.preallocate(context);
         }
     }
 

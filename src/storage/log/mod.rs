@@ -54,6 +54,9 @@ use segment::{SEGMENT_HEADER_SIZE, SegmentHeader};
 use segments::list;
 use syncer::{LogCore, LostRange};
 
+/// A background writer waits for an fsync when its lane has more unsynced bytes.
+const BACKGROUND_UNSYNCED_MAX: u64 = 8 << 20;
+
 /// Interval between fsyncs with `everysec`, and between retries after an error.
 const TICK: Duration = Duration::from_secs(1);
 
@@ -573,6 +576,18 @@ impl Log {
         commit.raise(lane, self.core.lanes[lane].appended());
         self.write_out(&commit)?;
         self.wait_durable_blocking(&commit)
+    }
+
+    /// Makes a background writer, which holds no lock, wait for the disk. Otherwise it would get
+    /// ahead of preallocation and writeback, and clients would wait for those instead.
+    pub(super) fn pace_background_writes(&self, commit: &CommitPoint) {
+        for (lane, _) in commit.lanes(self) {
+            lane.preallocate_if_requested(&self.core.context);
+            if lane.bytes_unsynced() > BACKGROUND_UNSYNCED_MAX {
+                // The caller notices a failed fsync by the log's health.
+                let _ = self.sync_lane(usize::from(lane.number));
+            }
+        }
     }
 
     /// Whether writes or space reservations are currently failing.

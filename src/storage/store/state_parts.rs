@@ -113,7 +113,9 @@ impl<'s> PartRewrite<'s> {
         });
         self.first.get_or_insert(position.ok_or(RewriteError::Outdated)?);
         self.logged_bytes += part.len();
-        write_out(self.log, self.vnode).map_err(RewriteError::Disk)
+        let written = write_out(self.log, self.vnode).map_err(RewriteError::Disk)?;
+        self.log.pace_background_writes(&written);
+        Ok(())
     }
 
     /// Logs `entry` and the changes captured since, which are also given to `on_changes`. Then
@@ -171,10 +173,11 @@ impl Drop for PartRewrite<'_> {
 }
 
 /// Writes a vnode's frames, so that they do not pile up in memory.
-fn write_out(log: &Log, vnode: VnodeId) -> io::Result<()> {
+fn write_out(log: &Log, vnode: VnodeId) -> io::Result<CommitPoint> {
     let mut commit = CommitPoint::default();
     log.extend_commit(vnode, &mut commit);
-    log.write_out(&commit).map_err(io::Error::other)
+    log.write_out(&commit).map_err(io::Error::other)?;
+    Ok(commit)
 }
 
 impl VnodeLog<'_> {
