@@ -21,7 +21,7 @@ import bench
 from chaos.resp import encode
 from jobs.leadership import await_leader, await_stable
 from jobs.servers import ask
-from traffic import patterns, recording, sweep, tail
+from traffic import large, patterns, recording, sweep, tail
 from traffic.load import VALUE, Load, Operation
 
 # Operations of the run that sizes the first round.
@@ -260,6 +260,23 @@ every {tail.REWRITE_EVERY_SECONDS} s. On three nodes only Kvorum waits for a rep
     bench.table(out, ["latency", "Kvorum", "Valkey", "ratio"], rows)
 
 
+def large_collections(options: argparse.Namespace, out: list[str]) -> None:
+    """Kvorum alone: Valkey cannot hold more than its memory."""
+    count, megabytes = (200_000, 20) if options.quick else (1_000_000, 100)
+    sizes = (count, megabytes), (count // 10, max(megabytes // 10, 10)), (count, 0)
+    for elements, limit in sizes:
+        out.append(f"## A list and a hash of {elements:,} elements, `maxmemory {limit}mb`\n")
+        contestant = start_kvorum(options, 1)
+        ask(contestant.port, "CONFIG", "SET", "maxmemory", f"{limit}mb")
+        phases = large.LargeCollections(contestant.port, contestant.servers.processes[0].pid)
+        rows = []
+        for row in phases.run(elements):
+            bench.progress(row)
+            rows.append(row)
+        bench.stop_all()
+        bench.table(out, large.HEADS, rows)
+
+
 PARTS = {
     "patterns": common_patterns,
     "mixes": mixes,
@@ -267,6 +284,7 @@ PARTS = {
     "quorum": quorum,
     "sweep": all_commands,
     "tail": tail_latency,
+    "large": large_collections,
 }
 
 

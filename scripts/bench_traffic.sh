@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Kvorum beside Valkey on what programs send, as Markdown tables: common patterns, replays of the
-# jobs on one node and on three, a sweep over all data commands, and latency during log rewrites.
+# jobs on one node and on three, a sweep over all data commands, latency during log rewrites, and
+# collections larger than memory.
 #
 #   scripts/bench_traffic.sh                                 everything, about half an hour
 #   scripts/bench_traffic.sh --quick --only patterns mixes
