@@ -15,6 +15,7 @@
 //! ```
 
 pub(crate) mod args;
+pub(crate) mod geo;
 pub(crate) mod hash;
 pub(crate) mod key;
 pub(crate) mod kv;

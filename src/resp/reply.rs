@@ -162,11 +162,15 @@ impl Reply {
 
     /// A double (in RESP2 a bulk string), as Redis prints it: see [`double::format`].
     pub(crate) fn double(&mut self, number: f64) {
-        let text = double::format(number);
+        self.double_text(&double::format(number));
+    }
+
+    /// A double that the caller has formatted (in RESP2 a bulk string).
+    pub(crate) fn double_text(&mut self, text: &[u8]) {
         if self.is_resp3() {
-            self.line(b',', &text);
+            self.line(b',', text);
         } else {
-            self.bulk(&text);
+            self.bulk(text);
         }
     }
 

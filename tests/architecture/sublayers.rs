@@ -17,6 +17,7 @@ const SUBLAYERS: &[(&str, &[&str])] = &[
             "list",
             "set",
             "zset",
+            "geo",
             "key",
             "kv",
             "txn",

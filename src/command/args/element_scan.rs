@@ -36,6 +36,11 @@ impl<'a> ElementScanOptions<'a> {
                     return Err(CommandError::NoValuesUnsupported);
                 }
                 options.with_values = false;
+            } else if is_keyword(word, "NOSCORES") {
+                if kind != ValueKind::Zset {
+                    return Err(CommandError::NoScoresUnsupported);
+                }
+                options.with_values = false;
             } else if is_keyword(word, "COUNT") {
                 let count = parse_i64(words.next().ok_or(CommandError::Syntax)?)?;
                 options.count = usize::try_from(count).unwrap_or(0);
@@ -84,10 +89,10 @@ fn scan(call: &mut CommandContext<'_, '_>, kind: ValueKind) {
         for element in &batch {
             call.reply.bulk(&element.name);
             match kind {
+                _ if !with_values => {}
                 // The score is a bulk string in both RESP2 and RESP3.
                 ValueKind::Zset => call.reply.bulk(&double::format(element.score)),
-                _ if with_values => call.reply.bulk(&element.value),
-                _ => {}
+                _ => call.reply.bulk(&element.value),
             }
         }
         Ok(())
@@ -104,7 +109,7 @@ pub fn sscan(call: &mut CommandContext<'_, '_>) {
     scan(call, ValueKind::Set);
 }
 
-/// `ZSCAN key cursor [MATCH pattern] [COUNT count]`.
+/// `ZSCAN key cursor [MATCH pattern] [COUNT count] [NOSCORES]`.
 pub fn zscan(call: &mut CommandContext<'_, '_>) {
     scan(call, ValueKind::Zset);
 }

@@ -27,8 +27,10 @@ use crate::value::mutation::{Edit, Mutation};
 use crate::value::number::parse_strict_integer;
 use crate::value::view::ValueKind;
 
-const HEXPIRE: KeyEvents = &[KeyEvent::new(EventClass::Hash, "hexpire")];
-const HPERSIST: KeyEvents = &[KeyEvent::new(EventClass::Hash, "hpersist")];
+use super::HDEL;
+
+pub(super) const HEXPIRE: KeyEvents = &[KeyEvent::new(EventClass::Hash, "hexpire")];
+pub(super) const HPERSIST: KeyEvents = &[KeyEvent::new(EventClass::Hash, "hpersist")];
 
 /// Latest expiry time of a field, in Unix milliseconds. Redis stores it in 46 bits.
 const EXPIRY_MAX_MS: i64 = 0x0000_FFFF_FFFF_FFFE >> 2;
@@ -78,7 +80,7 @@ impl FieldExpireCondition {
 }
 
 /// Parses `FIELDS number field [field …]`. `count_error` is the error for an invalid number.
-fn parse_fields<'c, 'a>(
+pub(super) fn parse_fields<'c, 'a>(
     words: &'c [&'a [u8]],
     count_error: CommandError<'a>,
 ) -> Result<&'c [&'a [u8]], CommandError<'a>> {
@@ -94,7 +96,7 @@ fn parse_fields<'c, 'a>(
 }
 
 /// Converts `amount` in `unit` to an absolute expiry time.
-fn parse_expiry<'a>(
+pub(super) fn parse_expiry<'a>(
     amount: &[u8],
     unit: TimeUnit,
     now: UnixMs,
@@ -160,7 +162,8 @@ fn expire(call: &mut CommandContext<'_, '_>, unit: TimeUnit, command: &'static s
         let expiry = parse_expiry(call.args[2], unit, now, command)?;
         let (condition, words) = FieldExpireCondition::parse_leading(&call.args[3..]);
         let names = parse_fields(words, CommandError::ExpireNumFields)?;
-        change_each(call, names, HEXPIRE, |state| {
+        let events = if expiry <= now { HDEL } else { HEXPIRE };
+        change_each(call, names, events, |state| {
             let Some(field) = state else { return NO_FIELD };
             if !condition.allows(field.expire_at, expiry) {
                 return CONDITION_NOT_MET;
@@ -210,10 +213,9 @@ pub fn hpersist(call: &mut CommandContext<'_, '_>) {
 /// Replies with the fields' expiry times in `unit`. Unlike for keys, seconds are rounded up.
 fn reply_expiry(call: &mut CommandContext<'_, '_>, unit: TimeUnit) {
     reply_or_error(call, |call| {
-        check_type(call)?;
-        let names = parse_fields(&call.args[2..], CommandError::TtlNumFields)?;
         let view = call.views.view(call.args[1]);
         let fields = elements(view.as_ref(), ValueKind::Hash)?;
+        let names = parse_fields(&call.args[2..], CommandError::TtlNumFields)?;
         let (base, divisor) = match unit {
             TimeUnit::Seconds => (call.now.0, 1000),
             TimeUnit::Milliseconds => (call.now.0, 1),

@@ -5,6 +5,7 @@
 //! concurrent delete. HSET clears a field's TTL; an increment keeps it
 //! ([`hash_expiry`](expiry)).
 
+pub mod compound;
 pub mod expiry;
 pub mod specs;
 

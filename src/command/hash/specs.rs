@@ -3,7 +3,7 @@
 use crate::command::args::element_scan;
 use crate::command::hash;
 use crate::command::spec::common_args::{
-    CONSTANT, KEY, PER_ELEMENT, PER_NAMED, SCAN_COST, SCAN_OPTIONS, VALUE,
+    CONSTANT, KEY, PER_ELEMENT, PER_NAMED, SCAN_COST, SCAN_OPTIONS, VALUE, expiration_options,
 };
 use crate::command::spec::docs::{Arg, CommandGroup};
 use crate::command::spec::flags::{Access, AclCategory, Flag};
@@ -11,7 +11,7 @@ use crate::command::spec::keyspec::KeySpec;
 use crate::command::spec::{CommandFn, ExecKind, Spec};
 use crate::value::element_op::ElementOp;
 
-use super::expiry;
+use super::{compound, expiry};
 
 use Access::{Delete, Exposed, Insert, Ro, Rw, Update};
 use Flag::{Blind, Denyoom, Fast, Readonly, Write};
@@ -56,7 +56,8 @@ const fn httl_spec(name: &'static str, run: CommandFn, summary: &'static str) ->
 
 const FIELD: Arg = Arg::string("field");
 const FIELDS: Arg = FIELD.multiple();
-const PAIRS: &[Arg] = &[KEY, Arg::block("data", &[FIELD, VALUE]).multiple()];
+const FIELD_VALUES: Arg = Arg::block("data", &[FIELD, VALUE]).multiple();
+const PAIRS: &[Arg] = &[KEY, FIELD_VALUES];
 
 const FIELD_LIST: Arg = Arg::block("fields", &[Arg::integer("numfields"), FIELDS]).token("FIELDS");
 const CONDITION: Arg = Arg::oneof(
@@ -69,6 +70,9 @@ const CONDITION: Arg = Arg::oneof(
     ],
 )
 .optional();
+
+const HSETEX_EXPIRATION: &[Arg] = &expiration_options(Arg::pure_token("keepttl", "KEEPTTL"));
+const HGETEX_EXPIRATION: &[Arg] = &expiration_options(Arg::pure_token("persist", "PERSIST"));
 
 const INSPECT_KEY: &[KeySpec] = &[KeySpec::at(1, &[Ro])];
 const READ_KEY: &[KeySpec] = &[KeySpec::at(1, &[Ro, Exposed])];
@@ -114,6 +118,39 @@ pub const SPECS: &[Spec] = &[
             "Deletes fields of a hash, and the key once the hash is empty",
         )
         .args(&[KEY, FIELDS]),
+    hash_spec("hgetdel", -5, &[Write, Fast], compound::hgetdel)
+        .keys(&[KeySpec::at(1, &[Rw, Exposed, Delete])])
+        .docs(CommandGroup::Hash, "8.0.0", PER_NAMED, "Reads fields of a hash and deletes them")
+        .args(&[KEY, FIELD_LIST]),
+    hash_spec("hgetex", -5, &[Write, Fast], compound::hgetex)
+        .keys(&[KeySpec::at(1, &[Rw, Exposed, Update])
+            .notes("Counts as a write, since its options modify TTLs")])
+        .docs(
+            CommandGroup::Hash,
+            "8.0.0",
+            PER_NAMED,
+            "Reads fields of a hash and changes their TTL",
+        )
+        .args(&[KEY, Arg::oneof("expiration", HGETEX_EXPIRATION).optional(), FIELD_LIST]),
+    hash_spec("hsetex", -6, &[Write, Denyoom, Fast, Blind], compound::hsetex)
+        .blind_unless(compound::hsetex_reads_old_value)
+        .keys(UPDATE_KEY)
+        .docs(
+            CommandGroup::Hash,
+            "8.0.0",
+            PER_NAMED,
+            "Writes hash fields; can set their TTL and be conditional",
+        )
+        .args(&[
+            KEY,
+            Arg::oneof(
+                "condition",
+                &[Arg::pure_token("fnx", "FNX"), Arg::pure_token("fxx", "FXX")],
+            )
+            .optional(),
+            Arg::oneof("expiration", HSETEX_EXPIRATION).optional(),
+            Arg::block("fields", &[Arg::integer("numfields"), FIELD_VALUES]).token("FIELDS"),
+        ]),
     hash_spec("hexists", 3, &[Readonly, Fast], hash::hexists)
         .keys(INSPECT_KEY)
         .docs(CommandGroup::Hash, "2.0.0", CONSTANT, "Checks whether a hash has a field")

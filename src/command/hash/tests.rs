@@ -489,7 +489,7 @@ proptest! {
 }
 
 fn any_arg() -> impl Strategy<Value = Vec<u8>> {
-    const WORDS: [&str; 22] = [
+    const WORDS: [&str; 26] = [
         "h",
         "h",
         "e",
@@ -507,6 +507,10 @@ fn any_arg() -> impl Strategy<Value = Vec<u8>> {
         "COUNT",
         "MATCH",
         "NOVALUES",
+        "FNX",
+        "PX",
+        "KEEPTTL",
+        "PERSIST",
         "LIMIT",
         "0",
         "1",

@@ -20,6 +20,17 @@ pub(in crate::command) const SCAN_OPTIONS: [Arg; 3] = [
     Arg::integer("count").token("COUNT").optional(),
 ];
 
+/// The choices `EX seconds | PX milliseconds | EXAT … | PXAT …`, and one more.
+pub(in crate::command) const fn expiration_options(last: Arg) -> [Arg; 5] {
+    [
+        Arg::integer("seconds").token("EX"),
+        Arg::integer("milliseconds").token("PX"),
+        Arg::unix_time("unix-time-seconds").token("EXAT"),
+        Arg::unix_time("unix-time-milliseconds").token("PXAT"),
+        last,
+    ]
+}
+
 /// Complexity texts shared by many specs.
 pub(in crate::command) const CONSTANT: &str = "O(1)";
 pub(in crate::command) const PER_KEY: &str = "O(N) in the number of keys given";
@@ -35,10 +46,11 @@ pub(in crate::command) const BY_SUBCOMMAND: &str = "See each subcommand";
 
 /// Whether a SET or KV.SET is conditional or needs the old value or TTL.
 pub(in crate::command) fn set_reads_old_value(args: &[&[u8]]) -> bool {
-    args.iter().skip(3).any(|arg| is_one_of(arg, &["NX", "XX", "GET", "KEEPTTL"]))
+    const OPTIONS: &[&str] = &["NX", "XX", "GET", "KEEPTTL", "IFEQ", "IFNE", "IFDEQ", "IFDNE"];
+    args.iter().skip(3).any(|arg| is_one_of(arg, OPTIONS))
 }
 
-/// Whether a ZADD is conditional. Its options precede the first score.
+/// Whether a ZADD or GEOADD is conditional. Its options precede the first number.
 pub(in crate::command) fn zadd_reads_old_value(args: &[&[u8]]) -> bool {
     const CONDITIONS: &[&str] = &["NX", "XX", "GT", "LT"];
     let is_option = |arg: &&&[u8]| is_one_of(arg, CONDITIONS) || is_one_of(arg, &["CH", "INCR"]);

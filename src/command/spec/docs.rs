@@ -23,6 +23,8 @@ pub enum CommandGroup {
     Set,
     /// Sorted sets.
     SortedSet,
+    /// Geo indexes.
+    Geo,
     /// Connection management.
     Connection,
     /// Node management.
@@ -51,6 +53,7 @@ impl CommandGroup {
             CommandGroup::List => "list",
             CommandGroup::Set => "set",
             CommandGroup::SortedSet => "sorted-set",
+            CommandGroup::Geo => "geo",
             CommandGroup::Connection => "connection",
             CommandGroup::Server => "server",
             CommandGroup::Cluster => "cluster",

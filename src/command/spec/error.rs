@@ -57,6 +57,12 @@ pub enum CommandError<'a> {
     FieldCountMismatch,
     /// NOVALUES on a type other than hash.
     NoValuesUnsupported,
+    /// NOSCORES on a type other than sorted set.
+    NoScoresUnsupported,
+    /// A longitude and latitude outside the map. Holds the bits of both doubles.
+    OffMap([u64; 2]),
+    /// An error specific to one command family that ends with an argument of the request.
+    WithArgument(&'static str, &'a [u8]),
     /// Invalid scan cursor.
     InvalidCursor,
     /// The sum overflows 64 bits.
@@ -191,6 +197,15 @@ impl CommandError<'_> {
                 "ERR The `numfields` parameter must match the number of arguments"
             }
             CommandError::NoValuesUnsupported => "ERR NOVALUES option can only be used in HSCAN",
+            CommandError::NoScoresUnsupported => "ERR NOSCORES option can only be used in ZSCAN",
+            CommandError::OffMap(bits) => {
+                let [longitude, latitude] = bits.map(f64::from_bits);
+                return format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}")
+                    .into_bytes();
+            }
+            CommandError::WithArgument(text, argument) => {
+                return concat(&[text.as_bytes(), argument]);
+            }
             CommandError::InvalidCursor => "ERR invalid cursor",
             CommandError::Overflow => "ERR increment or decrement would overflow",
             CommandError::DecrementOverflow => "ERR decrement would overflow",

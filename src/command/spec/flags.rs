@@ -125,6 +125,8 @@ pub enum AclCategory {
     Bitmap,
     /// HyperLogLogs.
     Hyperloglog,
+    /// Geo indexes.
+    Geo,
     /// Publish and subscribe.
     Pubsub,
     /// Administrative commands.
@@ -147,7 +149,7 @@ pub enum AclCategory {
 
 impl AclCategory {
     /// Every category with its name, in Redis's order.
-    pub const ALL: [(AclCategory, &'static str); 19] = [
+    pub const ALL: [(AclCategory, &'static str); 20] = [
         (AclCategory::Keyspace, "keyspace"),
         (AclCategory::Read, "read"),
         (AclCategory::Write, "write"),
@@ -158,6 +160,7 @@ impl AclCategory {
         (AclCategory::String, "string"),
         (AclCategory::Bitmap, "bitmap"),
         (AclCategory::Hyperloglog, "hyperloglog"),
+        (AclCategory::Geo, "geo"),
         (AclCategory::Pubsub, "pubsub"),
         (AclCategory::Admin, "admin"),
         (AclCategory::Fast, "fast"),

@@ -34,6 +34,15 @@ pub enum KeyExtent {
     },
     /// A `numkeys` argument, directly followed by that many keys.
     Counted,
+    /// A `numkeys` argument, directly followed by that many pairs of a key and a value.
+    CountedPairs,
+    /// The argument after the last of two options that override each other, if that is `keyword`.
+    AfterOption {
+        /// The option whose key this is.
+        keyword: &'static str,
+        /// The other option.
+        alternative: &'static str,
+    },
     /// The argument after the last occurrence of this keyword, if any.
     AfterKeyword(&'static str),
     /// Keys that are derived from stored values and are not among the arguments.
@@ -60,6 +69,22 @@ impl KeySpec {
         KeySpec::new(number, KeyExtent::Counted, accesses)
     }
 
+    /// A `numkeys` argument at position `number`, followed by that many keys, each with a value.
+    pub const fn counted_pairs(number: i32, accesses: &[Access]) -> KeySpec {
+        KeySpec::new(number, KeyExtent::CountedPairs, accesses)
+    }
+
+    /// The key after the option `keyword`, unless a later `alternative` overrides it. The options
+    /// start at position `first`.
+    pub const fn after_option(
+        first: i32,
+        keyword: &'static str,
+        alternative: &'static str,
+        accesses: &[Access],
+    ) -> KeySpec {
+        KeySpec::new(first, KeyExtent::AfterOption { keyword, alternative }, accesses)
+    }
+
     /// The key after the last occurrence of a keyword.
     pub const fn after_keyword(keyword: &'static str, accesses: &[Access]) -> KeySpec {
         KeySpec::new(0, KeyExtent::AfterKeyword(keyword), accesses)
@@ -72,7 +97,7 @@ impl KeySpec {
 
     /// Whether the key follows a keyword.
     pub fn is_after_keyword(&self) -> bool {
-        matches!(self.extent, KeyExtent::AfterKeyword(_))
+        matches!(self.extent, KeyExtent::AfterKeyword(_) | KeyExtent::AfterOption { .. })
     }
 
     /// Whether the keys are derived rather than given as arguments.
@@ -108,7 +133,10 @@ impl KeySpec {
                 let last = if last < 0 { last } else { self.first + last };
                 KeyRange { first: self.first, last, step, numkeys_index: 0 }
             }
-            KeyExtent::Counted => KeyRange { numkeys_index: self.first, ..KeyRange::NONE },
+            KeyExtent::Counted | KeyExtent::CountedPairs => {
+                KeyRange { numkeys_index: self.first, ..KeyRange::NONE }
+            }
+            KeyExtent::AfterOption { .. } => KeyRange::NONE,
             KeyExtent::AfterKeyword(_) | KeyExtent::Derived => KeyRange::NONE,
         }
     }
@@ -119,18 +147,48 @@ impl KeySpec {
     pub fn positions(&self, args: &[&[u8]]) -> Result<KeyPositions, NoKeysError> {
         match self.extent {
             KeyExtent::Range { .. } | KeyExtent::Counted => self.range().positions(args),
+            KeyExtent::CountedPairs => {
+                let (next, end) = self.range().positions(args)?.extra;
+                let end = end + (end - next);
+                let pairs = KeyPositions { next, end, step: 2, extra: (0, 0) };
+                if end <= args.len() { Ok(pairs) } else { Err(NoKeysError::InvalidNumKeys) }
+            }
+            KeyExtent::AfterOption { keyword, .. } => {
+                let is_own = |key: usize| args[key - 1].eq_ignore_ascii_case(keyword.as_bytes());
+                Ok(match self.position_after_keyword(args) {
+                    Some(key) if is_own(key) => KeyPositions::NONE.with_keyword_key(self, args),
+                    _ => KeyPositions::NONE,
+                })
+            }
             KeyExtent::AfterKeyword(_) => Ok(KeyPositions::NONE.with_keyword_key(self, args)),
             KeyExtent::Derived => Ok(KeyPositions::NONE),
         }
     }
 
     /// The position after the last occurrence of the keyword. The first key and the last argument
-    /// never count as the keyword.
+    /// never count as the keyword. Of two options that override each other, either counts.
     fn position_after_keyword(&self, args: &[&[u8]]) -> Option<usize> {
+        if let KeyExtent::AfterOption { keyword, alternative } = self.extent {
+            return position_after_options(args, self.first as usize, [keyword, alternative]);
+        }
         let KeyExtent::AfterKeyword(keyword) = self.extent else { return None };
         let words = args.get(2..args.len().saturating_sub(1))?;
         words.iter().rposition(|arg| arg.eq_ignore_ascii_case(keyword.as_bytes())).map(|at| at + 3)
     }
+}
+
+/// The position of the key after the last of `options`, searching from position `first`. A key that
+/// is spelled like an option is not one.
+fn position_after_options(args: &[&[u8]], first: usize, options: [&str; 2]) -> Option<usize> {
+    let (mut index, mut found) = (first, None);
+    while index + 1 < args.len() {
+        if options.iter().any(|option| args[index].eq_ignore_ascii_case(option.as_bytes())) {
+            index += 1;
+            found = Some(index);
+        }
+        index += 1;
+    }
+    found
 }
 
 /// First key, last key and step: the legacy triple of `COMMAND INFO`, which omits keys counted by
@@ -159,6 +217,8 @@ impl KeyRange {
             [only] => only.range(),
             [head, .., tail] => match tail.extent {
                 KeyExtent::Counted => KeyRange { numkeys_index: tail.first, ..head.range() },
+                KeyExtent::CountedPairs => panic!("pairs must be a command's only keys"),
+                KeyExtent::AfterOption { .. } => head.range(),
                 KeyExtent::AfterKeyword(_) | KeyExtent::Derived => head.range(),
                 KeyExtent::Range { .. } => KeyRange {
                     first: head.range().first,

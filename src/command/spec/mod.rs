@@ -22,7 +22,7 @@ use event::{KeyEvents, KeyMutation, MISS};
 use fast_path::{ElementOpParser, FastPath, IncrementParser};
 use flags::{AclCategories, AclCategory, CommandFlags, Flag};
 use handler::{AdminCommand, AtomicCommand, FanOutCommand, SessionCommand};
-use keyspec::{KeyPositions, KeyRange, KeySpec, NoKeysError};
+use keyspec::{KeyExtent, KeyPositions, KeyRange, KeySpec, NoKeysError};
 
 /// The context of one invocation of a keyed command. The handler reads key views, writes exactly
 /// one reply and lists its mutations. It modifies no data itself.
@@ -320,6 +320,7 @@ impl Spec {
         let positions = self.keys.positions(args)?;
         Ok(match self.key_specs {
             [_, .., last] if last.is_after_keyword() => positions.with_keyword_key(last, args),
+            [only] if matches!(only.extent, KeyExtent::CountedPairs) => only.positions(args)?,
             _ => positions,
         })
     }

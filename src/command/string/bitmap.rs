@@ -38,8 +38,6 @@ pub enum BitmapError {
     Bit,
     /// The bit argument of BITPOS is not 0 or 1.
     SearchBit,
-    /// BITOP NOT with more than one source.
-    NotOperandCount,
     /// Invalid BITFIELD type.
     FieldType,
     /// Invalid BITFIELD OVERFLOW mode.
@@ -55,9 +53,6 @@ impl BitmapError {
             BitmapError::Offset => "ERR bit offset is not an integer or out of range",
             BitmapError::Bit => "ERR bit is not an integer or out of range",
             BitmapError::SearchBit => "ERR The bit argument must be 1 or 0.",
-            BitmapError::NotOperandCount => {
-                "ERR BITOP NOT must be called with a single source key."
-            }
             BitmapError::FieldType => {
                 "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not \
                  supported but i64 is."
@@ -251,48 +246,117 @@ pub fn bitpos(call: &mut CommandContext<'_, '_>) {
     });
 }
 
-/// A BITOP operation, which combines the result so far with one more string.
-type BitOperation = fn(&mut [u8], &[u8]);
+/// A BITOP operation: which bits are set in the result.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BitOperation {
+    And,
+    Or,
+    Xor,
+    Not,
+    /// Those of the first string that are in no other.
+    Diff,
+    /// Those of the other strings that are not in the first.
+    Diff1,
+    /// Those of the first string that are in another too.
+    AndOr,
+    /// Those that are in exactly one string.
+    One,
+}
+
+impl BitOperation {
+    /// Parses an operation on `count` strings.
+    fn parse<'a>(word: &[u8], count: usize) -> Result<BitOperation, CommandError<'a>> {
+        use BitOperation::{And, AndOr, Diff, Diff1, Not, One, Or, Xor};
+        const WORDS: [(&str, BitOperation); 8] = [
+            ("AND", And),
+            ("OR", Or),
+            ("XOR", Xor),
+            ("NOT", Not),
+            ("DIFF", Diff),
+            ("DIFF1", Diff1),
+            ("ANDOR", AndOr),
+            ("ONE", One),
+        ];
+        let known = WORDS.iter().find(|(name, _)| is_keyword(word, name));
+        let &(_, operation) = known.ok_or(CommandError::Syntax)?;
+        let error = match (operation, count) {
+            (Not, 2..) => "ERR BITOP NOT must be called with a single source key.",
+            (Diff, 1) => "ERR BITOP DIFF must be called with at least two source keys.",
+            (Diff1, 1) => "ERR BITOP DIFF1 must be called with at least two source keys.",
+            (AndOr, 1) => "ERR BITOP ANDOR must be called with at least two source keys.",
+            _ => return Ok(operation),
+        };
+        Err(CommandError::Custom(error))
+    }
+
+    /// The result for `strings`, of which the longest has `len` bytes.
+    fn apply(self, strings: &[Cow<'_, [u8]>], len: usize) -> Vec<u8> {
+        let union_of_others = || fold_strings(&strings[1..], len, |a, b| a | b);
+        match self {
+            BitOperation::And => fold_strings(strings, len, |a, b| a & b),
+            BitOperation::Or => fold_strings(strings, len, |a, b| a | b),
+            BitOperation::Xor => fold_strings(strings, len, |a, b| a ^ b),
+            BitOperation::Not => strings[0].iter().map(|byte| !byte).collect(),
+            BitOperation::Diff => combined(union_of_others(), &strings[0], |or, first| first & !or),
+            BitOperation::Diff1 => {
+                combined(union_of_others(), &strings[0], |or, first| or & !first)
+            }
+            BitOperation::AndOr => combined(union_of_others(), &strings[0], |or, first| first & or),
+            BitOperation::One => {
+                let (mut seen, mut repeated) = (vec![0; len], vec![0; len]);
+                for string in strings {
+                    for ((seen, repeated), byte) in
+                        seen.iter_mut().zip(&mut repeated).zip(&**string)
+                    {
+                        *repeated |= *seen & byte;
+                        *seen |= byte;
+                    }
+                }
+                combined(seen, &repeated, |seen, repeated| seen & !repeated)
+            }
+        }
+    }
+}
 
 /// Combines `result` with a zero-padded `string`. Generic, so that the loops are vectorized.
-fn combine(result: &mut [u8], string: &[u8], operation: impl Fn(u8, u8) -> u8) {
+fn combined(mut result: Vec<u8>, string: &[u8], operation: impl Fn(u8, u8) -> u8) -> Vec<u8> {
     let (beginning, rest) = result.split_at_mut(string.len());
     beginning.iter_mut().zip(string).for_each(|(a, &b)| *a = operation(*a, b));
     rest.iter_mut().for_each(|a| *a = operation(*a, 0));
+    result
 }
 
-/// `BITOP AND | OR | XOR | NOT destkey key [key …]`: shorter strings are zero-padded. An empty
-/// result deletes the destination.
+/// Combines one or more strings, each zero-padded to `len` bytes.
+fn fold_strings(
+    strings: &[Cow<'_, [u8]>],
+    len: usize,
+    operation: impl Fn(u8, u8) -> u8 + Copy,
+) -> Vec<u8> {
+    let mut first = strings[0].to_vec();
+    first.resize(len, 0);
+    strings[1..].iter().fold(first, |result, string| combined(result, string, operation))
+}
+
+/// `BITOP operation destkey key [key …]`: shorter strings are zero-padded. An empty result deletes
+/// the destination.
 pub fn bitop(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
-        let operation: Option<BitOperation> = match call.args[1] {
-            word if is_keyword(word, "AND") => Some(|to, from| combine(to, from, |a, b| a & b)),
-            word if is_keyword(word, "OR") => Some(|to, from| combine(to, from, |a, b| a | b)),
-            word if is_keyword(word, "XOR") => Some(|to, from| combine(to, from, |a, b| a ^ b)),
-            word if is_keyword(word, "NOT") => None,
-            _ => return Err(CommandError::Syntax),
-        };
         let (target, sources) = (call.args[2], &call.args[3..]);
-        if operation.is_none() && sources.len() != 1 {
-            return Err(BitmapError::NotOperandCount.into());
+        let operation = BitOperation::parse(call.args[1], sources.len())?;
+        let mut views = Vec::with_capacity(sources.len());
+        for source in sources {
+            let view = call.read(source);
+            // The keys after one of the wrong type are not read, so they emit no `keymiss`.
+            view.as_ref().map(KeyView::string_len).transpose()?;
+            views.push(view);
         }
-        let views: Vec<Option<KeyView<'_>>> =
-            sources.iter().map(|source| call.read(source)).collect();
         let mut strings = Vec::with_capacity(views.len());
         for view in &views {
             strings.push(current_string(view.as_ref())?);
         }
         let len = strings.iter().map(|string| string.len()).max().unwrap_or(0);
-        let mut result = strings[0].to_vec();
-        result.resize(len, 0);
-        match operation {
-            Some(operation) => {
-                strings[1..].iter().for_each(|string| operation(&mut result, string))
-            }
-            None => result.iter_mut().for_each(|byte| *byte = !*byte),
-        }
         if len > 0 {
-            let value = Cow::Owned(result);
+            let value = Cow::Owned(operation.apply(&strings, len));
             call.mutations.push((target, Mutation::Put { value, expire: Expire::Clear }, SET));
         } else if call.views.view(target).is_some() {
             call.mutations.push((target, Mutation::Delete, DEL));

@@ -36,6 +36,10 @@ const OPERATION: Arg = Arg::oneof(
         Arg::pure_token("or", "OR"),
         Arg::pure_token("xor", "XOR"),
         Arg::pure_token("not", "NOT"),
+        Arg::pure_token("diff", "DIFF").since("8.2.0"),
+        Arg::pure_token("diff1", "DIFF1").since("8.2.0"),
+        Arg::pure_token("andor", "ANDOR").since("8.2.0"),
+        Arg::pure_token("one", "ONE").since("8.2.0"),
     ],
 );
 

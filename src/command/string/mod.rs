@@ -6,6 +6,7 @@
 pub mod bitmap;
 pub mod bitmap_field;
 pub mod bitmap_specs;
+pub mod compare;
 pub mod counter;
 pub mod hyperloglog;
 pub mod hyperloglog_sketch;
@@ -22,6 +23,7 @@ use std::borrow::Cow;
 use crate::base::events::EventClass;
 use crate::base::time::UnixMs;
 use crate::value::mutation::{Expire, Mutation};
+use crate::value::number::parse_strict_integer;
 use crate::value::view::KeyView;
 
 use super::args::time_unit::TimeUnit;
@@ -30,15 +32,18 @@ use super::spec::error::{CommandError, reply_or_error};
 use super::spec::event::{DEL, EXPIRE, KeyEvent, KeyEvents, MISS, PERSIST};
 use super::spec::parse::is_keyword;
 
+use compare::StringComparison;
+
 /// The command whose options are parsed. They share most options, but each rejects some.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum OptionsDialect {
     Set,
     GetEx,
     KvSet,
+    MSetEx,
 }
 
-/// The options of SET, GETEX and KV.SET.
+/// The options of SET, GETEX, MSETEX and KV.SET.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Options<'a> {
     nx: bool,
@@ -47,6 +52,8 @@ pub(super) struct Options<'a> {
     keep_ttl: bool,
     persist: bool,
     expire: Option<(TimeUnit, &'a [u8])>,
+    /// IFEQ or a related option, with its operand.
+    comparison: Option<(StringComparison, &'a [u8])>,
     /// The token after CONTEXT.
     pub(super) context: Option<&'a [u8]>,
 }
@@ -67,9 +74,21 @@ impl<'a> Options<'a> {
                 && is_keyword(word, "CONTEXT")
             {
                 options.context = Some(words.next().ok_or(CommandError::Syntax)?);
+            } else if dialect == OptionsDialect::Set
+                && let Some(comparison) = StringComparison::from_option(word)
+            {
+                let operand = words.next().ok_or(CommandError::Syntax)?;
+                // Like a unit, the same comparison may be repeated.
+                let earlier = options.comparison.replace((comparison, operand));
+                if earlier.is_some_and(|(other, _)| other != comparison) {
+                    return Err(CommandError::Syntax);
+                }
             } else {
                 options.set_flag(word, dialect)?;
             }
+        }
+        if options.comparison.is_some() && (options.nx || options.xx) {
+            return Err(CommandError::Syntax);
         }
         Ok(options)
     }
@@ -110,9 +129,9 @@ impl<'a> Options<'a> {
         })
     }
 
-    /// Whether NX or XX was given.
+    /// Whether NX, XX or a comparison was given.
     pub(super) const fn has_condition(&self) -> bool {
-        self.nx || self.xx
+        self.nx || self.xx || self.comparison.is_some()
     }
 
     /// Whether NX or XX prevents the write, given whether the key exists.
@@ -158,7 +177,8 @@ pub fn mget_part(call: &mut CommandContext<'_, '_>) {
     }
 }
 
-/// `SET key value [NX | XX] [GET] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`.
+/// `SET key value [NX | XX | IFEQ value | IFNE value | IFDEQ digest | IFDNE digest] [GET]
+/// [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`.
 pub fn set(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let (key, value) = (call.args[1], call.args[2]);
@@ -171,11 +191,14 @@ pub fn set(call: &mut CommandContext<'_, '_>) {
             return Ok(());
         }
         let view = call.views.view(key);
+        let is_blocked = match options.comparison {
+            Some((comparison, operand)) => !comparison.is_met(view.as_ref(), operand)?,
+            None => options.blocks_write(view.is_some()),
+        };
         if options.get {
             call.events.extend(view.is_none().then_some((key, MISS)));
             reply_string(call, view.as_ref())?;
         }
-        let is_blocked = options.blocks_write(view.is_some());
         match (options.get, is_blocked) {
             (true, _) => {}
             (false, true) => call.reply.null(),
@@ -293,6 +316,32 @@ pub fn msetnx(call: &mut CommandContext<'_, '_>) {
             );
         }
         call.reply.integer(i64::from(all_absent));
+        Ok(())
+    });
+}
+
+/// `MSETEX numkeys key value [key value …] [NX | XX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`:
+/// writes all keys, or none if the condition fails for any.
+pub fn msetex(call: &mut CommandContext<'_, '_>) {
+    // Redis publishes these in the opposite order of SET's.
+    const EXPIRE_SET: KeyEvents = &[EXPIRE[0], SET[0]];
+    reply_or_error(call, |call| {
+        let count = parse_strict_integer(call.args[1])
+            .filter(|count| (1..=i64::from(i32::MAX)).contains(count))
+            .ok_or(CommandError::Custom("ERR invalid numkeys value"))?;
+        let (pairs, words) = call.args[2..]
+            .split_at_checked(2 * count as usize)
+            .ok_or(CommandError::Custom("ERR wrong number of key-value pairs"))?;
+        let options = Options::parse(words, OptionsDialect::MSetEx)?;
+        let expire = options.expire(call.now, "msetex")?;
+        let pairs = pairs.chunks_exact(2);
+        let is_blocked = options.has_condition()
+            && pairs.clone().any(|pair| options.blocks_write(call.views.view(pair[0]).is_some()));
+        if !is_blocked {
+            let events = if let Expire::At(_) = expire { EXPIRE_SET } else { SET };
+            call.mutations.extend(pairs.map(|pair| (pair[0], put(pair[1], expire), events)));
+        }
+        call.reply.integer(i64::from(!is_blocked));
         Ok(())
     });
 }

@@ -1,6 +1,8 @@
 //! Command specs of the string and counter commands.
 
-use crate::command::spec::common_args::{CONSTANT, KEY, KEYS, PER_KEY, PER_LENGTH, VALUE};
+use crate::command::spec::common_args::{
+    CONSTANT, KEY, KEYS, PER_KEY, PER_LENGTH, VALUE, expiration_options,
+};
 use crate::command::spec::docs::{Arg, CommandGroup};
 use crate::command::spec::flags::{Access, AclCategory, Flag};
 use crate::command::spec::keyspec::KeySpec;
@@ -8,10 +10,10 @@ use crate::command::spec::{ExecKind, ReplyMerge, Spec};
 use crate::command::string;
 use crate::value::number::parse_strict_integer;
 
-use super::{counter, lcs, range};
+use super::{compare, counter, lcs, range};
 
-use Access::{Delete, Exposed, Insert, Ow, Ro, Rw, Update, VariableFlags};
-use Flag::{Blind, Denyoom, Fast, Readonly, Write};
+use Access::{Delete, Exposed, Insert, Ow, Rm, Ro, Rw, Update, VariableFlags};
+use Flag::{Blind, Denyoom, Fast, Movablekeys, Readonly, Write};
 
 const STRINGS: &[AclCategory] = &[AclCategory::String];
 
@@ -29,15 +31,24 @@ const SET_EXPIRATION: &[Arg] = &[
 ];
 
 /// Expiry options of GETEX.
-const GETEX_EXPIRATION: &[Arg] = &[
-    Arg::integer("seconds").token("EX"),
-    Arg::integer("milliseconds").token("PX"),
-    Arg::unix_time("unix-time-seconds").token("EXAT"),
-    Arg::unix_time("unix-time-milliseconds").token("PXAT"),
-    Arg::pure_token("persist", "PERSIST"),
-];
+const GETEX_EXPIRATION: &[Arg] = &expiration_options(Arg::pure_token("persist", "PERSIST"));
 
-const PAIRS: &[Arg] = &[Arg::block("data", &[KEY, VALUE]).multiple()];
+/// Expiry options of MSETEX.
+const MSETEX_EXPIRATION: &[Arg] = &expiration_options(Arg::pure_token("keepttl", "KEEPTTL"));
+
+const NX: Arg = Arg::pure_token("nx", "NX");
+const XX: Arg = Arg::pure_token("xx", "XX");
+const IFEQ: Arg = Arg::string("ifeq-value").token("IFEQ");
+const IFNE: Arg = Arg::string("ifne-value").token("IFNE");
+const IFDEQ: Arg = Arg::string("ifdeq-digest").token("IFDEQ");
+const IFDNE: Arg = Arg::string("ifdne-digest").token("IFDNE");
+
+/// Conditions of SET.
+const SET_CONDITION: &[Arg] =
+    &[NX, XX, IFEQ.since("8.4.0"), IFNE.since("8.4.0"), IFDEQ.since("8.4.0"), IFDNE.since("8.4.0")];
+
+const KEY_VALUES: Arg = Arg::block("data", &[KEY, VALUE]).multiple();
+const PAIRS: &[Arg] = &[KEY_VALUES];
 const SPAN: &[Arg] = &[KEY, Arg::integer("start"), Arg::integer("end")];
 
 const READ_KEY: &[KeySpec] = &[KeySpec::at(1, &[Ro, Exposed])];
@@ -65,9 +76,7 @@ pub const SPECS: &[Spec] = &[
         .args(&[
             KEY,
             VALUE,
-            Arg::oneof("condition", &[Arg::pure_token("nx", "NX"), Arg::pure_token("xx", "XX")])
-                .since("2.6.12")
-                .optional(),
+            Arg::oneof("condition", SET_CONDITION).since("2.6.12").optional(),
             Arg::pure_token("get", "GET").since("6.2.0").optional(),
             Arg::oneof("expiration", SET_EXPIRATION).optional(),
         ]),
@@ -136,6 +145,37 @@ pub const SPECS: &[Spec] = &[
             "Writes several strings atomically, unless any of the keys exists",
         )
         .args(PAIRS),
+    string_spec("msetex", -4, &[Write, Denyoom, Movablekeys], ExecKind::Slot(string::msetex))
+        .keys(&[KeySpec::counted_pairs(1, &[Ow, Update])])
+        .docs(
+            CommandGroup::String,
+            "8.4.0",
+            PER_KEY,
+            "Writes several strings atomically; can set a TTL and be conditional",
+        )
+        .args(&[
+            Arg::integer("numkeys"),
+            KEY_VALUES,
+            Arg::oneof("condition", &[NX, XX]).optional(),
+            Arg::oneof("expiration", MSETEX_EXPIRATION).optional(),
+        ]),
+    string_spec("delex", -2, &[Write, Fast], ExecKind::Slot(compare::delex))
+        .keys(&[KeySpec::at(1, &[Rw, Delete, VariableFlags])])
+        .docs(
+            CommandGroup::String,
+            "8.4.0",
+            PER_LENGTH,
+            "Deletes a key; can be conditional on its string or the string's digest",
+        )
+        .args(&[KEY, Arg::oneof("condition", &[IFEQ, IFNE, IFDEQ, IFDNE]).optional()]),
+    string_spec("delifeq", 3, &[Write, Fast], ExecKind::Slot(compare::delifeq))
+        .keys(&[KeySpec::at(1, &[Rm, Delete])])
+        .docs(CommandGroup::String, "9.0.0", PER_LENGTH, "Deletes a key if it holds this string")
+        .args(&[KEY, VALUE]),
+    string_spec("digest", 2, &[Readonly, Fast], ExecKind::Slot(compare::digest))
+        .keys(READ_KEY)
+        .docs(CommandGroup::String, "8.4.0", PER_LENGTH, "Computes the XXH3 hash of a string")
+        .args(&[KEY]),
     string_spec("append", 3, &[Write, Denyoom, Fast], ExecKind::Slot(range::append))
         .keys(&[KeySpec::at(1, &[Rw, Insert])])
         .docs(CommandGroup::String, "2.0.0", PER_LENGTH, "Adds to the end of a string")

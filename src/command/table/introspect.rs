@@ -10,6 +10,7 @@ use crate::command::spec::flags::{Access, AccessFlags, AclCategories, AclCategor
 use crate::command::spec::handler::Introspect;
 use crate::command::spec::keyspec::{KeyExtent, KeySpec, NoKeysError};
 use crate::command::spec::parse::is_keyword;
+use crate::command::string::compare::StringComparison;
 use crate::command::table;
 use crate::resp::reply::Reply;
 
@@ -93,9 +94,10 @@ fn reply_key_spec(spec: &KeySpec, reply: &mut Reply) {
     reply.bulk(b"begin_search");
     match spec.extent {
         KeyExtent::AfterKeyword(_) | KeyExtent::Derived => reply_search_rule("unknown", &[], reply),
-        KeyExtent::Range { .. } | KeyExtent::Counted => {
+        KeyExtent::Range { .. } | KeyExtent::Counted | KeyExtent::CountedPairs => {
             reply_search_rule("index", &[("index", spec.first)], reply);
         }
+        KeyExtent::AfterOption { keyword, .. } => reply_keyword_rule(keyword, spec.first, reply),
     }
     reply.bulk(b"find_keys");
     match spec.extent {
@@ -106,12 +108,16 @@ fn reply_key_spec(spec: &KeySpec, reply: &mut Reply) {
                 reply,
             );
         }
-        KeyExtent::Counted => {
+        KeyExtent::Counted | KeyExtent::CountedPairs => {
+            let step = if spec.extent == KeyExtent::Counted { 1 } else { 2 };
             reply_search_rule(
                 "keynum",
-                &[("keynumidx", 0), ("firstkey", 1), ("keystep", 1)],
+                &[("keynumidx", 0), ("firstkey", 1), ("keystep", step)],
                 reply,
             );
+        }
+        KeyExtent::AfterOption { .. } => {
+            reply_search_rule("range", &[("lastkey", 0), ("keystep", 1), ("limit", 0)], reply);
         }
         KeyExtent::AfterKeyword(_) | KeyExtent::Derived => reply_search_rule("unknown", &[], reply),
     }
@@ -126,6 +132,16 @@ fn reply_search_rule(kind: &str, numbers: &[(&str, i32)], reply: &mut Reply) {
         reply.bulk(name.as_bytes());
         reply.integer(i64::from(*number));
     }
+}
+
+fn reply_keyword_rule(keyword: &str, start: i32, reply: &mut Reply) {
+    reply.map(2);
+    reply_field("type", "keyword", reply);
+    reply.bulk(b"spec");
+    reply.map(2);
+    reply_field("keyword", keyword, reply);
+    reply.bulk(b"startfrom");
+    reply.integer(i64::from(start));
 }
 
 fn reply_field(name: &str, text: &str, reply: &mut Reply) {
@@ -314,8 +330,8 @@ fn accessed_keys<'a>(
     Ok(keys)
 }
 
-/// How a request accesses the keys of `key_spec`. For two commands this depends on the arguments:
-/// SET returns the old value with GET and otherwise only overwrites it, and BITFIELD may be
+/// How a request accesses the keys of `key_spec`. For some commands this depends on the arguments:
+/// SET returns the old value with GET, SET and DELEX read it for a comparison, and BITFIELD may be
 /// read-only.
 fn accesses_of(key_spec: &KeySpec, args: &[&[u8]]) -> AccessFlags {
     if !key_spec.accesses.has(Access::VariableFlags) {
@@ -325,8 +341,12 @@ fn accesses_of(key_spec: &KeySpec, args: &[&[u8]]) -> AccessFlags {
         let access = if is_read_only_bitfield(args) { Access::Ro } else { Access::Rw };
         let update = if is_read_only_bitfield(args) { Access::Exposed } else { Access::Update };
         AccessFlags::of(&[access, Access::Exposed, update])
+    } else if is_keyword(args[0], "delex") {
+        AccessFlags::of(&[if args.len() > 2 { Access::Rw } else { Access::Rm }, Access::Delete])
     } else if args.iter().skip(3).any(|arg| is_keyword(arg, "get")) {
         AccessFlags::of(&[Access::Rw, Access::Exposed, Access::Update])
+    } else if args.iter().skip(3).any(|arg| StringComparison::from_option(arg).is_some()) {
+        AccessFlags::of(&[Access::Rw, Access::Update])
     } else {
         AccessFlags::of(&[Access::Ow, Access::Update])
     }
@@ -481,6 +501,9 @@ mod tests {
             ("mset a 1 b", "*2 $1 a $1 b"),
             ("rename a b", "*2 $1 a $1 b"),
             ("lcs a b LEN", "*2 $1 a $1 b"),
+            ("msetex 2 a 1 b 2 nx", "*2 $1 a $1 b"),
+            ("msetex 2 a 1 b", "-ERR Invalid arguments specified for command"),
+            ("georadius a 1 1 1 m store b storedist c", "*2 $1 a $1 c"),
             ("Object Encoding a", "*1 $1 a"),
             ("memory usage a samples 5", "*1 $1 a"),
             ("kv.explain a", "*1 $1 a"),
@@ -502,6 +525,9 @@ mod tests {
             ("copy a b", "*2 *2 $1 a *2 +RO +access *2 $1 b *2 +OW +update"),
             ("set a b", "*1 *2 $1 a *2 +OW +update"),
             ("set a b ex 10 GeT", "*1 *2 $1 a *3 +RW +access +update"),
+            ("set a b ifeq c", "*1 *2 $1 a *2 +RW +update"),
+            ("delex a", "*1 *2 $1 a *2 +RM +delete"),
+            ("delex a ifne b", "*1 *2 $1 a *2 +RW +delete"),
             ("mget a b", "*2 *2 $1 a *2 +RO +access *2 $1 b *2 +RO +access"),
             ("bitfield a get u8 0 overflow sat get u8 8", "*1 *2 $1 a *2 +RO +access"),
             ("bitfield a get u8 0 set u8 0 1", "*1 *2 $1 a *3 +RW +access +update"),

@@ -3,7 +3,7 @@
 //! A name of at most 16 bytes is folded to lower case in one 128-bit word, with its length in the
 //! top byte if that is free. It is then looked up in an open-addressing hash table built at compile
 //! time. A lookup is a load, a little arithmetic and one or two comparisons, with no allocation and
-//! no initialization.
+//! no initialization. The few longer names are found by a linear search.
 
 pub(crate) mod error;
 pub(crate) mod help;
@@ -13,10 +13,10 @@ use super::spec::{ExecKind, Spec};
 
 use error::LookupError;
 
-/// Longest command name, which is what fits in the folded word. Subcommands are not folded.
+/// Longest command name that fits in the folded word. Subcommands are not folded.
 const NAME_SIZE_MAX: usize = 16;
 
-const FAMILIES: [&[Spec]; 18] = [
+const FAMILIES: [&[Spec]; 19] = [
     super::string::specs::SPECS,
     super::string::bitmap_specs::SPECS,
     super::string::hyperloglog_specs::SPECS,
@@ -24,6 +24,7 @@ const FAMILIES: [&[Spec]; 18] = [
     super::list::specs::SPECS,
     super::set::specs::SPECS,
     super::zset::specs::SPECS,
+    super::geo::specs::SPECS,
     super::key::specs::SPECS,
     super::key::sort_specs::SPECS,
     super::server_specs::connection::SPECS,
@@ -65,13 +66,13 @@ static SPECS: [Spec; COUNT] = {
 const BUCKETS: usize = 1024;
 
 /// Marks an empty bucket.
-const EMPTY: u8 = u8::MAX;
+const EMPTY: u16 = u16::MAX;
 
 const _: () = assert!(COUNT < EMPTY as usize && COUNT * 2 < BUCKETS);
 
 struct NameIndex {
     /// The spec index in each bucket, or `EMPTY`.
-    buckets: [u8; BUCKETS],
+    buckets: [u16; BUCKETS],
     /// The folded name of each spec.
     names: [u128; COUNT],
 }
@@ -80,13 +81,16 @@ static INDEX: NameIndex = {
     let mut index = NameIndex { buckets: [EMPTY; BUCKETS], names: [0; COUNT] };
     let mut row = 0;
     while row < COUNT {
-        let folded = fold(SPECS[row].name.as_bytes()).expect("a command name fits in 16 bytes");
+        let Some(folded) = fold(SPECS[row].name.as_bytes()) else {
+            row += 1;
+            continue;
+        };
         index.names[row] = folded;
         let mut place = home_bucket(folded);
         while index.buckets[place] != EMPTY {
             place = (place + 1) % BUCKETS;
         }
-        index.buckets[place] = row as u8;
+        index.buckets[place] = row as u16;
         row += 1;
     }
     index
@@ -99,7 +103,7 @@ pub(crate) fn specs() -> &'static [Spec] {
 
 /// The spec of the command `name`, ignoring case.
 pub(crate) fn lookup(name: &[u8]) -> Option<&'static Spec> {
-    let folded = fold(name)?;
+    let Some(folded) = fold(name) else { return lookup_unfolded(name) };
     let mut bucket = home_bucket(folded);
     loop {
         let entry = INDEX.buckets[bucket];
@@ -111,6 +115,12 @@ pub(crate) fn lookup(name: &[u8]) -> Option<&'static Spec> {
         }
         bucket = (bucket + 1) % BUCKETS;
     }
+}
+
+/// Like [`lookup`], for a name that is not in the index.
+#[cold]
+fn lookup_unfolded(name: &[u8]) -> Option<&'static Spec> {
+    SPECS.iter().find(|spec| spec.name.as_bytes().eq_ignore_ascii_case(name))
 }
 
 /// The spec of `container`'s subcommand `name`, ignoring case.
@@ -159,8 +169,8 @@ pub fn resolve(args: &[&[u8]]) -> Result<&'static Spec, LookupError> {
 }
 
 /// Folds a name to lower case, with its length in the top byte if it has at most 15 bytes. A 16th
-/// byte must be at least `A`, so it cannot be mistaken for a length. `None` if no command can have
-/// this name.
+/// byte must be at least `A`, so it cannot be mistaken for a length. `None` if the name cannot be
+/// folded.
 const fn fold(name: &[u8]) -> Option<u128> {
     let length = match name {
         [] => return None,
@@ -266,7 +276,7 @@ mod tests {
     #[test]
     fn probes_are_short() {
         for entry in specs() {
-            let home = home_bucket(fold(entry.name.as_bytes()).expect("short"));
+            let Some(home) = fold(entry.name.as_bytes()).map(home_bucket) else { continue };
             let at = |bucket: &usize| INDEX.buckets[*bucket] != EMPTY;
             let run = (home..home + BUCKETS).map(|bucket| bucket % BUCKETS).take_while(at).count();
             assert!(run <= 8, "{} is in a probe run of {run}", entry.name);
@@ -421,6 +431,17 @@ mod tests {
         assert!(!blind(&["set", "k", "v", "Nx"]) && !blind(&["set", "k", "v", "ex", "1", "get"]));
         assert!(blind(&["zadd", "k", "CH", "1", "m"]) && blind(&["zadd", "k", "incr", "1", "nx"]));
         assert!(!blind(&["zadd", "k", "ch", "Gt", "1", "m"]) && blind(&["zincrby", "k", "1", "m"]));
+        for condition in ["IFEQ", "ifne", "IFDEQ", "IFDNE"] {
+            assert!(!blind(&["set", "k", "v", condition, "old"]), "{condition}");
+        }
+        assert!(blind(&["geoadd", "k", "CH", "1", "2", "nx"]));
+        assert!(!blind(&["geoadd", "k", "CH", "XX", "1", "2", "m"]));
+        let hsetex = |options: &[&str]| {
+            blind(&[&["hsetex", "k"], options, &["FIELDS", "1", "FNX", "v"]].concat())
+        };
+        assert!(hsetex(&[]) && hsetex(&["EX", "1"]));
+        assert!(!hsetex(&["FNX"]) && !hsetex(&["FXX"]) && !hsetex(&["KEEPTTL"]));
+        assert!(!hsetex(&["PX", "0"]) && !hsetex(&["EXAT", "1"]));
         assert!(!blind(&["zpopmin", "k"]) && !blind(&["zrem", "k", "m"]));
         assert!(!blind(&["append", "k", "v"]) && !blind(&["get", "k"]) && !blind(&["del", "k"]));
     }

@@ -9,7 +9,7 @@ use crate::base::limits::VALUE_SIZE_MAX;
 use crate::base::time::UnixMs;
 use crate::command::key::{dump, expiry, object};
 use crate::command::spec::CommandFn;
-use crate::command::string::{bitmap, bitmap_field, counter, hyperloglog, lcs, range};
+use crate::command::string::{bitmap, bitmap_field, compare, counter, hyperloglog, lcs, range};
 use crate::command::{key, string};
 use crate::resp::reply::Protocol;
 use crate::value::compressed::PackedBytes;
@@ -150,6 +150,9 @@ fn wrong_type_is_rejected_or_ignored_as_in_redis() {
         "SET l v NX GET",
         "GETSET l v",
         "GETDEL l",
+        "SET l v IFNE x",
+        "DELIFEQ l v",
+        "DIGEST l",
         "GETEX l",
         "GETEX l EX 0",
         "APPEND l v",
@@ -487,7 +490,7 @@ impl ReferenceStore {
 }
 
 /// Keyed handlers, each with the minimum argument count that its spec guarantees.
-const HANDLERS: [(CommandFn, usize); 53] = [
+const HANDLERS: [(CommandFn, usize); 57] = [
     (string::get, 2),
     (string::mget_part, 2),
     (string::set, 3),
@@ -499,6 +502,10 @@ const HANDLERS: [(CommandFn, usize); 53] = [
     (string::getex, 2),
     (string::mset_part, 3),
     (string::msetnx, 3),
+    (string::msetex, 4),
+    (compare::delex, 2),
+    (compare::delifeq, 3),
+    (compare::digest, 2),
     (range::append, 3),
     (range::strlen, 2),
     (range::getrange, 4),
@@ -544,7 +551,7 @@ const HANDLERS: [(CommandFn, usize); 53] = [
 ];
 
 fn any_arg() -> impl Strategy<Value = Vec<u8>> {
-    const WORDS: [&str; 36] = [
+    const WORDS: [&str; 40] = [
         "s",
         "n",
         "t",
@@ -581,6 +588,10 @@ fn any_arg() -> impl Strategy<Value = Vec<u8>> {
         "i64",
         "ABSTTL",
         "IDLETIME",
+        "IFEQ",
+        "IFDNE",
+        "DIFF",
+        "ONE",
     ];
     prop_oneof![
         4 => prop::sample::select(WORDS.to_vec()).prop_map(|word| word.as_bytes().to_vec()),

@@ -156,6 +156,8 @@ fn expand_placeholder(placeholder: &str, now: UnixMs, rng: &mut SplitMix64) -> S
         "$place" => one(&["0", "1", "2", "-1", "-2", "-3", "100", "-100"]),
         "$count" => one(&["0", "1", "2", "3", "-2", "10"]),
         "$some" => one(&["1", "2", "3"]),
+        "$degrees" => one(&["0", "0.01", "1", "1.5", "-20", "84", "179.9"]),
+        "$km" => one(&["0", "2", "200", "5000", "inf"]),
         "$side" => one(&["LEFT", "RIGHT"]),
         "$ms" => (1 + rng.next_index(9)).to_string(),
         "$soon" => (now.0 + rng.next_index(9) as u64).to_string(),
@@ -287,6 +289,13 @@ fn string_commands_match_model() {
             "MGET $key $key",
             "MSET $key $value $key $value",
             "MSETNX $key $value $key $value",
+            "MSETEX 2 $key $value $key $value PX $ms",
+            "MSETEX 2 $key $value $key $value XX KEEPTTL",
+            "SET $key $value IFEQ $value",
+            "SET $key $value IFNE $value GET",
+            "DELEX $key IFNE $value",
+            "DELIFEQ $key $value",
+            "DIGEST $key",
         ],
     );
 }
@@ -319,6 +328,12 @@ fn hash_commands_match_model() {
             "HPEXPIRE $key $ms GT FIELDS 1 $field",
             "HPTTL $key FIELDS 2 $field $field",
             "HPERSIST $key FIELDS 1 $field",
+            "HSETEX $key PXAT $soon FIELDS 2 $field $value $field $value",
+            "HSETEX $key KEEPTTL FIELDS 1 $field $value",
+            "HSETEX $key FNX PX $ms FIELDS 1 $field $value",
+            "HGETEX $key PXAT $soon FIELDS 2 $field $field",
+            "HGETEX $key PERSIST FIELDS 2 $field $field",
+            "HGETDEL $key FIELDS 2 $field $field",
         ],
     );
 }
@@ -400,6 +415,28 @@ fn sorted_set_commands_match_model() {
 }
 
 #[test]
+fn geo_commands_match_model() {
+    check_family(
+        "GEOADD k 1.# 0.# m#",
+        &[
+            "GEOADD $key $degrees $degrees $field",
+            "GEOADD $key CH $degrees $degrees $field $degrees $degrees $field",
+            "GEOADD $key NX $degrees $degrees $field",
+            "ZADD $key $score $field",
+            "ZREM $key $field",
+            "GEOPOS $key $field $field",
+            "GEOHASH $key $field",
+            "GEODIST $key $field $field km",
+            "GEOSEARCH $key FROMLONLAT $degrees $degrees BYRADIUS $km km WITHDIST",
+            "GEOSEARCH $key FROMMEMBER $field BYBOX $km $km km COUNT $some DESC WITHCOORD",
+            "GEOSEARCHSTORE $key $key FROMLONLAT $degrees $degrees BYBOX $km $km km",
+            "GEORADIUS $key $degrees $degrees $km km COUNT $some ANY STOREDIST $key",
+            "GEORADIUSBYMEMBER $key $field $km km STORE $key",
+        ],
+    );
+}
+
+#[test]
 fn list_commands_match_model() {
     check_family(
         "RPUSH k a-value-of-some-length-#",
@@ -448,6 +485,8 @@ fn bitmap_and_hyperloglog_commands_match_model() {
             "BITOP OR $key $key $key",
             "BITOP XOR $key $key $key",
             "BITOP NOT $key $key",
+            "BITOP DIFF $key $key $key",
+            "BITOP ONE $key $key $key $key",
             "BITFIELD $key SET u8 $offset $int INCRBY i5 $offset $some",
             "BITFIELD $key OVERFLOW SAT INCRBY u4 $offset $some GET u8 $offset",
             "BITFIELD_RO $key GET i8 $offset",

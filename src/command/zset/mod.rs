@@ -68,7 +68,7 @@ pub(super) fn reply_members<'e>(
 
 /// The options of ZADD.
 #[derive(Clone, Copy, Default)]
-struct Options {
+pub(super) struct ZaddOptions {
     nx: bool,
     xx: bool,
     gt: bool,
@@ -77,10 +77,10 @@ struct Options {
     incr: bool,
 }
 
-impl Options {
+impl ZaddOptions {
     /// Parses the leading options. Also returns the remaining arguments.
-    fn parse<'c, 'a>(mut words: &'c [&'a [u8]], incr: bool) -> (Options, &'c [&'a [u8]]) {
-        let mut options = Options { incr, ..Options::default() };
+    fn parse<'c, 'a>(mut words: &'c [&'a [u8]], incr: bool) -> (ZaddOptions, &'c [&'a [u8]]) {
+        let mut options = ZaddOptions { incr, ..ZaddOptions::default() };
         while let [word, rest @ ..] = words {
             let flag = match word {
                 _ if is_keyword(word, "NX") => &mut options.nx,
@@ -95,6 +95,16 @@ impl Options {
             words = rest;
         }
         (options, words)
+    }
+
+    /// Like [`Self::parse`] for GEOADD, which has only NX, XX and CH.
+    pub(super) fn parse_for_geoadd<'c, 'a>(
+        words: &'c [&'a [u8]],
+    ) -> Result<(ZaddOptions, &'c [&'a [u8]]), CommandError<'a>> {
+        let is_option = |word: &&&[u8]| ["NX", "XX", "CH"].iter().any(|one| is_keyword(word, one));
+        let (options, rest) = words.split_at(words.iter().take_while(is_option).count());
+        let (options, _) = ZaddOptions::parse(options, false);
+        if options.nx && options.xx { Err(CommandError::Syntax) } else { Ok((options, rest)) }
     }
 
     fn check<'a>(&self, pairs: usize) -> Result<(), CommandError<'a>> {
@@ -172,25 +182,34 @@ pub fn zincrby(call: &mut CommandContext<'_, '_>) {
 }
 
 fn add<'a>(call: &mut CommandContext<'a, '_>, incr: bool) -> Result<(), CommandError<'a>> {
-    let key = call.args[1];
-    let (options, pairs) = Options::parse(&call.args[2..], incr);
+    let (options, pairs) = ZaddOptions::parse(&call.args[2..], incr);
     if pairs.is_empty() || !pairs.len().is_multiple_of(2) {
         return Err(CommandError::Syntax);
     }
     options.check(pairs.len() / 2)?;
-    let scores: Result<SmallVec<[f64; 4]>, _> =
-        pairs.chunks_exact(2).map(|pair| parse_score(pair[0])).collect();
-    let scores = scores?;
+    let mut scores = SmallVec::<[_; 4]>::with_capacity(pairs.len() / 2);
+    for pair in pairs.chunks_exact(2) {
+        scores.push((parse_score(pair[0])?, pair[1]));
+    }
+    update_scores(call, options, &scores)
+}
+
+/// Sets or increments the scores of members of the command's key, and replies as ZADD does.
+pub(super) fn update_scores<'a>(
+    call: &mut CommandContext<'a, '_>,
+    options: ZaddOptions,
+    scores: &[(f64, &'a [u8])],
+) -> Result<(), CommandError<'a>> {
+    let key = call.args[1];
     let view = call.views.view(key);
     let fields = elements(view.as_ref(), ValueKind::Zset)?;
     // Scores set by earlier pairs of this request; unused if there is only one pair.
     let mut pending: HashMap<&[u8], f64> = HashMap::new();
     let mut edits: SmallVec<[Edit<'a>; 1]> = SmallVec::new();
     let (mut added, mut updated, mut result) = (0, 0, None);
-    for (pair, requested) in pairs.chunks_exact(2).zip(&scores) {
-        let name = pair[1];
+    for &(requested, name) in scores {
         let old = pending.get(name).copied().or_else(|| fields.score(name));
-        let Some(new) = options.new_score(old, *requested)? else { continue };
+        let Some(new) = options.new_score(old, requested)? else { continue };
         let pair = ScoreUpdate { name, old, new };
         // Another replica may concurrently remove an existing member, and the add must win.
         if old != Some(new) || !call.views.is_only_replica() {

@@ -221,7 +221,7 @@ pub fn zrangestore(call: &mut CommandContext<'_, '_>) {
 }
 
 /// Replaces `target` with the members and replies with their number.
-pub(super) fn store<'a>(
+pub(in crate::command) fn store<'a>(
     call: &mut CommandContext<'a, '_>,
     target: &'a [u8],
     members: Vec<Element<'a>>,

@@ -15,12 +15,12 @@ use crate::command::spec::error::CommandError;
 use crate::value::collection_view::CollectionView;
 
 /// Parses a score or a weight.
-pub(super) fn parse_double(text: &[u8]) -> Option<f64> {
+pub(in crate::command) fn parse_double(text: &[u8]) -> Option<f64> {
     strtod(text).filter(|read| read.in_range).map(|read| read.value)
 }
 
 /// Parses a score, or fails with Redis's error.
-pub(super) fn parse_score<'a>(text: &[u8]) -> Result<f64, CommandError<'a>> {
+pub(in crate::command) fn parse_score<'a>(text: &[u8]) -> Result<f64, CommandError<'a>> {
     parse_double(text).ok_or(CommandError::NotFloat)
 }
 

@@ -386,6 +386,7 @@ pub const SPECS: &[Spec] = &[
             Arg::integer("cursor"),
             Arg::pattern("pattern").token("MATCH").optional(),
             Arg::integer("count").token("COUNT").optional(),
+            Arg::pure_token("noscores", "NOSCORES").since("8.0.0").optional(),
         ]),
     algebra_spec("zunion", algebra::zunion, ALGEBRA_ARGS).docs(
         CommandGroup::SortedSet,

@@ -25,6 +25,12 @@ fn every_node_accepts_cross_slot_requests() {
         let client = &mut cluster.client(node);
         for (words, reply) in [
             ("MSETNX a 1 b 2 c 3", ":1"),
+            ("MSETEX 2 a 1 b 2 XX EX 1000", ":1"),
+            ("MSETEX 2 none 1 b 9 NX", ":0"),
+            ("GEOADD g1 1 1 x", ":1"),
+            ("GEORADIUS g1 1 1 1 km STORE g2", ":1"),
+            ("GEOSEARCHSTORE g3 g2 FROMMEMBER x BYRADIUS 1 km", ":1"),
+            ("DEL g1 g2 g3 none", ":3"),
             ("RENAME a d", "+OK"),
             ("SADD s1 x y", ":2"),
             ("SADD s2 y z", ":2"),
@@ -196,6 +202,7 @@ fn layout_is_changed_by_rolling_restart() {
     let client = &mut cluster.client(1);
     assert_eq!(client.info("cluster", "cluster_layout").expect("a layout"), "spread");
     assert!(run(client, "MSETNX a 1 b 2 c 3").contains("CROSSSLOT"));
+    assert!(run(client, "MSETEX 2 a 1 b 2").contains("CROSSSLOT"));
     assert_eq!(run(client, "MSET a 1 b 2 c 3"), "+OK");
     for (is_together, layout) in [(true, "together"), (false, "spread")] {
         cluster.set_together(is_together);

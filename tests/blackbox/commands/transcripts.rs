@@ -27,7 +27,7 @@ macro_rules! family_tests {
 }
 
 family_tests! {
-    bitmaps channels cluster connection databases expiry functions hashes hyperloglogs keys
+    bitmaps channels cluster connection databases expiry functions geo hashes hyperloglogs keys
     lists notifications repair server sets siblings strings tools tracking transactions
     zsets
 }
@@ -152,6 +152,7 @@ fn transcripts_pass_on_a_keyspace_ring() {
         "databases",
         "expiry",
         "functions",
+        "geo",
         "hashes",
         "keys",
         "lists",
