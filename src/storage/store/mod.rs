@@ -60,6 +60,7 @@ pub(super) mod table;
 pub mod txn;
 pub mod vnode_read;
 pub mod vnode_write;
+mod watched_absence;
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -108,6 +109,7 @@ use table::{PREFETCH_BATCH, TableRef, VnodeTables, prefetch_from};
 use txn::StagedFrames;
 use vnode_read::VnodeRead;
 use vnode_write::VnodeWrite;
+use watched_absence::AbsenceTickets;
 
 /// Approximate minimum memory per key: its block and its table slot.
 const KEY_FOOTPRINT_MIN: u64 = 32;
@@ -202,6 +204,8 @@ pub(super) struct VnodeState {
     forgotten_up_to: Option<Hlc>,
     /// Changes to a key whose State frame is being built off-lock.
     concurrent_rewrite: Option<Box<ConcurrentRewrite>>,
+    /// The missing keys that clients watch.
+    absence_tickets: Option<Box<AbsenceTickets>>,
     /// The hashes of the keys whose strings were patched, and are not compressed yet.
     patched_strings: PrehashedMap<()>,
     /// Position of the last clear of all keys. All earlier frames are dead.
@@ -246,6 +250,12 @@ impl VnodeState {
         self.cold = self.cold + usize::from(new.cold) - usize::from(old.cold);
         self.stored = self.stored + new.stored - old.stored;
         self.track_expiry(hash, old.first_expiry(), new.first_expiry(), now);
+        if let Some(tickets) = &mut self.absence_tickets
+            && new.live
+            && new.digest != old.digest
+        {
+            tickets.revoke(hash);
+        }
         if new.has_history {
             self.gc.record_tombstone(hash, self.hlc);
         }
@@ -363,6 +373,7 @@ impl VnodeState {
             table_bytes,
             forgotten_up_to,
             gc,
+            absence_tickets: self.absence_tickets.take(),
             cleared_at,
             ..VnodeState::default()
         };

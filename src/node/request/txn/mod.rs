@@ -47,6 +47,7 @@ use crate::ring::keyspace_ring::Ring;
 use crate::storage::store::cold_read::Tier;
 use crate::storage::store::no_touch::TouchGuard;
 use crate::storage::store::txn::TxnGuard;
+use crate::storage::store::vnode_write::VnodeWrite;
 use crate::value::view::KeyReader;
 
 use super::Executor;
@@ -261,7 +262,7 @@ impl Executor {
         let locked = SmallVec::<[VnodeId; 4]>::from_slice(&vnodes);
         let changed = store.txn(&locked, now, |txn| {
             if what == AtomicCommand::Watch {
-                write_watch_digests(txn, request, out);
+                write_watch_digests(txn, request, &mut batch.random, out);
                 let missed = txn.missing();
                 if missed.is_empty() {
                     return Ok(SmallVec::new());
@@ -369,16 +370,29 @@ pub(super) fn sorted_vnodes(vnodes: impl Iterator<Item = VnodeId>) -> SmallVec<[
     vnodes
 }
 
-/// The digest by which WATCH detects a change. An absent key has none, even if it has a tombstone.
-fn watch_digest(txn: &TxnGuard<'_>, key: &[u8]) -> Digest {
+/// The digest by which WATCH detects a change: that of the key's state, or the ticket that `absence`
+/// finds for a missing key. A tombstone would not do, because it may be purged at any time.
+fn watch_digest(
+    txn: &mut TxnGuard<'_>,
+    key: &[u8],
+    absence: impl FnOnce(&mut VnodeWrite<'_>) -> Option<u64>,
+) -> Option<Digest> {
     match txn.view(key) {
-        Some(_) => txn.read(key).map_or(Digest::NONE, |keys| keys.state_digest(key)),
-        None => Digest::NONE,
+        Some(_) => Some(txn.read(key)?.state_digest(key)),
+        None => Some(Digest(absence(&mut txn.write_key(key)?)?.into())),
     }
 }
 
-fn write_watch_digests(txn: &TxnGuard<'_>, request: &Request<'_>, out: &mut Reply) {
-    let digests = keys_of(request).flat_map(|key| watch_digest(txn, key).0.to_le_bytes());
+fn write_watch_digests(
+    txn: &mut TxnGuard<'_>,
+    request: &Request<'_>,
+    random: &mut fastrand::Rng,
+    out: &mut Reply,
+) {
+    let digests = keys_of(request).flat_map(|key| {
+        let digest = watch_digest(txn, key, |keys| Some(keys.watch_absence(key, random.u64(..))));
+        digest.unwrap_or(Digest::NONE).0.to_le_bytes()
+    });
     out.bulk(&digests.collect::<Vec<u8>>());
 }
 
@@ -388,7 +402,10 @@ impl TxnExecutor<'_, '_> {
         let Some(txn::TxnRequest { watched, steps }) = txn::TxnRequest::decode(args) else {
             return out.error("ERR malformed internal transaction request, nothing was done");
         };
-        if watched.iter().any(|(key, before)| watch_digest(self.txn, key) != *before) {
+        let is_unchanged = |&(key, before): &(&[u8], Digest)| {
+            watch_digest(self.txn, key, |keys| keys.absence_ticket(key)) == Some(before)
+        };
+        if !watched.iter().all(is_unchanged) {
             return out.null_array();
         }
         out.array(steps.len());
