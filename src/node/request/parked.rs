@@ -143,6 +143,9 @@ impl Executor {
     ) -> RequestOutcome {
         let VnodeRequest { request, vnode } = task;
         let (requester, writes) = (batch.origin, request.writes());
+        if requester.is_some() && self.engine.store.is_script_running() {
+            self.wait_for_starting_script(task);
+        }
         let must_wait =
             || self.must_throttle_write(request, vnode) || self.should_offload(request, vnode);
         let should_offload = || requester.is_some() && self.scripting.may_take_long(request);
@@ -206,7 +209,7 @@ impl Executor {
     }
 
     /// The long-running script that holds a key of the request, if any.
-    fn busy_script_for(&self, request: &Request<'_>) -> Option<BusyStatus> {
+    pub(super) fn busy_script_for(&self, request: &Request<'_>) -> Option<BusyStatus> {
         match self.parked.is_idle() {
             true => None,
             false => self.scripting.busy_script_among(request.spec, keys_of(request)),

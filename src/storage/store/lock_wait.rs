@@ -43,6 +43,11 @@ impl Store {
         self.running_scripts.0.load(Ordering::Relaxed) > 0
     }
 
+    /// Whether a writer holds the keys of `vnode` just now.
+    pub fn is_write_locked(&self, vnode: VnodeId) -> bool {
+        self.map.try_read(vnode).is_none()
+    }
+
     /// Acquires a lock that a script may hold: with the non-blocking `attempt`, or else with the
     /// blocking `wait`.
     pub fn acquire<T>(

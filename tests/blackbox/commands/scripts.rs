@@ -174,6 +174,29 @@ fn script_can_be_killed_through_any_node() {
 }
 
 #[test]
+fn endless_script_without_keys_holds_up_only_transactions() {
+    for r in [1, 2] {
+        let cluster = Cluster::with(
+            Options::new(3, 3, r, 2).together().args("--vnodes 32 --busy-reply-threshold 100"),
+        );
+        cluster.await_settled();
+        for node in [1, 2] {
+            let [mut looping, mut waiting, mut other] = [(); 3].map(|()| cluster.client(node));
+            looping.send(&["EVAL", "while true do end", "0"]).expect("it is sent");
+            // One of these arrives before the script counts as long-running.
+            until("a transaction gets BUSY", WITHIN, || {
+                let replies = waiting.pipeline([vec!["MULTI"], vec!["INCR", "n"], vec!["EXEC"]]);
+                let reply = replies.expect("answers").remove(2);
+                if reply.error_code() == Some("BUSY") { Ok(()) } else { Err(reply.text()) }
+            });
+            assert_eq!(other.run("GET free").expect("an answer"), Value::Nil, "R={r}, n{node}");
+            assert_eq!(other.run("SCRIPT KILL").expect("an answer"), Value::ok());
+            assert!(looping.receive().expect("an answer").text().contains("Script killed"));
+        }
+    }
+}
+
+#[test]
 fn script_flush_applies_to_all_nodes() {
     let cluster = Cluster::start(3, 3, 1, 2);
     for node in 1..=3 {

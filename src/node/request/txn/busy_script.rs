@@ -21,7 +21,7 @@ use crate::command::txn::specs;
 use crate::node::common::batch::{Batch, ReplyTo};
 use crate::node::common::reply_queue::ReplyQueue;
 use crate::node::common::script_cache::{PeerLookup, PeerReplies};
-use crate::node::common::{OwnedRequest, Request, RequestOutcome, reply_error};
+use crate::node::common::{OwnedRequest, Request, RequestOutcome, VnodeRequest, reply_error};
 use crate::resp::reply::Reply;
 
 use super::script::Scripting;
@@ -29,6 +29,11 @@ use crate::node::request::{Executor, run_detached};
 
 /// Interval between checks whether a script has released the requested vnodes.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Interval between checks whether a script that has just started has ended or counts as
+/// long-running, and the upper bound on that wait.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(1);
+const START_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// The error when no script is running for long.
 pub const NOT_BUSY_ERROR: &str = "NOTBUSY No scripts in execution right now.";
@@ -129,9 +134,12 @@ impl BusyScripts {
         &self,
         which: impl Fn(VnodeId) -> bool,
     ) -> Option<BusyStatus> {
+        self.find_script(|script| script.vnodes.lock().iter().any(|&vnode| which(vnode)))
+    }
+
+    fn find_script(&self, is_wanted: impl Fn(&BusyScript) -> bool) -> Option<BusyStatus> {
         let all = self.all.lock();
-        let found =
-            all.iter().find(|script| script.vnodes.lock().iter().any(|&vnode| which(vnode)))?;
+        let found = all.iter().find(|script| is_wanted(script))?;
         let after = self.busy_after_ms.load(Ordering::Relaxed);
         let is_past_threshold = after > 0 && found.since.elapsed() >= Duration::from_millis(after);
         Some(BusyStatus { error: found.kind().busy_error(), is_past_threshold })
@@ -181,7 +189,8 @@ impl Scripting {
         keys: impl Iterator<Item = &'k [u8]>,
     ) -> Option<BusyStatus> {
         if self.cluster.routes.is_together() && matches!(spec.run, ExecKind::Atomic(_)) {
-            return self.busy_scripts.find(|_| true);
+            // Transactions run one at a time, even those that have locked no vnode.
+            return self.busy_scripts.find_script(|_| true);
         }
         let mut vnodes = keys.map(|key| self.cluster.vnode_of(key));
         vnodes.find_map(|wanted| self.busy_scripts.find(|vnode| vnode == wanted))
@@ -256,6 +265,27 @@ impl Scripting {
 }
 
 impl Executor {
+    /// Waits until the locks of a request are free, or the script that holds them counts as
+    /// long-running, so that the request is parked. A request that waited for the locks themselves
+    /// would hold up its peer's link, and with it SCRIPT KILL, for as long as the script runs.
+    #[cold]
+    pub(in crate::node::request) fn wait_for_starting_script(&self, task: VnodeRequest<'_, '_>) {
+        let (VnodeRequest { request, vnode }, store) = (task, &self.engine.store);
+        let is_txn = matches!(request.spec.run, ExecKind::Atomic(_));
+        let is_decided = || {
+            let is_locked =
+                store.is_write_locked(vnode) || is_txn && self.exclusive_txn.is_locked();
+            !is_locked || !store.is_script_running() || self.busy_script_for(request).is_some()
+        };
+        let poll = || {
+            let begun = Instant::now();
+            while !is_decided() && begun.elapsed() < START_WAIT_MAX {
+                std::thread::sleep(START_POLL_INTERVAL);
+            }
+        };
+        store.acquire(|| is_decided().then_some(()), poll);
+    }
+
     /// Sends a control request to all linked peers. Returns `false` if there are none; otherwise
     /// reserves a position in `replies` that is released when all have answered.
     pub fn broadcast_script_control(
