@@ -1,11 +1,14 @@
 //! This node's script cache.
 //!
 //! As in Redis it is in memory only. A node that lacks a script asks its peers, so a script is
-//! unknown only after all nodes that had it have restarted.
+//! unknown only after all nodes that had it have restarted or evicted it.
+//!
+//! Scripts from SCRIPT LOAD stay until SCRIPT FLUSH. Of the others only the most recently used are
+//! kept, because some programs put their arguments into the script's text.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
@@ -21,10 +24,53 @@ use super::reply_queue::{ReplyBytes, ReplyQueue};
 /// The scripts that EVALSHA can call, by digest.
 #[derive(Debug, Default)]
 pub struct ScriptCache {
-    texts: RwLock<HashMap<ScriptSha, ScriptSource>>,
+    texts: RwLock<ScriptTable>,
     /// Scripts that have run, and never for long: the digest, followed by the function's name for a
     /// library.
     short: RwLock<HashSet<ScriptKey>>,
+}
+
+/// Maximum number of cached scripts that SCRIPT LOAD has not pinned, as in Redis.
+const EVICTABLE_MAX: usize = 500;
+
+#[derive(Debug, Default)]
+struct ScriptTable {
+    by_digest: HashMap<ScriptSha, CachedScript>,
+    /// The scripts that are not pinned, next to be evicted first, with the `clock` at which each
+    /// was queued.
+    evictable: VecDeque<(ScriptSha, u64)>,
+    /// Counts the insertions. A finer clock would make every call write to shared memory.
+    clock: u64,
+    evicted: u64,
+}
+
+#[derive(Debug)]
+struct CachedScript {
+    source: ScriptSource,
+    used_at: AtomicU64,
+}
+
+impl ScriptTable {
+    /// Adds a script, and returns whether it is new.
+    fn insert(&mut self, source: &ScriptSource) -> bool {
+        self.clock += 1;
+        let cached = CachedScript { source: source.clone(), used_at: AtomicU64::new(self.clock) };
+        self.by_digest.insert(source.digest, cached).is_none()
+    }
+
+    /// Evicts scripts until one more fits. One that was used since it was queued is queued again.
+    fn evict(&mut self) {
+        while self.evictable.len() >= EVICTABLE_MAX
+            && let Some((digest, queued_at)) = self.evictable.pop_front()
+        {
+            if self.by_digest[&digest].used_at.load(Ordering::Relaxed) > queued_at {
+                self.evictable.push_back((digest, self.clock));
+            } else {
+                self.by_digest.remove(&digest);
+                self.evicted += 1;
+            }
+        }
+    }
 }
 
 type ScriptKey = SmallVec<[u8; 56]>;
@@ -48,7 +94,7 @@ fn script_key(digest: &[u8], function: Option<&[u8]>) -> ScriptKey {
 }
 
 impl ScriptCache {
-    /// Adds the script `text` to the cache and returns it.
+    /// Adds the script `text` to the cache, from which it may be evicted, and returns it.
     ///
     /// # Errors
     /// Its shebang line is invalid; the text of the error reply.
@@ -57,13 +103,31 @@ impl ScriptCache {
             return Ok(known);
         }
         let script = ScriptSource::new(Bytes::copy_from_slice(text))?;
-        self.texts.write().insert(script.digest, script.clone());
+        let mut table = self.texts.write();
+        table.evict();
+        if table.insert(&script) {
+            let queued = (script.digest, table.clock);
+            table.evictable.push_back(queued);
+        }
         Ok(script)
+    }
+
+    /// Adds a script that is never evicted.
+    pub fn pin(&self, script: &ScriptSource) {
+        let mut table = self.texts.write();
+        if !table.insert(script) {
+            table.evictable.retain(|(digest, _)| *digest != script.digest);
+        }
     }
 
     /// Finds a script by digest.
     pub fn get(&self, digest: &ScriptSha) -> Option<ScriptSource> {
-        self.texts.read().get(digest).cloned()
+        let table = self.texts.read();
+        let CachedScript { source, used_at } = table.by_digest.get(digest)?;
+        if used_at.load(Ordering::Relaxed) != table.clock {
+            used_at.store(table.clock, Ordering::Relaxed);
+        }
+        Some(source.clone())
     }
 
     /// Whether the script of this request has run before, and never for long.
@@ -100,12 +164,19 @@ impl ScriptCache {
 
     /// The number of cached scripts.
     pub fn count(&self) -> usize {
-        self.texts.read().len()
+        self.texts.read().by_digest.len()
+    }
+
+    /// The number of scripts evicted so far.
+    pub fn evicted_count(&self) -> u64 {
+        self.texts.read().evicted
     }
 
     /// Removes all scripts.
     pub fn clear(&self) {
-        self.texts.write().clear();
+        let mut table = self.texts.write();
+        table.by_digest.clear();
+        table.evictable.clear();
     }
 }
 
@@ -201,5 +272,26 @@ impl PeerLookup {
         }
         let is_last = self.remaining.fetch_sub(1, Ordering::AcqRel) == 1;
         is_last.then(|| (self.replies.clone(), self.position))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_pinned_and_recently_used_scripts_are_kept() {
+        let cache = ScriptCache::default();
+        let load = |text: &str| cache.load(text.as_bytes()).expect("no shebang");
+        let [pinned, used, unused] = ["return 'a'", "return 'b'", "return 'c'"].map(load);
+        cache.pin(&pinned);
+        for number in 0..3 * EVICTABLE_MAX {
+            // The coordinator looks up each script that it runs.
+            assert!(cache.get(&load(&format!("return {number}")).digest).is_some());
+            assert!(number % 100 != 0 || cache.get(&used.digest).is_some(), "after {number}");
+        }
+        assert!(cache.get(&pinned.digest).is_some() && cache.get(&unused.digest).is_none());
+        assert_eq!(cache.count(), EVICTABLE_MAX + 1);
+        assert_eq!(cache.evicted_count(), 2 * EVICTABLE_MAX as u64 + 2);
     }
 }

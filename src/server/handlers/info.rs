@@ -337,6 +337,7 @@ fn write_stats(server: &Server, text: &mut InfoWriter) {
     text.field("instantaneous_ops_per_sec", rate.commands.round());
     text.field("instantaneous_input_kbps", format_args!("{:.2}", rate.input_bytes / 1_024.0));
     text.field("instantaneous_output_kbps", format_args!("{:.2}", rate.output_bytes / 1_024.0));
+    text.field("evicted_scripts", server.node.executor.scripting.scripts.evicted_count());
     let pubsub = &server.node.pubsub;
     let tracking = pubsub.tracking_stats();
     text.field("tracking_total_keys", tracking.keys);

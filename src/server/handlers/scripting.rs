@@ -14,7 +14,7 @@ use crate::command::txn::specs;
 use crate::node::request::txn::busy_script::ScriptKind;
 use crate::resp::reply::Reply;
 use crate::script::library::FunctionLibrary;
-use crate::script::source::ScriptSha;
+use crate::script::source::{ScriptSha, ScriptSource};
 use crate::value::number::parse_strict_integer;
 
 use crate::server::Server;
@@ -182,11 +182,11 @@ pub(in crate::server) fn run(
         return call(server, session, script_call, args, out);
     }
     match what {
-        Script::Load => match scripts.load(args[2]) {
-            Ok(script) => match server.node.executor.scripting.check_script(&script) {
-                Ok(()) => out.bulk(script.digest.text().as_bytes()),
-                Err(why) => out.error(why),
-            },
+        Script::Load => match compile(server, args[2]) {
+            Ok(script) => {
+                scripts.pin(&script);
+                out.bulk(script.digest.text().as_bytes());
+            }
             Err(why) => out.error(why),
         },
         Script::Exists => {
@@ -205,6 +205,12 @@ pub(in crate::server) fn run(
         Script::Kill => session.kill(server, ScriptKind::Script, out),
         Script::Eval | Script::EvalRo | Script::EvalSha | Script::EvalShaRo => {}
     }
+}
+
+/// Checks the script of SCRIPT LOAD. `Err` is the text of the error reply.
+fn compile(server: &Server, text: &[u8]) -> Result<ScriptSource, String> {
+    let script = ScriptSource::new(Bytes::copy_from_slice(text))?;
+    server.node.executor.scripting.check_script(&script).map(|()| script)
 }
 
 /// Finds the library of a function.

@@ -319,3 +319,20 @@ fn scripts_write_nothing_while_memory_is_full() {
     }
     assert_eq!(client.run("EXISTS new").expect("an answer"), Value::Integer(0));
 }
+
+#[test]
+fn scripts_sent_by_eval_are_evicted_on_every_node_and_loaded_ones_stay() {
+    let cluster = Cluster::with(Options::new(2, 2, 1, 2).together().args("--vnodes 32"));
+    cluster.await_settled();
+    let mut client = cluster.client(2);
+    let loaded = client.call(&["SCRIPT", "LOAD", "return 'kept'"]).expect("an answer");
+    let evals = (0..600).map(|i| vec!["EVAL".to_owned(), format!("return {i}"), "0".to_owned()]);
+    assert_eq!(client.pipeline(evals).expect("answers")[599], Value::Integer(599));
+    for (node, count) in [(1, "500"), (2, "501")] {
+        let mut client = cluster.client(node);
+        assert_eq!(client.info("memory", "number_of_cached_scripts").expect("INFO"), count);
+        assert_eq!(client.info("stats", "evicted_scripts").expect("INFO"), "100");
+    }
+    let call = [b"EVALSHA", loaded.last_string().expect("a SHA-1"), b"0"];
+    assert_eq!(cluster.client(1).call(&call).expect("an answer"), Value::bulk("kept"));
+}
