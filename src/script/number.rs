@@ -2,14 +2,19 @@
 
 use smallvec::SmallVec;
 
+use crate::resp::double;
+
 /// The text of a number; large enough for `%.17g`.
 pub(in crate::script) type NumberText = SmallVec<[u8; 32]>;
 
 /// The precision with which Lua prints a number.
 pub(in crate::script) const LUA_DIGITS: usize = 14;
 
-/// The precision with which every double round-trips.
-pub(in crate::script) const ALL_DIGITS: usize = 17;
+/// The text of a number that is passed to a command: the shortest that reads back the same.
+pub(in crate::script) fn format_argument(number: f64) -> NumberText {
+    // Adding zero turns -0 into 0, which commands accept as an integer.
+    double::format(number + 0.0)
+}
 
 /// What `printf("%.*g", digits, number)` writes; `digits` is at least 1.
 pub(in crate::script) fn format_g(number: f64, digits: usize) -> NumberText {
@@ -208,9 +213,9 @@ mod tests {
         ] {
             assert_formats(number, LUA_DIGITS, expected);
         }
-        assert_formats(0.1, ALL_DIGITS, "0.10000000000000001");
-        assert_formats(1e15, ALL_DIGITS, "1000000000000000");
-        assert_formats(1e17, ALL_DIGITS, "1e+17");
+        assert_formats(0.1, 17, "0.10000000000000001");
+        assert_formats(1e15, 17, "1000000000000000");
+        assert_formats(1e17, 17, "1e+17");
         assert_formats(12_345.0, 3, "1.23e+04");
         assert_formats(0.5, 1, "0.5");
     }

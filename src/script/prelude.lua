@@ -20,8 +20,8 @@ local READONLY = "Attempt to modify a readonly table"
 local DEPTH_MAX = 6
 local depth = 0
 
--- The capacity of Lua's stack, minus the arguments of `unpack`.
-local UNPACK_MAX = 7997
+-- The capacity of Lua's stack, which holds the arguments of `unpack` and its results.
+local STACK_MAX = 8000
 
 local INT_MAX = 2147483647
 
@@ -133,6 +133,7 @@ end
 
 function own.unpack(t, from, to)
   if type(t) ~= "table" then mistyped("unpack", 1, "table", t) end
+  local given = to ~= nil and 3 or from ~= nil and 2 or 1
   if from == nil then from = 1 end
   if to == nil then to = #t end
   if type(from) ~= "number" then
@@ -143,9 +144,11 @@ function own.unpack(t, from, to)
   end
   if from > to then return end
   -- Lua's own range checks are subject to integer overflow.
-  if to - from >= UNPACK_MAX or from < -INT_MAX or to >= INT_MAX then
+  if to - from >= STACK_MAX - given or from < -INT_MAX or to >= INT_MAX then
     fail("too many results to unpack")
   end
+  if given == 1 then return unpack(t) end
+  if given == 2 then return unpack(t, from) end
   return unpack(t, from, to)
 end
 

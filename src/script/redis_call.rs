@@ -22,7 +22,7 @@ use smallvec::SmallVec;
 
 use super::error_report::until_nul;
 use super::host::CallOutcome;
-use super::number::{ALL_DIGITS, NumberText, format_g, strtod};
+use super::number::{NumberText, format_argument, strtod};
 use super::run::{AbortReason, RunContext, current_run, with_host};
 use super::stack::{push_string, string};
 use crate::resp::reply::Reply;
@@ -127,7 +127,7 @@ unsafe fn run_command(state: *mut lua_State, run: &RunContext) -> NativeCallResu
         (ffi::lua_type(state, at) == ffi::LUA_TNUMBER).then(|| ffi::lua_tonumber(state, at))
     };
     let numbers: SmallVec<[NumberText; 4]> =
-        (1..=count).filter_map(number).map(|number| format_g(number, ALL_DIGITS)).collect();
+        (1..=count).filter_map(number).map(format_argument).collect();
     let mut numbers = numbers.iter();
     let mut args: SmallVec<[&[u8]; 8]> = SmallVec::new();
     for at in 1..=count {

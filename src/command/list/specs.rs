@@ -11,7 +11,7 @@ use crate::value::element_op::{CollectionEnd, ElementOp};
 use super::blocking;
 
 use Access::{Delete, Exposed, Insert, Ro, Rw, Update};
-use Flag::{Blind, Blocking, Denyoom, Fast, Movablekeys, Noscript, Readonly, Write};
+use Flag::{Blind, Blocking, Denyoom, Fast, Movablekeys, Readonly, Write};
 
 const LISTS: &[AclCategory] = &[AclCategory::List];
 
@@ -207,7 +207,7 @@ pub const SPECS: &[Spec] = &[
             "Pops elements from the first non-empty of several lists",
         )
         .args(&[NUMKEYS, KEYS, WHERE, COUNT]),
-    list_spec("blpop", -3, &[Write, Noscript, Blocking], ExecKind::Slot(blocking::blpop))
+    list_spec("blpop", -3, &[Write, Blocking], ExecKind::Slot(blocking::blpop))
         .keys(POP_ANY)
         .docs(
             CommandGroup::List,
@@ -217,7 +217,7 @@ pub const SPECS: &[Spec] = &[
              arrives",
         )
         .args(&[KEYS, TIMEOUT]),
-    list_spec("brpop", -3, &[Write, Noscript, Blocking], ExecKind::Slot(blocking::brpop))
+    list_spec("brpop", -3, &[Write, Blocking], ExecKind::Slot(blocking::brpop))
         .keys(POP_ANY)
         .docs(
             CommandGroup::List,
@@ -227,7 +227,7 @@ pub const SPECS: &[Spec] = &[
              arrives",
         )
         .args(&[KEYS, TIMEOUT]),
-    list_spec("blmove", 6, &[Write, Denyoom, Noscript, Blocking], ExecKind::Slot(blocking::blmove))
+    list_spec("blmove", 6, &[Write, Denyoom, Blocking], ExecKind::Slot(blocking::blmove))
         .keys(MOVE)
         .docs(
             CommandGroup::List,
@@ -236,22 +236,17 @@ pub const SPECS: &[Spec] = &[
             "Moves an element from one list to another, or blocks until an element arrives",
         )
         .args(&[SOURCE, DESTINATION, FROM, TO, TIMEOUT]),
-    list_spec(
-        "brpoplpush",
-        4,
-        &[Write, Denyoom, Noscript, Blocking],
-        ExecKind::Slot(blocking::brpoplpush),
-    )
-    .keys(MOVE)
-    .docs(
-        CommandGroup::List,
-        "2.2.0",
-        CONSTANT,
-        "Moves the tail element of a list to the head of another, or blocks until an element \
+    list_spec("brpoplpush", 4, &[Write, Denyoom, Blocking], ExecKind::Slot(blocking::brpoplpush))
+        .keys(MOVE)
+        .docs(
+            CommandGroup::List,
+            "2.2.0",
+            CONSTANT,
+            "Moves the tail element of a list to the head of another, or blocks until an element \
              arrives",
-    )
-    .deprecated("6.2.0", "`BLMOVE source destination RIGHT LEFT timeout`")
-    .args(&[SOURCE, DESTINATION, TIMEOUT]),
+        )
+        .deprecated("6.2.0", "`BLMOVE source destination RIGHT LEFT timeout`")
+        .args(&[SOURCE, DESTINATION, TIMEOUT]),
     list_spec("blmpop", -5, &[Write, Blocking, Movablekeys], ExecKind::Slot(blocking::blmpop))
         .keys(&[KeySpec::counted(2, &[Rw, Exposed, Delete])])
         .docs(

@@ -314,6 +314,7 @@ fn reply_keys(args: &[&[u8]], reply: &mut Reply, each: impl Fn(&[u8], AccessFlag
                 each(key, accesses, reply);
             }
         }
+        Err(_) if spec.flags.has(Flag::NoMandatoryKeys) => reply.array(0),
         Err(_) => reply.error("ERR Invalid arguments specified for command"),
     }
 }
@@ -507,6 +508,8 @@ mod tests {
             ("Object Encoding a", "*1 $1 a"),
             ("memory usage a samples 5", "*1 $1 a"),
             ("kv.explain a", "*1 $1 a"),
+            ("eval x 0", "*0"),
+            ("fcall_ro f 0 a", "*0"),
             ("get a b", "-ERR Invalid number of arguments specified for command"),
             ("mget", "-ERR Invalid number of arguments specified for command"),
             ("nope a", "-ERR Invalid command specified"),

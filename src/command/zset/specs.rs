@@ -12,9 +12,7 @@ use crate::value::element_op::{CollectionEnd, ElementOp};
 use super::{algebra, pop, range};
 
 use Access::{Delete, Exposed, Ow, Ro, Rw, Update};
-use Flag::{
-    Blind, Blocking, BuildsCollection, Denyoom, Fast, Movablekeys, Noscript, Readonly, Write,
-};
+use Flag::{Blind, Blocking, BuildsCollection, Denyoom, Fast, Movablekeys, Readonly, Write};
 
 const SORTED_SETS: &[AclCategory] = &[AclCategory::Sortedset];
 
@@ -342,7 +340,7 @@ pub const SPECS: &[Spec] = &[
             WHERE,
             Arg::integer("count").token("COUNT").optional(),
         ]),
-    zset_spec("bzpopmin", -3, &[Write, Noscript, Blocking, Fast], pop::bzpopmin)
+    zset_spec("bzpopmin", -3, &[Write, Blocking, Fast], pop::bzpopmin)
         .keys(POP_ANY_KEY)
         .docs(
             CommandGroup::SortedSet,
@@ -352,7 +350,7 @@ pub const SPECS: &[Spec] = &[
              arrives",
         )
         .args(&[KEY.multiple(), TIMEOUT]),
-    zset_spec("bzpopmax", -3, &[Write, Noscript, Blocking, Fast], pop::bzpopmax)
+    zset_spec("bzpopmax", -3, &[Write, Blocking, Fast], pop::bzpopmax)
         .keys(POP_ANY_KEY)
         .docs(
             CommandGroup::SortedSet,
