@@ -242,7 +242,6 @@ impl<T> BlockedQueue<T> {
     }
 
     /// A waiter's payload.
-    #[cfg(test)]
     pub fn get(&self, id: WaiterId) -> Option<&T> {
         self.waiters.get(&id).map(|waiter| &waiter.payload)
     }

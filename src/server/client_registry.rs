@@ -1,15 +1,17 @@
 //! The registry of connected clients, for `CLIENT LIST`, `CLIENT INFO` and `CLIENT KILL`.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU32, AtomicU64, Ordering};
-use std::task::Waker;
+use std::task::{Poll, Waker};
 
 use parking_lot::Mutex;
 
 use crate::base::time::UnixMs;
 use crate::node::common::reply_queue::ReplyQueue;
+use crate::node::pubsub::tracking::Tracker;
 use crate::ring::database::Database;
 
 /// The reply to a client over the connection limit.
@@ -45,6 +47,8 @@ pub struct ClientInfo {
     /// Attributes that change rarely.
     pub attributes: Mutex<ClientAttributes>,
     close_request: AtomicU8,
+    /// Whether another client has redirected its invalidations here.
+    is_push_requested: AtomicBool,
     waker: Mutex<Option<Waker>>,
     /// Its pending replies.
     pub replies: Arc<ReplyQueue>,
@@ -83,8 +87,8 @@ pub struct ClientAttributes {
     pub readonly: bool,
     /// MONITOR.
     pub is_monitor: bool,
-    /// CLIENT TRACKING: the redirect target or 0, and whether BCAST is on.
-    pub tracking: Option<(u64, bool)>,
+    /// CLIENT TRACKING.
+    pub tracking: Option<Arc<Tracker>>,
 }
 
 impl ClientAttributes {
@@ -99,7 +103,8 @@ impl ClientAttributes {
             (self.no_evict, 'e'),
             (self.no_touch, 'T'),
             (self.tracking.is_some(), 't'),
-            (self.tracking.is_some_and(|(_, is_broadcast)| is_broadcast), 'B'),
+            (self.tracking.as_deref().is_some_and(Tracker::is_redirect_broken), 'R'),
+            (self.tracking.as_deref().is_some_and(Tracker::is_broadcast), 'B'),
         ];
         let flags: String =
             letters.into_iter().filter_map(|(set, letter)| set.then_some(letter)).collect();
@@ -132,7 +137,7 @@ impl ClientInfo {
         } = &*attributes;
         let flags = attributes.flags(self.is_subscriber(), self.replies.is_blocked(), queued >= 0);
         let memory = self.memory();
-        let redirect = attributes.tracking.map_or(-1, |(to, _)| to as i64);
+        let redirect = attributes.tracking.as_ref().map_or(-1, |one| one.redirect_id() as i64);
         let [sub, psub, ssub] = self.subscriptions.each_ref().map(|n| n.load(Ordering::Relaxed));
         format!(
             "id={id} addr={address} laddr={local} fd={fd} name={name} age={age} idle={idle} \
@@ -144,7 +149,7 @@ impl ClientInfo {
 
     /// Whether it has any subscription.
     pub fn is_subscriber(&self) -> bool {
-        self.subscriptions.iter().any(|count| count.load(Ordering::Relaxed) > 0)
+        self.replies.is_subscriber()
     }
 
     /// Bytes of replies and pushes not yet written to the socket.
@@ -156,6 +161,22 @@ impl ClientInfo {
     /// Asks the connection to close, and wakes its task.
     pub fn request_close(&self, request: CloseRequest) {
         self.close_request.fetch_max(request as u8, Ordering::AcqRel);
+        self.wake();
+    }
+
+    /// Asks the connection to accept pushes from now on, and wakes its task.
+    pub fn request_pushes(&self) {
+        self.is_push_requested.store(true, Ordering::Release);
+        self.wake();
+    }
+
+    /// Waits for that request. Relies on the [waker](Self::set_waker) of the connection's task.
+    pub async fn pushes_requested(&self) {
+        let is_requested = || self.is_push_requested.load(Ordering::Acquire);
+        poll_fn(|_| if is_requested() { Poll::Ready(()) } else { Poll::Pending }).await;
+    }
+
+    fn wake(&self) {
         if let Some(waker) = &*self.waker.lock() {
             waker.wake_by_ref();
         }
@@ -171,7 +192,7 @@ impl ClientInfo {
         }
     }
 
-    /// Sets the waker that a close request wakes.
+    /// Sets the waker that requests from other tasks wake.
     pub fn set_waker(&self, waker: Waker) {
         *self.waker.lock() = Some(waker);
     }
@@ -222,6 +243,7 @@ impl ClientRegistry {
                 ..ClientAttributes::default()
             }),
             close_request: AtomicU8::new(0),
+            is_push_requested: AtomicBool::new(false),
             waker: Mutex::default(),
             replies: Arc::default(),
         });
@@ -243,7 +265,9 @@ impl ClientRegistry {
 
     /// Removes a closed connection.
     pub fn unregister(&self, id: u64) {
-        self.all.lock().remove(&id);
+        if let Some(client) = self.all.lock().remove(&id) {
+            client.replies.close();
+        }
     }
 
     /// The number of connections.

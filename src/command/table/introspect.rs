@@ -6,7 +6,9 @@
 use crate::command::args::glob;
 use crate::command::spec::Spec;
 use crate::command::spec::docs::{Arg, CommandDocs};
-use crate::command::spec::flags::{Access, AccessFlags, AclCategories, AclCategory, CommandFlags};
+use crate::command::spec::flags::{
+    Access, AccessFlags, AclCategories, AclCategory, CommandFlags, Flag,
+};
 use crate::command::spec::handler::Introspect;
 use crate::command::spec::keyspec::{KeyExtent, KeySpec, NoKeysError};
 use crate::command::spec::parse::is_keyword;

@@ -170,6 +170,9 @@ impl BlockedClients {
             let left = table.waits.remove(id)?;
             self.on_removed(&mut table, &left);
             self.defer_keys(&mut table, left.keys);
+            if let Some(replies) = session_of(&left.payload.reply_to) {
+                replies.clear_blocked();
+            }
             Some((left.payload.reply_to, reply))
         }
     }

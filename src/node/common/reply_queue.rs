@@ -54,6 +54,8 @@ struct ReplyRing {
     /// Why it must be unblocked, if that was requested. Stored here because the request may be in
     /// transit between two locations.
     pub(in crate::node) ending: Option<UnblockReason>,
+    /// Whether the blocked request has been served, and its reply is on the way.
+    is_served: bool,
     pushes: PushQueue,
     slow: Vec<SlowCommand>,
 }
@@ -66,7 +68,7 @@ impl ReplyRing {
 
     fn drain_pushes(&mut self, out: &mut BytesMut, size_max: usize) {
         if !self.pushes.is_empty() {
-            let is_blocked = self.blocked_at.is_some() && self.slots.len() == 1;
+            let is_blocked = self.blocked_at.is_some() && !self.is_served && self.slots.len() == 1;
             self.pushes.drain(self.front + u64::from(is_blocked), out, size_max);
         }
     }
@@ -87,6 +89,9 @@ pub struct ReplyQueue {
     /// has reached such a reply.
     closes_if_lost: AtomicBool,
     is_lost: AtomicBool,
+    /// Whether the connection has a subscription, and whether it has ended.
+    is_subscriber: AtomicBool,
+    is_closed: AtomicBool,
 }
 
 impl ReplyQueue {
@@ -122,7 +127,7 @@ impl ReplyQueue {
     /// Returns the ending if an unblock was requested before it got there.
     pub(in crate::node) fn block_at(&self, location: BlockedAt) -> Option<UnblockReason> {
         let mut ring = self.ring.lock();
-        ring.blocked_at = Some(location);
+        (ring.blocked_at, ring.is_served) = (Some(location), false);
         if !ring.pushes.is_empty() {
             // Pushes must not wait for a request that may block forever.
             self.wake();
@@ -134,6 +139,13 @@ impl ReplyQueue {
     pub(in crate::node) fn clear_blocked(&self) {
         let mut ring = self.ring.lock();
         (ring.blocked_at, ring.ending) = (None, None);
+    }
+
+    /// Records that the request blocked at `location` has changed a key, so that pushes no longer
+    /// overtake its reply. It still counts as blocked: it is routed again if its link breaks.
+    pub(in crate::node) fn mark_served(&self, location: BlockedAt) {
+        let mut ring = self.ring.lock();
+        ring.is_served |= ring.blocked_at == Some(location);
     }
 
     /// Requests that the last request be unblocked. Returns where it is blocked, if it is.
@@ -237,6 +249,26 @@ impl ReplyQueue {
     /// The protocol of pushes.
     pub fn protocol(&self) -> Protocol {
         self.ring.lock().pushes.protocol
+    }
+
+    /// Records whether the connection has any subscription.
+    pub fn set_subscriber(&self, is_subscriber: bool) {
+        self.is_subscriber.store(is_subscriber, Ordering::Relaxed);
+    }
+
+    /// Whether the connection has any subscription, and so expects messages even in RESP2.
+    pub fn is_subscriber(&self) -> bool {
+        self.is_subscriber.load(Ordering::Relaxed)
+    }
+
+    /// Records that the connection has ended.
+    pub fn close(&self) {
+        self.is_closed.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the connection has ended.
+    pub fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Relaxed)
     }
 
     /// Bytes of queued pushes.

@@ -196,7 +196,7 @@ impl PubSub {
             return;
         }
         match kind {
-            KEY_CHANGED => return self.invalidate_key(channel, origin),
+            KEY_CHANGED => return self.on_key_changed(channel, payload, origin),
             ALL_FLUSHED => return self.invalidate_all(),
             SCRIPT_CALL => return self.feed_monitors(channel.to_vec()),
             SLOW_COMMAND => return self.on_slow_report(channel, origin),

@@ -85,6 +85,9 @@ impl RequestOrigin {
             ReplyTo::Session { replies, .. } => Some(RequestOrigin::Session(replies.clone())),
             ReplyTo::Peer { peer, id } => Some(RequestOrigin::Peer(*peer, *id)),
             ReplyTo::Publishing { reply_to, .. } => RequestOrigin::of(reply_to),
+            ReplyTo::Blocked { blocked, id } => {
+                RequestOrigin::of(&blocked.table.lock().waits.get(*id)?.reply_to)
+            }
             _ => None,
         }
     }

@@ -216,17 +216,6 @@ impl SubscriptionTable {
         }
     }
 
-    /// Whether the local connection `client` is subscribed to `name`.
-    pub(super) fn is_subscribed(
-        &self,
-        kind: ChannelKind,
-        name: &[u8],
-        client: &Arc<ReplyQueue>,
-    ) -> bool {
-        let topic = self.topic(kind, name);
-        topic.is_some_and(|topic| position_of(&topic.subscribers.read().local, client).is_ok())
-    }
-
     /// The numbers of local and remote subscribers of `name`.
     pub(super) fn count(&self, kind: ChannelKind, name: &[u8]) -> (usize, usize) {
         let Some(topic) = self.topic(kind, name) else { return (0, 0) };

@@ -26,9 +26,10 @@ use smallvec::SmallVec;
 use crate::base::id::MemberIndex;
 use crate::coordinator::member_set::AtomicMemberSet;
 use crate::node::common::batch::Batch;
+use crate::node::common::blocked_clients::BlockedAt;
 use crate::node::common::keyspace_events::{Invalidation, KeyspaceEvents};
-use crate::node::common::publish_batch::ChannelKind;
 use crate::node::common::reply_queue::ReplyQueue;
+use crate::node::common::slab::SlabKey;
 use crate::peer::message::Message;
 use crate::resp::reply::{Protocol, Reply};
 use crate::ring::database::name_of;
@@ -54,33 +55,50 @@ const KEYS_MAX: usize = 1_000_000;
 #[derive(Debug)]
 pub struct Tracker {
     /// The tracking connection.
-    pub client: Arc<ReplyQueue>,
-    /// The connection that receives the invalidations.
-    pub redirect: Arc<ReplyQueue>,
-    /// In broadcast mode, the prefixes whose keys are invalidated whether or not they were read;
-    /// `None`: only keys that were read.
-    pub prefixes: Option<Vec<Bytes>>,
-    /// Whether its own writes cause no invalidation (NOLOOP).
-    pub is_noloop: bool,
+    client: Arc<ReplyQueue>,
+    /// Changed in place by another CLIENT TRACKING ON, because the tracked keys stay tracked.
+    pub options: RwLock<TrackerOptions>,
     has_ended: AtomicBool,
     /// Whether it was sent a full invalidation and has read nothing since.
     is_cache_empty: AtomicBool,
 }
 
+/// Which invalidations a tracking connection wants, and where.
+#[derive(Debug, Default)]
+pub struct TrackerOptions {
+    /// The connection that receives the invalidations instead, and its client id.
+    pub redirect: Option<(u64, Arc<ReplyQueue>)>,
+    /// In broadcast mode, the prefixes whose keys are invalidated whether or not they were read;
+    /// `None`: only keys that were read.
+    pub prefixes: Option<Vec<Bytes>>,
+    /// Whether its own writes cause no invalidation (NOLOOP).
+    pub is_noloop: bool,
+}
+
 impl Tracker {
     /// Creates a tracker with no tracked keys.
-    pub fn new(
-        client: Arc<ReplyQueue>,
-        redirect: Arc<ReplyQueue>,
-        prefixes: Option<Vec<Bytes>>,
-        is_noloop: bool,
-    ) -> Tracker {
+    pub fn new(client: Arc<ReplyQueue>, options: TrackerOptions) -> Tracker {
         let (has_ended, is_cache_empty) = (AtomicBool::new(false), AtomicBool::new(false));
-        Tracker { client, redirect, prefixes, is_noloop, has_ended, is_cache_empty }
+        Tracker { client, options: RwLock::new(options), has_ended, is_cache_empty }
+    }
+
+    /// Whether it is in broadcast mode.
+    pub fn is_broadcast(&self) -> bool {
+        self.options.read().prefixes.is_some()
+    }
+
+    /// The id of the client that receives the invalidations instead; 0 if none.
+    pub fn redirect_id(&self) -> u64 {
+        self.options.read().redirect.as_ref().map_or(0, |(id, _)| *id)
+    }
+
+    /// Whether that client has disconnected.
+    pub fn is_redirect_broken(&self) -> bool {
+        self.options.read().redirect.as_ref().is_some_and(|(_, target)| target.is_closed())
     }
 
     fn matches_prefix(&self, name: &[u8]) -> bool {
-        self.prefixes.iter().flatten().any(|prefix| name.starts_with(prefix))
+        self.options.read().prefixes.iter().flatten().any(|prefix| name.starts_with(prefix))
     }
 }
 
@@ -183,7 +201,9 @@ impl PubSub {
     /// Statistics of this node's tracking table.
     pub fn tracking_stats(&self) -> TrackingStats {
         let all = self.tracking.all.read();
-        let prefixes = all.iter().flat_map(|tracker| &tracker.prefixes).map(Vec::len).sum();
+        let prefixes =
+            all.iter().flat_map(|tracker| tracker.options.read().prefixes.as_ref().map(Vec::len));
+        let prefixes = prefixes.sum();
         let keys = self.tracking.keys.lock();
         let items = keys.values().map(SmallVec::len).sum();
         TrackingStats { clients: all.len(), keys: keys.len(), items, prefixes }
@@ -275,14 +295,27 @@ impl PubSub {
         }
     }
 
+    /// Handles a peer's change of `key`. If `origin` has caused it, `request_id` names its request.
+    pub(super) fn on_key_changed(
+        &self,
+        key: &[u8],
+        request_id: &[u8],
+        origin: Option<&Arc<ReplyQueue>>,
+    ) {
+        if let (Some(origin), Ok(id)) = (origin, request_id.try_into()) {
+            origin.mark_served(BlockedAt::Remote(SlabKey::of(u64::from_le_bytes(id))));
+        }
+        self.invalidate_key(key, origin);
+    }
+
     /// Invalidates `key` for the local clients that track it.
-    pub(super) fn invalidate_key(&self, key: &[u8], origin: Option<&Arc<ReplyQueue>>) {
+    fn invalidate_key(&self, key: &[u8], origin: Option<&Arc<ReplyQueue>>) {
         if self.tracker_count() == 0 {
             return;
         }
         for tracker in self.tracking.take_trackers(key) {
             let is_own = origin.is_some_and(|origin| Arc::ptr_eq(origin, &tracker.client));
-            if !(is_own && tracker.is_noloop) {
+            if !(is_own && tracker.options.read().is_noloop) {
                 self.invalidate(&tracker, Some(key));
             }
         }
@@ -297,31 +330,33 @@ impl PubSub {
         let all = self.tracking.all.read().clone();
         // Several nodes may report the same FLUSHALL.
         let needs_flush = |tracker: &&Arc<Tracker>| {
-            !tracker.is_cache_empty.swap(true, Ordering::Relaxed) || tracker.prefixes.is_some()
+            !tracker.is_cache_empty.swap(true, Ordering::Relaxed) || tracker.is_broadcast()
         };
         all.iter().filter(needs_flush).for_each(|tracker| self.invalidate(tracker, None));
     }
 
-    /// Pushes an invalidation for one key, or for all. A RESP2 connection must be subscribed to the
-    /// invalidation channel.
+    /// Pushes an invalidation for one key, or for all. In RESP2 only a subscriber can tell it from a
+    /// reply.
     fn invalidate(&self, tracker: &Tracker, key: Option<&[u8]>) {
         if tracker.has_ended.load(Ordering::Relaxed) {
             return;
         }
-        let protocol = tracker.redirect.protocol();
+        let options = tracker.options.read();
+        let target = match &options.redirect {
+            Some((id, target)) if target.is_closed() => {
+                return self.report_broken_redirect(&tracker.client, *id);
+            }
+            Some((_, target)) => target,
+            None => &tracker.client,
+        };
+        let protocol = target.protocol();
         let mut push = Reply::new(protocol);
         match protocol {
             Protocol::Resp3 => {
                 push.push(2);
                 push.bulk(b"invalidate");
             }
-            Protocol::Resp2
-                if self.subscriptions.read().is_subscribed(
-                    ChannelKind::Channel,
-                    CHANNEL,
-                    &tracker.redirect,
-                ) =>
-            {
+            Protocol::Resp2 if options.redirect.is_some() && target.is_subscriber() => {
                 push.push(3);
                 push.bulk(b"message");
                 push.bulk(CHANNEL);
@@ -336,8 +371,17 @@ impl PubSub {
             None if protocol == Protocol::Resp3 => push.null(),
             None => push.null_array(),
         }
-        tracker
-            .redirect
-            .push_and_wake(&push.bytes.freeze(), self.push_limit.load(Ordering::Relaxed));
+        target.push_and_wake(&push.bytes.freeze(), self.push_limit.load(Ordering::Relaxed));
+    }
+
+    /// Notifies a RESP3 client that an invalidation is lost, because the client `id` has gone.
+    fn report_broken_redirect(&self, client: &ReplyQueue, id: u64) {
+        if client.protocol() == Protocol::Resp3 {
+            let mut push = Reply::new(Protocol::Resp3);
+            push.push(2);
+            push.bulk(b"tracking-redir-broken");
+            push.integer(id as i64);
+            client.push_and_wake(&push.bytes.freeze(), self.push_limit.load(Ordering::Relaxed));
+        }
     }
 }

@@ -33,6 +33,7 @@ use crate::node::common::forwarded_request::{ForwardedRequest, RemoteBlock, Rero
 use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
 use crate::node::common::slab::SlabKey;
 use crate::node::common::{OwnedRequest, Request, RequestOutcome, VnodeRequest};
+use crate::node::pubsub::monitor::RequestOrigin;
 use crate::peer::message::{FwdStatus, Message};
 use crate::resp::reply::{Protocol, Reply};
 use crate::value::view::KeyReader;
@@ -147,8 +148,11 @@ impl Executor {
             };
             let mut out = Reply::new(request.protocol);
             let reply_to = || ReplyTo::Blocked { blocked: self.blocked.clone(), id };
+            let caller = batch.events.is_tracked.then(|| RequestOrigin::of(&reply_to())).flatten();
             let outcome = request.with(|request| {
-                self.coordinate_now(batch, VnodeRequest { request, vnode }, &mut out, reply_to)
+                with_caller(batch, caller.as_ref(), |batch| {
+                    self.coordinate_now(batch, VnodeRequest { request, vnode }, &mut out, reply_to)
+                })
             });
             match outcome {
                 RequestOutcome::Pending if self.blocked.release_served(batch) => {}

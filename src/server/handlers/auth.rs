@@ -140,10 +140,8 @@ pub(in crate::server) fn hello(
         attributes.name = String::from_utf8_lossy(name).into_owned();
     }
     if let Some(protocol) = hello_args.protocol {
-        if session.accepts_pushes {
-            session.replies.take_pushes(&mut out.bytes);
-            session.replies.set_protocol(protocol);
-        }
+        session.replies.take_pushes(&mut out.bytes);
+        session.replies.set_protocol(protocol);
         session.protocol = protocol;
     }
     let version = if session.protocol == Protocol::Resp3 { 3 } else { 2 };

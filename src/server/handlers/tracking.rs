@@ -5,17 +5,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::node::pubsub::tracking::Tracker;
-use crate::resp::reply::{Protocol, Reply};
+use crate::node::pubsub::tracking::{Tracker, TrackerOptions};
+use crate::resp::reply::Reply;
 
 use super::{ErrorLine, syntax_error};
 use crate::server::Server;
+use crate::server::client_registry::ClientInfo;
 use crate::server::session::Session;
 use crate::server::session::tracking::{TrackingMode, TrackingState};
 
 #[derive(Default)]
 struct TrackingOptions {
-    redirect: u64,
+    redirect: Option<Arc<ClientInfo>>,
     prefixes: Vec<Bytes>,
     is_broadcast: bool,
     opt_in: bool,
@@ -30,15 +31,15 @@ impl TrackingOptions {
             words = rest;
             match (*word, rest) {
                 (word, [id, rest @ ..]) if is_keyword(word, "redirect") => {
-                    if options.redirect > 0 {
+                    if options.redirect.is_some() {
                         return Err(
                             b"ERR A client can only redirect to a single other client".to_vec()
                         );
                     }
                     let id = parse_i64(id).map_err(|error| error.line())?;
-                    options.redirect = u64::try_from(id).unwrap_or_default();
-                    let exists = server.clients.find(options.redirect).is_some();
-                    if !exists {
+                    options.redirect =
+                        u64::try_from(id).ok().and_then(|id| server.clients.find(id));
+                    if options.redirect.is_none() {
                         return Err(
                             b"ERR The client ID you want redirect to does not exist".to_vec()
                         );
@@ -73,7 +74,7 @@ impl TrackingOptions {
         if !self.is_broadcast && !self.prefixes.is_empty() {
             return refused("ERR PREFIX option requires BCAST mode to be enabled");
         }
-        if before.is_some_and(|before| before.tracker.prefixes.is_some() != self.is_broadcast) {
+        if before.is_some_and(|before| before.tracker.is_broadcast() != self.is_broadcast) {
             return refused(
                 "ERR You can't switch BCAST mode on/off before disabling tracking for this client, \
                  and then re-enabling it with a different mode.",
@@ -183,7 +184,9 @@ pub(in crate::server) fn client_caching(
 
 /// Runs CLIENT GETREDIR.
 pub(in crate::server) fn client_getredir(session: &Session, out: &mut Reply) {
-    out.integer(session.tracking.as_ref().map_or(-1, |caching| caching.redirect as i64));
+    out.integer(
+        session.tracking.as_ref().map_or(-1, |caching| caching.tracker.redirect_id() as i64),
+    );
 }
 
 /// Runs CLIENT TRACKINGINFO.
@@ -193,7 +196,7 @@ pub(in crate::server) fn client_trackinginfo(session: &Session, out: &mut Reply)
         None => flags.push("off"),
         Some(caching) => {
             flags.push("on");
-            let is_broadcast = caching.tracker.prefixes.is_some();
+            let is_broadcast = caching.tracker.is_broadcast();
             let all = [
                 (is_broadcast, "bcast"),
                 (caching.mode == TrackingMode::OptIn, "optin"),
@@ -206,7 +209,8 @@ pub(in crate::server) fn client_trackinginfo(session: &Session, out: &mut Reply)
                     caching.mode == TrackingMode::OptOut && caching.caching_override == Some(false),
                     "caching-no",
                 ),
-                (caching.tracker.is_noloop, "noloop"),
+                (caching.tracker.options.read().is_noloop, "noloop"),
+                (caching.tracker.is_redirect_broken(), "broken_redirect"),
             ];
             flags.extend(all.into_iter().filter_map(|(is_so, flag)| is_so.then_some(flag)));
         }
@@ -218,26 +222,26 @@ pub(in crate::server) fn client_trackinginfo(session: &Session, out: &mut Reply)
     out.bulk(b"redirect");
     client_getredir(session, out);
     out.bulk(b"prefixes");
-    let prefixes: Vec<&Bytes> = session
-        .tracking
-        .iter()
-        .flat_map(|caching| caching.tracker.prefixes.iter().flatten())
-        .collect();
+    let prefixes = session.tracked_prefixes();
     out.array(prefixes.len());
     prefixes.iter().for_each(|prefix| out.bulk(prefix));
 }
 
 impl Session {
+    fn tracked_prefixes(&self) -> Vec<Bytes> {
+        let prefixes = |caching: &TrackingState| caching.tracker.options.read().prefixes.clone();
+        self.tracking.as_deref().and_then(prefixes).unwrap_or_default()
+    }
+
     fn start_tracking(
         &mut self,
         server: &Server,
         options: TrackingOptions,
     ) -> Result<(), ErrorLine> {
-        let before = self.tracking.as_ref().and_then(|caching| caching.tracker.prefixes.clone());
         let prefixes = match options.is_broadcast {
             false => None,
             true => {
-                let mut all = before.unwrap_or_default();
+                let mut all = self.tracked_prefixes();
                 check_prefixes(&all, &options.prefixes)?;
                 all.extend(options.prefixes.iter().cloned());
                 if all.is_empty() {
@@ -247,23 +251,26 @@ impl Session {
             }
         };
         let mode = options.mode();
-        let to = match options.redirect {
-            0 => self.replies.clone(),
-            id => server
-                .clients
-                .find(id)
-                .map_or_else(|| self.replies.clone(), |other| other.replies.clone()),
+        // In RESP2 too, because the client may switch to RESP3 later.
+        self.enable_pushes();
+        let redirect = options.redirect.map(|target| {
+            target.request_pushes();
+            (target.id, target.replies.clone())
+        });
+        let options = TrackerOptions { redirect, prefixes, is_noloop: options.no_loop };
+        let tracker = match self.tracking.take() {
+            Some(before) => {
+                *before.tracker.options.write() = options;
+                before.tracker
+            }
+            None => {
+                let tracker = Arc::new(Tracker::new(self.replies.clone(), options));
+                self.subscriptions.unconfirmed_change = Some(server.node.pubsub.track(&tracker));
+                self.client.attributes.lock().tracking = Some(tracker.clone());
+                tracker
+            }
         };
-        let tracker = Arc::new(Tracker::new(self.replies.clone(), to, prefixes, options.no_loop));
-        if self.protocol == Protocol::Resp3 {
-            self.enable_pushes();
-        }
-        self.stop_tracking(server);
-        self.subscriptions.unconfirmed_change = Some(server.node.pubsub.track(&tracker));
-        self.client.attributes.lock().tracking = Some((options.redirect, options.is_broadcast));
-        let redirect = options.redirect;
-        self.tracking =
-            Some(Box::new(TrackingState { tracker, mode, redirect, caching_override: None }));
+        self.tracking = Some(Box::new(TrackingState { tracker, mode, caching_override: None }));
         Ok(())
     }
 }

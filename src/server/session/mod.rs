@@ -174,6 +174,8 @@ enum SessionEvent {
     Resumed,
     /// Replies may be ready.
     Ready,
+    /// Another client has redirected its invalidations to this one.
+    PushesRequested,
     /// The blocking command has timed out.
     BlockTimeout,
     /// Nothing has happened for a while.
@@ -379,6 +381,7 @@ impl Session {
                 () = server.node.replication.wait_out_backpressure(backpressure_size), if backpressure_size > 0 => SessionEvent::Resumed,
                 () = server.pauses.wait_for_end(), if reason == StopReason::ClientPause => SessionEvent::Resumed,
                 () = replies.ready(), if self.pending > 0 || self.accepts_pushes => SessionEvent::Ready,
+                () = client.pushes_requested(), if !self.accepts_pushes => SessionEvent::PushesRequested,
                 () = sleep_until(until), if until.is_some() => SessionEvent::BlockTimeout,
                 () = close_requested(&client) => return self.finish(&mut writer, &mut out).await,
                 () = idle_for(idle), if idle.is_some() => return Ok(()),
@@ -386,6 +389,7 @@ impl Session {
             };
             match event {
                 SessionEvent::Resumed => {}
+                SessionEvent::PushesRequested => self.enable_pushes(),
                 SessionEvent::Rested => {
                     (input, out.bytes) = (BytesMut::new(), BytesMut::new());
                     self.batch.release_buffers();

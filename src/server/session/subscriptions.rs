@@ -66,7 +66,6 @@ impl Session {
     /// Lets the connection receive pushes from now on.
     pub(in crate::server) fn enable_pushes(&mut self) {
         self.accepts_pushes = true;
-        self.replies.set_protocol(self.protocol);
     }
 
     /// Removes all subscriptions, without confirmations.
@@ -87,6 +86,7 @@ impl Session {
         for (counter, count) in self.client.subscriptions.iter().zip(counts) {
             counter.store(count as u32, Ordering::Relaxed);
         }
+        self.replies.set_subscriber(self.subscriptions.is_any());
     }
 
     /// Sends a command to all monitors.

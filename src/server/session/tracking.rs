@@ -24,8 +24,6 @@ pub(in crate::server) enum TrackingMode {
 pub(in crate::server) struct TrackingState {
     pub(in crate::server) tracker: Arc<Tracker>,
     pub(in crate::server) mode: TrackingMode,
-    /// The id of the client that receives the invalidations instead; 0 if none.
-    pub(in crate::server) redirect: u64,
     /// What CLIENT CACHING has set for the next command.
     pub(in crate::server) caching_override: Option<bool>,
 }
@@ -70,7 +68,7 @@ impl Session {
             TrackingMode::OptIn => caching.caching_override == Some(true),
             TrackingMode::OptOut => caching.caching_override != Some(false),
         };
-        let is_cached = is_cached && caching.tracker.prefixes.is_none();
+        let is_cached = is_cached && !caching.tracker.is_broadcast();
         if matches!(spec.run, ExecKind::Atomic(_)) {
             server.node.pubsub.track_script(&caching.tracker, is_cached);
         } else if is_cached && spec.flags.has(Flag::Readonly) {

@@ -1,8 +1,13 @@
 //! Client-side caching: a tracking client gets invalidations, whichever nodes it and the writer are
 //! connected to.
 
+use std::time::Duration;
+
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
+use crate::support::poll::until;
+
+const WITHIN: Duration = Duration::from_secs(30);
 
 fn run(client: &mut Client, line: &str) -> Value {
     client.run(line).expect("an answer")
@@ -92,6 +97,78 @@ fn keys_that_a_script_reads_are_tracked_at_any_node() {
                 let push = tracker.receive().map_err(|why| why.kind());
                 assert_eq!(push, Ok(invalidation("kept")), "R={r}, n{node}: {call:?}");
             }
+        }
+    }
+}
+
+fn resp3_client(cluster: &Cluster, node: usize) -> Client {
+    let mut client = cluster.client(node);
+    run(&mut client, "HELLO 3");
+    client
+}
+
+/// Redirects the invalidations of `tracker` to `target`, and returns the target's id.
+fn redirect(tracker: &mut Client, target: &mut Client) -> i64 {
+    let Value::Integer(id) = run(target, "CLIENT ID") else { panic!("a number") };
+    assert_eq!(run(tracker, &format!("CLIENT TRACKING ON REDIRECT {id}")), Value::ok());
+    id
+}
+
+#[test]
+fn redirected_invalidation_is_delivered_or_reported_as_lost() {
+    let cluster = Cluster::with(Options::new(2, 2, 1, 2).together().args("--vnodes 32"));
+    cluster.await_settled();
+    let mut writer = cluster.client(1);
+    for node in [1, 2] {
+        let [mut tracker, mut target] = [(); 2].map(|()| resp3_client(&cluster, node));
+        let id = redirect(&mut tracker, &mut target);
+        run(&mut tracker, "MGET a b c");
+        run(&mut writer, "SET a 1");
+        assert_eq!(target.receive().expect("a push without SUBSCRIBE"), invalidation("a"));
+
+        drop(target);
+        until("the redirect is broken", WITHIN, || {
+            let flags = run(&mut tracker, "CLIENT TRACKINGINFO").lines().join(" ");
+            if flags.contains("broken_redirect") { Ok(()) } else { Err(flags) }
+        });
+        run(&mut writer, "SET b 1");
+        let broken = Value::Push(vec![Value::bulk("tracking-redir-broken"), Value::Integer(id)]);
+        assert_eq!(tracker.receive().expect("a push"), broken);
+
+        // Keys that were read before stay tracked, and any subscription will do in RESP2.
+        let mut target = cluster.client(node);
+        redirect(&mut tracker, &mut target);
+        run(&mut target, "PSUBSCRIBE __redis__:*");
+        run(&mut writer, "SET c 1");
+        assert_eq!(target.receive().expect("a message").last_string(), Some(&b"c"[..]));
+    }
+}
+
+#[test]
+fn served_blocking_command_is_answered_before_its_invalidation() {
+    for (r, level) in [(1, "eventual"), (2, "quorum"), (2, "linear")] {
+        let args = format!("--level {level} --vnodes 32");
+        let cluster = Cluster::with(Options::new(3, 3, r, 2).together().args(&args));
+        cluster.await_settled();
+        let mut writer = cluster.client(3);
+        for node in [1, 2] {
+            let mut tracker = resp3_client(&cluster, node);
+            run(&mut tracker, "CLIENT TRACKING ON");
+            run(&mut tracker, "EXISTS doing other");
+            tracker.send(&["BLMOVE", "todo", "doing", "LEFT", "RIGHT", "0"]).expect("it is sent");
+            until("the client is blocked", WITHIN, || {
+                let blocked = cluster.client(node).info("clients", "blocked_clients");
+                blocked.ok().filter(|count| count == "1").ok_or_else(String::new)
+            });
+            run(&mut writer, "SET other 1");
+            assert_eq!(tracker.receive().expect("a push while blocked"), invalidation("other"));
+            run(&mut writer, "RPUSH todo letter");
+            assert_eq!(
+                tracker.receive().expect("a reply"),
+                Value::bulk("letter"),
+                "{level}, n{node}"
+            );
+            assert_eq!(tracker.receive().expect("a push"), invalidation("doing"));
         }
     }
 }

@@ -27,6 +27,7 @@ use crate::coordinator::quorum::QuorumOverride;
 use crate::coordinator::quorum_round::QuorumFailure;
 use crate::coordinator::sloppy_quorum::QuorumPlan;
 use crate::node::common::batch::{AckWaiter, Batch, ReplyTo};
+use crate::node::common::blocked_clients::BlockedAt;
 use crate::node::common::reply_queue::ReplyBytes;
 use crate::node::common::slab::{Slab, SlabKey};
 use crate::node::common::{OwnedRequest, Request, RequestOutcome, VnodeRequest};
@@ -398,8 +399,11 @@ impl Executor {
             // States only grow, so if this equals the confirmed state, the command ran on that.
             return Some(self.key_states(batch.now, work));
         }
-        // The command may have run for long and written much, so restart the replicas' deadline.
-        operation.deadline = self.deadline(batch.now, batch.records.bytes.len());
+        if let (Some(ReplyTo::Blocked { id, .. }), Some(RequestOrigin::Session(replies))) =
+            (&operation.reply_to, &origin)
+        {
+            replies.mark_served(BlockedAt::Local(*id));
+        }
         let (w, waiter) = (operation.machine.w(), Some(AckWaiter::Quorum(slab_key)));
         let (_, replicas) = self.replicate(batch, work.vnode, &[], waiter, w);
         if self.cluster.routes.is_moving() {
