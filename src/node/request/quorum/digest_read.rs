@@ -188,6 +188,7 @@ impl Executor {
             reply_to: Some(read.reply_to),
             deadline: read.deadline,
             position: QueuePosition::alone(read.queue),
+            thread: Default::default(),
             digest_check: Some((peer, asked)),
         }
     }

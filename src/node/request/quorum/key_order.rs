@@ -138,7 +138,7 @@ impl Executor {
         let Some(line) = line else { return false };
         let last = self.key_queues.0.lock().insert(line.0, slab_key);
         let Some(last) = last.and_then(|last| self.operation(last)) else { return false };
-        let mut last = last.lock();
+        let mut last = self.lock_operation(&last);
         if last.position.has_released_next {
             return false;
         }

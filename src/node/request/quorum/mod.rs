@@ -8,6 +8,7 @@ pub(super) mod digest_read;
 pub mod group_precheck;
 pub(super) mod hedge;
 pub(super) mod key_order;
+mod long_script;
 pub(super) mod read_failover;
 pub(super) mod rpc;
 
@@ -41,6 +42,7 @@ use super::invoke::AbsentKeys;
 use digest_read::DigestRead;
 use group_precheck::GroupPrecheck;
 use key_order::QueuePosition;
+use long_script::RunThread;
 
 /// The key that replicas are asked about for a script or transaction that declares none. Such a
 /// request is routed to vnode 0, which contains this key. Asking proves that a quorum is reachable,
@@ -112,6 +114,7 @@ pub(in crate::node) struct QuorumTask {
     pub(in crate::node) position: QueuePosition,
     /// The unanswered check that it sent as a digest read, and the peer that it went to.
     pub(super) digest_check: Option<(MemberIndex, SlabKey)>,
+    thread: RunThread,
 }
 
 impl OperationRequest {
@@ -144,6 +147,10 @@ impl OperationRequest {
     /// The states of its keys, which are all in this vnode.
     fn summaries(&self, keys: &VnodeRead<'_>) -> KeySnapshots {
         self.each_key().map(|key| keys.read_summary(key)).collect()
+    }
+
+    fn is_txn(&self) -> bool {
+        matches!(self.request.spec.run, ExecKind::Atomic(_))
     }
 
     fn writes(&self) -> bool {
@@ -209,6 +216,7 @@ impl Executor {
             deadline,
             position,
             digest_check: None,
+            thread: RunThread::Current,
         };
         let operation = Arc::new(Mutex::new(operation));
         let slab_key = self.operations.insert(&operation);
@@ -248,6 +256,7 @@ impl Executor {
             deadline: self.deadline(batch.now, 0),
             position: QueuePosition::default(),
             digest_check: None,
+            thread: RunThread::Current,
         };
         let operation = Arc::new(Mutex::new(operation));
         let slab_key = self.operations.insert(&operation);
@@ -326,6 +335,7 @@ impl Executor {
                     let seen = seen.unwrap_or_else(|| machine.snapshots().clone());
                     machine.on_reread(seen, &mut effects);
                 }
+                Effect::Run if self.offload_run(slab_key, operation) => {}
                 Effect::Run => {
                     let unchanged = self.run_operation(batch, slab_key, operation);
                     operation.machine.on_executed(unchanged, &mut effects);
@@ -395,14 +405,11 @@ impl Executor {
         operation.reply = ReplyBytes::from_slice(&out.bytes);
         operation.reply_to =
             operation.reply_to.take().map(|reply_to| self.attach_publishes(batch, reply_to));
+        // The command may have run for long and written much, so restart the replicas' deadline.
+        operation.deadline = self.deadline(batch.now, batch.records.bytes.len());
         if batch.records.ends.is_empty() {
             // States only grow, so if this equals the confirmed state, the command ran on that.
             return Some(self.key_states(batch.now, work));
-        }
-        if let (Some(ReplyTo::Blocked { id, .. }), Some(RequestOrigin::Session(replies))) =
-            (&operation.reply_to, &origin)
-        {
-            replies.mark_served(BlockedAt::Local(*id));
         }
         let (w, waiter) = (operation.machine.w(), Some(AckWaiter::Quorum(slab_key)));
         let (_, replicas) = self.replicate(batch, work.vnode, &[], waiter, w);
@@ -449,8 +456,11 @@ impl Executor {
         slab_key: SlabKey,
         event: impl FnOnce(&mut operation::QuorumOperation, &mut Vec<Effect>),
     ) {
-        if let Some(operation) = self.operation(slab_key) {
-            self.update_operation(batch, slab_key, &mut operation.lock(), event);
+        let Some(operation) = self.operation(slab_key) else { return };
+        let mut operation = self.lock_operation(&operation);
+        // Nothing is acknowledged before the run, and the deadline after it covers a lost link.
+        if operation.thread != RunThread::Awaited {
+            self.update_operation(batch, slab_key, &mut operation, event);
         }
     }
 
@@ -474,7 +484,11 @@ impl Executor {
         let Some(operation) = self.operation(slab_key) else {
             return self.abandon_precheck(batch, slab_key);
         };
-        let mut operation = operation.lock();
+        let Some(mut operation) = self.lock_unless_running(&operation) else { return true };
+        // Its peers have answered.
+        if self.is_behind_script(&operation) {
+            return true;
+        }
         let outstanding =
             operation.machine.pending_peers().filter_map(|peer| self.cluster.routes.index(peer));
         let late = outstanding.map(|peer| self.cluster.routes.set_slow(peer, true)).count();

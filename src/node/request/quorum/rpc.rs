@@ -21,6 +21,7 @@ use crate::peer::message::{CHECK_DIGEST_READ, CHECK_FULL_RECORD, CheckResponse, 
 use crate::value::record;
 
 use super::QuorumTask;
+use super::long_script::ASK_AGAIN_MS;
 use crate::node::request::Executor;
 
 impl Executor {
@@ -67,8 +68,10 @@ impl Executor {
     fn check_now(&self, batch: &mut Batch, id: u64) {
         let asked = self.replication.pending_rpcs.lock().find(SlabKey::of(id)).copied();
         let Some(PendingRpc::Quorum(entry)) = asked else { return };
-        if let Some(operation) = self.operation(entry.operation) {
-            self.send_check(batch, &operation.lock(), entry.rpc, id, 0);
+        let Some(operation) = self.operation(entry.operation) else { return };
+        match self.lock_unless_running(&operation) {
+            Some(operation) => self.send_check(batch, &operation, entry.rpc, id, 0),
+            None => self.check_later(id, ASK_AGAIN_MS),
         }
     }
 
@@ -212,7 +215,15 @@ impl Executor {
             batch.operations.latencies_ms.push(batch.monotonic.since(since));
         }
         let Some(operation) = self.operation(slab_key) else { return };
-        let mut operation = operation.lock();
+        let locked = match rpc.revision {
+            // A write-back follows the run.
+            Some(_) => Some(self.lock_operation(&operation)),
+            None => self.lock_unless_running(&operation).filter(|one| !self.is_behind_script(one)),
+        };
+        let Some(mut operation) = locked else {
+            let again = self.register_rpc(batch, slab_key, rpc);
+            return again.into_iter().for_each(|id| self.check_later(id, ASK_AGAIN_MS));
+        };
         let reply = read(batch, &operation, &rpc);
         self.update_operation(batch, slab_key, &mut operation, |machine, effects| {
             machine.on_response(rpc, reply, effects);
