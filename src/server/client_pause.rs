@@ -8,8 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use crate::command::spec::flags::Flag;
-use crate::command::table::resolve;
+use super::client_registry::ClientInfo;
 
 /// Which commands are paused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -60,8 +59,9 @@ impl ClientPause {
         current.map(|(mode, _)| mode)
     }
 
-    /// Waits until the pause may have ended. The caller must check again.
-    pub(super) async fn wait_for_end(&self) {
+    /// Has `client` wait until the pause may have ended. The caller must check again.
+    pub(super) async fn wait_for_end(&self, client: &ClientInfo) {
+        let _paused = PausedGuard::new(client);
         let ended = self.ended.notified();
         let until = self.current.lock().map(|(_, end)| end);
         if let Some(until) = until {
@@ -70,23 +70,27 @@ impl ClientPause {
     }
 }
 
-impl PauseMode {
-    /// Whether this mode pauses a request.
-    pub(super) fn blocks(self, args: &[&[u8]]) -> bool {
-        let may_write = || {
-            resolve(args).is_ok_and(|spec| {
-                spec.flags.has(Flag::Write)
-                    || spec.flags.has(Flag::MayReplicate)
-                    || spec.name == "exec"
-            })
-        };
-        self == PauseMode::All || may_write()
+/// Shows a client as paused until its wait ends or is cancelled.
+struct PausedGuard<'a>(&'a ClientInfo);
+
+impl PausedGuard<'_> {
+    fn new(client: &ClientInfo) -> PausedGuard<'_> {
+        client.is_paused.store(true, Ordering::Relaxed);
+        PausedGuard(client)
+    }
+}
+
+impl Drop for PausedGuard<'_> {
+    fn drop(&mut self) {
+        self.0.is_paused.store(false, Ordering::Relaxed);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::base::time::UnixMs;
+    use crate::server::client_registry::ClientRegistry;
 
     #[tokio::test]
     async fn overlapping_pauses_keep_longest_time_and_strictest_mode() {
@@ -97,15 +101,12 @@ mod tests {
         pauses.end();
         assert_eq!(pauses.mode(), None);
         pauses.begin(PauseMode::All, Duration::from_millis(1));
-        pauses.wait_for_end().await;
+        let address = ([127, 0, 0, 1], 1).into();
+        pauses
+            .wait_for_end(&ClientRegistry::default().register(address, address, 3, UnixMs(0)))
+            .await;
         assert_eq!(pauses.mode(), None, "its time is over");
         pauses.begin(PauseMode::Writes, hour);
-        assert!(
-            pauses.mode() == Some(PauseMode::Writes)
-                && PauseMode::Writes.blocks(&[b"set", b"a", b"1"])
-        );
-        assert!(
-            !PauseMode::Writes.blocks(&[b"get", b"a"]) && PauseMode::All.blocks(&[b"get", b"a"])
-        );
+        assert_eq!(pauses.mode(), Some(PauseMode::Writes));
     }
 }

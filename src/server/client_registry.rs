@@ -44,6 +44,8 @@ pub struct ClientInfo {
     pub queued: AtomicI64,
     /// The numbers of its channel, pattern and shard channel subscriptions.
     pub subscriptions: [AtomicU32; 3],
+    /// Whether its next request waits for the end of a CLIENT PAUSE.
+    pub is_paused: AtomicBool,
     /// Attributes that change rarely.
     pub attributes: Mutex<ClientAttributes>,
     close_request: AtomicU8,
@@ -135,7 +137,7 @@ impl ClientInfo {
         let ClientAttributes {
             name, command, database, protocol, library, library_version, ..
         } = &*attributes;
-        let flags = attributes.flags(self.is_subscriber(), self.replies.is_blocked(), queued >= 0);
+        let flags = attributes.flags(self.is_subscriber(), self.is_blocked(), queued >= 0);
         let memory = self.memory();
         let redirect = attributes.tracking.as_ref().map_or(-1, |one| one.redirect_id() as i64);
         let [sub, psub, ssub] = self.subscriptions.each_ref().map(|n| n.load(Ordering::Relaxed));
@@ -145,6 +147,11 @@ impl ClientInfo {
              multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem={unread} tot-mem={memory} events=r cmd={command} \
              user=default redir={redirect} resp={protocol} lib-name={library} lib-ver={library_version}"
         )
+    }
+
+    /// Whether it waits for a key or for the end of a CLIENT PAUSE.
+    pub fn is_blocked(&self) -> bool {
+        self.is_paused.load(Ordering::Relaxed) || self.replies.is_blocked()
     }
 
     /// Whether it has any subscription.
@@ -237,6 +244,7 @@ impl ClientRegistry {
             input_free: AtomicU64::new(0),
             queued: AtomicI64::new(-1),
             subscriptions: Default::default(),
+            is_paused: AtomicBool::new(false),
             attributes: Mutex::new(ClientAttributes {
                 protocol: 2,
                 command: "NULL",
@@ -285,9 +293,9 @@ impl ClientRegistry {
         self.all.lock().get(&id).cloned()
     }
 
-    /// The number of clients in a blocking command.
+    /// The number of blocked clients.
     pub fn blocked(&self) -> usize {
-        self.all.lock().values().filter(|client| client.replies.is_blocked()).count()
+        self.all.lock().values().filter(|client| client.is_blocked()).count()
     }
 
     /// The number of subscribers.

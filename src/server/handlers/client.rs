@@ -11,7 +11,7 @@ use crate::coordinator::blocked_queue::UnblockReason;
 use crate::resp::reply::Reply;
 use crate::value::number::parse_strict_integer;
 
-use super::{ErrorLine, syntax_error, tracking};
+use super::{ErrorLine, parse_timeout, syntax_error, tracking};
 use crate::server::Server;
 use crate::server::client_pause::PauseMode;
 use crate::server::client_registry::{ClientInfo, CloseRequest};
@@ -138,12 +138,7 @@ fn pause(server: &Server, args: &[&[u8]], out: &mut Reply) -> Result<(), ErrorLi
         [_] => return Err(b"ERR CLIENT PAUSE mode must be WRITE or ALL".to_vec()),
         _ => return Err(subcommand_syntax_error(args, "CLIENT")),
     };
-    let time = match parse_strict_integer(args[2]) {
-        None => return Err(b"ERR timeout is not an integer or out of range".to_vec()),
-        Some(..0) => return Err(b"ERR timeout is negative".to_vec()),
-        Some(time) => Duration::from_millis(time as u64),
-    };
-    server.pauses.begin(mode, time.min(PAUSE_MAX));
+    server.pauses.begin(mode, parse_timeout(args[2])?.min(PAUSE_MAX));
     out.ok();
     Ok(())
 }

@@ -13,10 +13,8 @@ use crate::coordinator::quorum::QuorumOverride;
 use crate::node::request::fan_out::ONE_DATABASE_ERROR;
 use crate::resp::reply::{Protocol, Reply};
 use crate::ring::database::Database;
-use crate::value::number::parse_strict_integer;
 
-use super::auth;
-use super::persistence;
+use super::{auth, parse_timeout, persistence};
 use crate::server::Server;
 use crate::server::session::{ReplyMode, Session};
 
@@ -147,10 +145,9 @@ fn wait<'a>(
     out: &mut Reply,
 ) -> Result<(), CommandError<'a>> {
     parse_i64(args[1])?;
-    match parse_strict_integer(args[2]) {
-        None => out.error("ERR timeout is not an integer or out of range"),
-        Some(..0) => out.error("ERR timeout is negative"),
-        Some(_) => {
+    match parse_timeout(args[2]) {
+        Err(why) => out.error(why),
+        Ok(_) => {
             let quorum = server.node.cluster.quorum();
             let least = session.min_w.unwrap_or(quorum.w);
             out.integer(i64::from(least) - 1);

@@ -12,6 +12,7 @@ pub(super) mod kv_status;
 pub(super) mod latency;
 pub(super) mod memory;
 pub(super) mod monitor;
+mod pause;
 pub(super) mod persistence;
 pub(super) mod pubsub;
 pub(super) mod scripting;
@@ -20,11 +21,27 @@ pub(super) mod slowlog;
 pub(super) mod tracking;
 pub(super) mod transaction;
 
+use std::time::Duration;
+
 use crate::command::spec::error::CommandError;
+use crate::node::common::clock;
+use crate::value::number::parse_strict_integer;
 
 /// The error reply of a rejected command. Nothing was done.
 pub(in crate::server) type ErrorLine = Vec<u8>;
 
 pub(in crate::server) fn syntax_error() -> ErrorLine {
     CommandError::Syntax.line()
+}
+
+/// Parses a timeout in milliseconds, whose end must fit in 64 bits. `Err` is the error reply.
+fn parse_timeout(text: &[u8]) -> Result<Duration, &'static str> {
+    match parse_strict_integer(text) {
+        None => Err("ERR timeout is not an integer or out of range"),
+        Some(..0) => Err("ERR timeout is negative"),
+        Some(ms) if ms.checked_add_unsigned(clock::now().0).is_none() => {
+            Err("ERR timeout is out of range")
+        }
+        Some(ms) => Ok(Duration::from_millis(ms as u64)),
+    }
 }

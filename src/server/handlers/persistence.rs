@@ -63,11 +63,10 @@ pub(in crate::server) fn waitaof<'a>(
     args: &[&'a [u8]],
     out: &mut Reply,
 ) -> Result<(), CommandError<'a>> {
-    let error = match (parse_i64(args[1])?, parse_i64(args[2])?, parse_strict_integer(args[3])) {
+    let error = match (parse_i64(args[1])?, parse_i64(args[2])?, super::parse_timeout(args[3])) {
         (..0 | 2.., _, _) => "ERR value is out of range, value must between 0 and 1",
         (_, ..0, _) => "ERR value is out of range, must be positive",
-        (_, _, None) => "ERR timeout is not an integer or out of range",
-        (_, _, Some(..0)) => "ERR timeout is negative",
+        (_, _, Err(why)) => why,
         _ => "",
     };
     if !error.is_empty() {

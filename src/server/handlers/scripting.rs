@@ -13,6 +13,7 @@ use crate::command::spec::handler::{Function, Script, SessionCommand};
 use crate::command::txn::specs;
 use crate::node::request::txn::busy_script::ScriptKind;
 use crate::resp::reply::Reply;
+use crate::script::flags::ScriptFlag;
 use crate::script::library::FunctionLibrary;
 use crate::script::source::{ScriptSha, ScriptSource};
 use crate::value::number::parse_strict_integer;
@@ -56,6 +57,24 @@ impl ScriptCall {
             _ => return None,
         };
         Some(ScriptCall { source, is_read_only })
+    }
+
+    /// Whether the script with this text, digest or function name may write. One that this node
+    /// does not know may.
+    pub(in crate::server) fn may_write(self, server: &Server, script: &[u8]) -> bool {
+        let flags = match self.source {
+            _ if self.is_read_only => return false,
+            ScriptRef::Text => {
+                ScriptSource::new(Bytes::copy_from_slice(script)).ok().map(|script| script.flags)
+            }
+            ScriptRef::Digest => ScriptSha::parse(script)
+                .and_then(|digest| server.node.executor.scripting.scripts.get(&digest))
+                .map(|script| script.flags),
+            ScriptRef::Function => find_library(server, script)
+                .ok()
+                .and_then(|library| Some(library.function(script)?.flags)),
+        };
+        !flags.is_some_and(|flags| flags.has(ScriptFlag::NoWrites))
     }
 
     /// Resolves the script and prepares its request. The keys in `args` have their stored names.

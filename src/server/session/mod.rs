@@ -379,7 +379,7 @@ impl Session {
                 }
                 read = reader.read_buf(&mut input), if reads => SessionEvent::Read(read?),
                 () = server.node.replication.wait_out_backpressure(backpressure_size), if backpressure_size > 0 => SessionEvent::Resumed,
-                () = server.pauses.wait_for_end(), if reason == StopReason::ClientPause => SessionEvent::Resumed,
+                () = server.pauses.wait_for_end(&client), if reason == StopReason::ClientPause => SessionEvent::Resumed,
                 () = replies.ready(), if self.pending > 0 || self.accepts_pushes => SessionEvent::Ready,
                 () = client.pushes_requested(), if !self.accepts_pushes => SessionEvent::PushesRequested,
                 () = sleep_until(until), if until.is_some() => SessionEvent::BlockTimeout,

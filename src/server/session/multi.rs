@@ -91,7 +91,7 @@ impl MultiState {
     }
 
     /// The queued commands.
-    pub(super) fn commands(&self) -> impl Iterator<Item = QueuedCommand<'_>> {
+    pub(in crate::server) fn commands(&self) -> impl Iterator<Item = QueuedCommand<'_>> {
         self.queue.iter().flat_map(MultiQueue::commands)
     }
 

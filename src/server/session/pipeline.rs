@@ -336,7 +336,7 @@ impl Session {
         if self.blocked.is_some() {
             return Some(StopReason::Blocked);
         }
-        if self.pause_mode.is_some_and(|mode| mode.blocks(args)) {
+        if self.pause_mode.is_some_and(|mode| self.is_paused(server, mode, args)) {
             return Some(StopReason::ClientPause);
         }
         if out.bytes.len() >= self.write_at {

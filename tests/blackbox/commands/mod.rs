@@ -1,6 +1,7 @@
 //! Redis commands, on one node and across a cluster.
 
 pub(crate) mod blocking;
+pub(crate) mod clients;
 pub(crate) mod collections;
 pub(crate) mod cross_slot;
 pub(crate) mod databases;
