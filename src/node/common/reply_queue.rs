@@ -36,6 +36,11 @@ pub const COORDINATOR_LOST_REPLY: &[u8] =
 /// An encoded reply; most fit inline.
 pub type ReplyBytes = SmallVec<[u8; 24]>;
 
+/// Whether a reply to EXEC lists the replies of its commands, and is neither a null nor an error.
+pub fn has_exec_run(reply: &[u8]) -> bool {
+    reply.starts_with(b"*") && !reply.starts_with(b"*-")
+}
+
 #[derive(Debug)]
 enum ReplySlot {
     Pending,
@@ -56,6 +61,8 @@ struct ReplyRing {
     pub(in crate::node) ending: Option<UnblockReason>,
     /// Whether the blocked request has been served, and its reply is on the way.
     is_served: bool,
+    /// The position of an EXEC whose outcome the session needs, and whether its commands ran.
+    observed_exec: Option<(u64, bool)>,
     pushes: PushQueue,
     slow: Vec<SlowCommand>,
 }
@@ -111,6 +118,18 @@ impl ReplyQueue {
     /// Appends a reply that is already known.
     pub fn push(&self, reply: &[u8]) {
         self.ring.lock().slots.push_back(ReplySlot::Ready(SmallVec::from_slice(reply)));
+    }
+
+    /// Has the next position remember whether its reply is that of an EXEC that ran, even if the
+    /// reply is suppressed.
+    pub fn observe_exec(&self) {
+        let mut ring = self.ring.lock();
+        ring.observed_exec = Some((ring.next(), false));
+    }
+
+    /// Ends the observation, and returns its result.
+    pub fn take_exec_outcome(&self) -> bool {
+        self.ring.lock().observed_exec.take().is_some_and(|(_, has_run)| has_run)
     }
 
     /// Suppresses the reply at the last position, whether or not it has arrived.
@@ -175,6 +194,11 @@ impl ReplyQueue {
         }
         if index + count == ring.slots.len() {
             (ring.blocked_at, ring.ending) = (None, None);
+        }
+        if let Some((observed, has_run)) = &mut ring.observed_exec
+            && *observed == position
+        {
+            *has_run = has_exec_run(&reply);
         }
         let position = &mut ring.slots[index];
         let is_suppressed = matches!(position, ReplySlot::Suppressed);

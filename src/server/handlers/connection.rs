@@ -99,7 +99,7 @@ fn reset(session: &mut Session, out: &mut Reply) {
     session.quorum_override = QuorumOverride::default();
     session.readonly = false;
     session.touches = true;
-    set_database(session, Database::FIRST);
+    session.select(Database::FIRST);
     session.reply_mode = ReplyMode::On;
     session.multi.clear();
     session.client.queued.store(-1, Ordering::Relaxed);
@@ -124,14 +124,9 @@ fn select<'a>(
         out.error(ONE_DATABASE_ERROR);
         return Ok(());
     }
-    set_database(session, database);
+    session.select(database);
     out.ok();
     Ok(())
-}
-
-fn set_database(session: &mut Session, database: Database) {
-    session.database = database;
-    session.client.attributes.lock().database = database;
 }
 
 /// Runs WAIT, which never blocks. Every acknowledged write of this connection is on at least the

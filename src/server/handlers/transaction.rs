@@ -14,6 +14,7 @@ use crate::command::spec::handler::{AtomicCommand, Pubsub, SessionCommand, Trans
 use crate::command::spec::{ExecKind, Spec};
 use crate::command::txn::{TxnBuilder, specs};
 use crate::coordinator::quorum::QuorumOverride;
+use crate::node::common::reply_queue::has_exec_run;
 use crate::resp::reply::Reply;
 
 use super::functions;
@@ -21,7 +22,7 @@ use super::monitor::MonitorTiming;
 use super::scripting::ScriptCall;
 use crate::server::Server;
 use crate::server::session::Session;
-use crate::server::session::multi::MultiQueue;
+use crate::server::session::multi::{ExecEffects, MultiQueue};
 
 const TOO_OLD: &str = "ERR PUBLISH in a transaction needs a newer release at all nodes";
 
@@ -108,13 +109,10 @@ impl Session {
         let mut draft = TxnBuilder::new(&watched);
         let mut local_replies = Reply::new(self.protocol);
         let (count, mut runs, mut grows) = (queue.commands().len(), !watched.is_empty(), false);
-        let mut changes_libraries = false;
+        let (mut changes_libraries, mut command_lines) = (false, Vec::new());
+        let (database, is_monitored) = (self.database, server.node.pubsub.is_monitored());
         for queued in queue.commands() {
             let (spec, args) = (queued.spec, &queued.args()[..]);
-            if server.node.pubsub.is_monitored() && MonitorTiming::of(spec) != MonitorTiming::Never
-            {
-                self.feed_monitors(server, args);
-            }
             self.count_queued(server, spec);
             if self.tracking.is_some() {
                 self.track_queued_reads(server, spec, args);
@@ -133,9 +131,20 @@ impl Session {
                 }
                 None => draft.push_reply(&local_replies.bytes[mark..]),
             }
+            if is_monitored && MonitorTiming::of(spec) != MonitorTiming::Never {
+                command_lines.push(self.monitor_line(args));
+            }
         }
-        if server.node.pubsub.is_monitored() {
-            self.feed_monitors(server, exec_args);
+        let exec_line = is_monitored.then(|| self.monitor_line(exec_args));
+        let mut effects = None;
+        // Without watched keys the lines need not wait, and so precede those of scripts.
+        if runs && (self.database != database || is_monitored && !watched.is_empty()) {
+            effects = Some(ExecEffects { database: self.database, command_lines, exec_line });
+            self.select(database);
+            self.replies.observe_exec();
+        } else {
+            let lines = command_lines.into_iter().chain(exec_line);
+            lines.for_each(|line| server.node.pubsub.feed_monitors(line));
         }
         if !runs {
             out.array(count);
@@ -145,7 +154,15 @@ impl Session {
         let txn_spec = if grows { &specs::GROW } else { &specs::EXEC };
         let args = draft.finish(txn_spec.name);
         let args: Vec<&[u8]> = args.iter().map(AsRef::as_ref).collect();
+        let mark = out.bytes.len();
         self.run(server, txn_spec, &args, None, self.quorum_override, out);
+        match effects {
+            Some(effects) if out.bytes.len() > mark => {
+                self.replies.take_exec_outcome();
+                self.settle_exec(server, effects, has_exec_run(&out.bytes[mark..]));
+            }
+            effects => self.multi.unsettled = effects.map(Box::new),
+        }
     }
 
     fn watch(&mut self, server: &Server, args: &[&[u8]], out: &mut Reply) {

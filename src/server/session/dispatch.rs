@@ -328,6 +328,9 @@ impl Session {
 
     /// Whether a request must wait until the earlier ones are answered.
     pub(in crate::server) fn conflicts(&self, server: &Server, args: &[&[u8]]) -> bool {
+        if self.multi.unsettled.is_some() {
+            return true;
+        }
         // It counts on the earlier writes being committed.
         if self.pending > 0
             && is_keyword(args[0], "waitaof")

@@ -426,6 +426,7 @@ impl Session {
                     let (was_gone, mark) =
                         (self.is_read_closed && self.blocked.is_some(), out.bytes.len());
                     self.drain(&mut out);
+                    self.settle_answered_exec(server);
                     if was_gone && self.blocked.is_none() && is_null_reply(&out.bytes[mark..]) {
                         // A client that disconnected while blocked does not get its later requests
                         // run.

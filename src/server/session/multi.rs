@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::command::key::database::parse_db_index;
 use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::{Connection, Kv, SessionCommand, Transaction};
 use crate::command::spec::{ExecKind, Spec};
@@ -11,6 +10,7 @@ use crate::command::table::error::LookupError;
 use crate::command::table::resolve;
 use crate::node::common::watched_keys::WatchedKeys;
 use crate::resp::reply::Reply;
+use crate::ring::database::Database;
 
 use super::Session;
 use super::pipeline::Arguments;
@@ -21,6 +21,18 @@ use crate::server::Server;
 pub(in crate::server) struct MultiState {
     pub(in crate::server) queue: Option<MultiQueue>,
     pub(in crate::server) watched: Arc<WatchedKeys>,
+    /// Set while such an EXEC is in flight. No later request runs until it is answered.
+    pub(in crate::server) unsettled: Option<Box<ExecEffects>>,
+}
+
+/// The effects of an EXEC on its own node that apply only if its commands run.
+#[derive(Debug)]
+pub(in crate::server) struct ExecEffects {
+    /// The database that its SELECT commands leave selected.
+    pub(in crate::server) database: Database,
+    /// The MONITOR lines of its commands, and that of EXEC itself, which is shown in any case.
+    pub(in crate::server) command_lines: Vec<Vec<u8>>,
+    pub(in crate::server) exec_line: Option<Vec<u8>>,
 }
 
 /// The commands since MULTI.
@@ -142,19 +154,10 @@ impl Session {
     ) -> bool {
         let limit = self.settings.client_query_buffer_limit;
         let is_authenticated = self.is_authenticated();
-        let (database, databases) = (self.database, self.settings.databases);
-        // The database would stay selected even if the transaction failed.
-        let switches_database = |spec: &Spec| {
-            matches!(spec.run, ExecKind::Session(SessionCommand::Connection(Connection::Select)))
-                && parse_db_index(args[1], databases).is_ok_and(|other| other != database)
-        };
         let Some(queue) = &mut self.multi.queue else { return false };
         let rejection = match resolve(args) {
             Ok(spec) if runs_at_once(spec) => return false,
             Ok(_) if !is_authenticated => Some("NOAUTH Authentication required.".to_owned()),
-            Ok(spec) if switches_database(spec) => {
-                Some("ERR SELECT of another database is not supported inside MULTI".to_owned())
-            }
             Ok(spec) => match multi_rejection(spec, server.node.executor.is_together()) {
                 Some(why) => Some(why),
                 None => {
@@ -188,6 +191,35 @@ impl Session {
             None => out.simple("QUEUED"),
         }
         true
+    }
+
+    /// Applies the effects of an EXEC that has been answered.
+    pub(in crate::server) fn settle_exec(
+        &mut self,
+        server: &Server,
+        effects: ExecEffects,
+        has_run: bool,
+    ) {
+        if has_run {
+            self.select(effects.database);
+        }
+        let shown = effects.command_lines.into_iter().filter(|_| has_run).chain(effects.exec_line);
+        shown.for_each(|line| server.node.pubsub.feed_monitors(line));
+    }
+
+    /// The same for an EXEC that was in flight, if its reply has just been drained.
+    #[inline]
+    pub(super) fn settle_answered_exec(&mut self, server: &Server) {
+        if let Some(effects) = self.multi.unsettled.take_if(|_| self.pending == 0) {
+            let has_run = self.replies.take_exec_outcome();
+            self.settle_exec(server, *effects, has_run);
+        }
+    }
+
+    /// Selects a database.
+    pub(in crate::server) fn select(&mut self, database: Database) {
+        self.database = database;
+        self.client.attributes.lock().database = database;
     }
 
     /// Whether EXEC must wait for earlier replies, which may concern its keys or carry the state of

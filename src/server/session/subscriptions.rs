@@ -91,7 +91,12 @@ impl Session {
 
     /// Sends a command to all monitors.
     pub(in crate::server) fn feed_monitors(&self, server: &Server, args: &[&[u8]]) {
-        server.node.pubsub.feed_monitors(monitor_line(self.database, self.client.address, args));
+        server.node.pubsub.feed_monitors(self.monitor_line(args));
+    }
+
+    /// The line that monitors get for a command of this client.
+    pub(in crate::server) fn monitor_line(&self, args: &[&[u8]]) -> Vec<u8> {
+        monitor_line(self.database, self.client.address, args)
     }
 
     /// Stops monitoring.
