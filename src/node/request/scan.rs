@@ -28,10 +28,17 @@ const SCAN_BLOCKS_PER_KEY: usize = 64;
 /// the whole table, so ten keys at a time would be quadratic.
 const SCAN_STEP_MIN: u64 = 1 << 8;
 
+/// In a cluster, expired keys stay stored for seconds. DBSIZE looks up at most this many of them,
+/// which takes a few milliseconds, and counts the others.
+const EXPIRED_LOOKUPS_MAX: usize = 1 << 15;
+
 /// Read access to the keys of several vnodes.
 pub(super) trait KeySource {
     /// The number of live keys of `database` in `vnode`.
     fn live_in(&self, vnode: VnodeId, database: Database) -> usize;
+
+    /// How many of those have expired, as far as `budget` lookups show.
+    fn expired_in(&self, vnode: VnodeId, database: Database, budget: &mut usize) -> usize;
 
     /// The number of blocks in `vnode`, including tombstones.
     fn block_count(&self, vnode: VnodeId) -> usize;
@@ -51,6 +58,10 @@ impl KeySource for PerVnodeReader<'_> {
         self.store.live_in(vnode, database)
     }
 
+    fn expired_in(&self, vnode: VnodeId, database: Database, budget: &mut usize) -> usize {
+        self.store.expired_in(vnode, database, self.now, budget)
+    }
+
     fn block_count(&self, vnode: VnodeId) -> usize {
         self.store.counts(vnode).key_count
     }
@@ -63,6 +74,10 @@ impl KeySource for PerVnodeReader<'_> {
 impl KeySource for TxnGuard<'_> {
     fn live_in(&self, vnode: VnodeId, database: Database) -> usize {
         TxnGuard::live_in(self, vnode, database)
+    }
+
+    fn expired_in(&self, vnode: VnodeId, database: Database, budget: &mut usize) -> usize {
+        TxnGuard::expired_in(self, vnode, database, budget)
     }
 
     fn block_count(&self, vnode: VnodeId) -> usize {
@@ -83,8 +98,12 @@ pub(super) fn count(
     vnodes: &[VnodeId],
     out: &mut Reply,
 ) {
-    let live: usize = vnodes.iter().map(|&vnode| source.live_in(vnode, database)).sum();
-    out.integer(live as i64);
+    let mut budget = EXPIRED_LOOKUPS_MAX;
+    let unexpired = |&vnode: &VnodeId| match source.live_in(vnode, database) {
+        0 => 0,
+        live => live.saturating_sub(source.expired_in(vnode, database, &mut budget)),
+    };
+    out.integer(vnodes.iter().map(unexpired).sum::<usize>() as i64);
 }
 
 /// Lists the keys of a database that match a pattern.

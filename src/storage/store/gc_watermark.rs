@@ -33,7 +33,7 @@ use smallvec::SmallVec;
 use crate::base::id::VnodeId;
 use crate::base::time::{Hlc, UnixMs};
 use crate::base::wire::WireError;
-use crate::ring::database::flush_marker_scope;
+use crate::ring::database::{Database, flush_marker_scope};
 use crate::storage::log::Log;
 use crate::storage::log::frame::FrameKind;
 use crate::storage::log::position::LogPosition;
@@ -44,7 +44,7 @@ use super::Store;
 use super::accounting::decoded;
 use super::block::{Block, Encoding};
 use super::table::PREFETCH_BATCH;
-use super::vnode_read::{first_expiry_of, last_written};
+use super::vnode_read::{VnodeRead, first_expiry_of, is_alive, last_written};
 use super::vnode_write::{LoggableRecord, PreviousBlock, VnodeWrite};
 
 /// Width, in milliseconds, of the time slices that tombstones are listed in. Watermarks are at
@@ -137,6 +137,17 @@ impl VnodeGc {
         })
     }
 
+    /// The distinct hashes of keys that may have expired by `now` and wait for the watermark. Each
+    /// uses up one of `budget`.
+    pub(super) fn expired_hashes(&self, now: UnixMs, budget: &mut usize) -> Vec<u64> {
+        let due = self.expired.range(..=now.0 / SLICE_MS).flat_map(|(_, hashes)| hashes);
+        let mut hashes: Vec<u64> = due.copied().take(*budget).collect();
+        *budget -= hashes.len();
+        hashes.sort_unstable();
+        hashes.dedup();
+        hashes
+    }
+
     /// Since when the oldest key has been waiting for the watermark.
     fn waits_since(&self) -> Option<UnixMs> {
         let firsts = [self.tombstones.first_key_value(), self.expired.first_key_value()];
@@ -147,6 +158,20 @@ impl VnodeGc {
     pub(super) fn without_keys(&self) -> VnodeGc {
         let VnodeGc { watermark, logged, position, .. } = *self;
         VnodeGc { watermark, logged, position, ..VnodeGc::default() }
+    }
+}
+
+impl VnodeRead<'_> {
+    /// How many of the keys with these hashes are in `database`, and have expired but are stored.
+    pub(super) fn count_expired(&self, hashes: &[u64], database: Database) -> usize {
+        let is_expired = |block: &Block| {
+            Database::of(block.key()) == database
+                && whole_expiry(block).is_some_and(|end| end <= self.now)
+                && is_alive(&block.encoding())
+        };
+        let block_of =
+            |&hash: &u64| self.table.get(hash, |(block, _)| block.has_hash(self.seed, hash));
+        hashes.iter().filter_map(block_of).filter(|(block, _)| is_expired(block)).count()
     }
 }
 
@@ -363,6 +388,22 @@ impl Store {
             let mut state = state.lock();
             state.hlc = state.hlc.max(to);
         }
+    }
+
+    /// How many of the [live keys](Store::live_in) of `database` have expired and wait for the
+    /// watermark, as far as `budget` lookups show. It does not wait for a script that has the vnode.
+    pub fn expired_in(
+        &self,
+        vnode: VnodeId,
+        database: Database,
+        now: UnixMs,
+        budget: &mut usize,
+    ) -> usize {
+        let hashes = self.state(vnode).gc.expired_hashes(now, budget);
+        if hashes.is_empty() || self.is_script_running() && self.is_write_locked(vnode) {
+            return 0;
+        }
+        self.read(vnode, now, |keys| keys.count_expired(&hashes, database))
     }
 
     /// A vnode's GC watermark; zero if it has none.

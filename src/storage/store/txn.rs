@@ -257,6 +257,18 @@ impl TxnGuard<'_> {
         }
     }
 
+    /// See [`Store::expired_in`].
+    pub fn expired_in(&self, vnode: VnodeId, database: Database, budget: &mut usize) -> usize {
+        let Some(locked) = self.locked.iter().find(|locked| locked.vnode == vnode) else {
+            return 0;
+        };
+        let hashes = match &locked.state {
+            Some(state) => state.gc.expired_hashes(locked.now, budget),
+            None => self.store.state(vnode).gc.expired_hashes(locked.now, budget),
+        };
+        self.read_vnode(vnode).map_or(0, |keys| keys.count_expired(&hashes, database))
+    }
+
     /// The locked vnodes.
     pub fn vnodes(&self) -> impl Iterator<Item = VnodeId> + '_ {
         self.locked.iter().map(|locked| locked.vnode)

@@ -6,7 +6,7 @@ use std::time::Duration;
 use fastrand::Rng;
 
 use crate::support::client::{Client, Value};
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, Options};
 use crate::support::poll::until;
 
 const SOON: Duration = Duration::from_secs(20);
@@ -176,4 +176,26 @@ fn swapdb_is_not_supported() {
     let cluster = Cluster::start(1, 1, 1, 1);
     let reply = run(&mut cluster.client(1), "SWAPDB 0 1");
     assert!(reply.text().contains("ERR SWAPDB is not supported"), "{reply:?}");
+}
+
+#[test]
+fn dbsize_leaves_out_expired_keys_that_are_still_stored() {
+    let mut cluster = Cluster::with(Options::new(3, 3, 1, 2).together().args("--vnodes 32"));
+    cluster.await_settled();
+    // Without this node no GC watermark rises, so expired keys are stored for ten seconds.
+    cluster.kill(3);
+    let mut client = cluster.client(2);
+    let mut run = |words: &str| client.run(words).expect("an answer");
+    for words in ["SET other 1 PX 50", "SELECT 5", "SET kept 1", "SET a 1 PX 50", "SET b 1 PX 50"] {
+        assert_eq!(run(words), Value::ok());
+    }
+    until("only one key is counted", Duration::from_secs(8), || {
+        let alone = run("DBSIZE");
+        let queued = ["MULTI", "DBSIZE", "EXEC"].map(&mut run);
+        let is_right = alone == Value::Integer(1) && queued[2] == Value::Array(vec![alone.clone()]);
+        if is_right { Ok(()) } else { Err(format!("{alone:?}, {queued:?}")) }
+    });
+    assert_eq!(run("SET a again"), Value::ok());
+    let queued = ["MULTI", "DBSIZE", "EXEC"].map(&mut run);
+    assert_eq!(queued[2], Value::Array(vec![Value::Integer(2)]));
 }
