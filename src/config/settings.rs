@@ -121,6 +121,8 @@ pub struct Settings {
     pub busy_reply_threshold: Duration,
     /// Whether to close a client's connection when the coordinator of its in-flight write fails.
     pub uncertain_closes: bool,
+    /// Whether DBSIZE, KEYS, SCAN and RANDOMKEY cover only the keys that this node coordinates.
+    pub scan_own_slots: bool,
     /// The keyspace events to publish, unless CONFIG SET overrides them.
     pub notify_keyspace_events: EventClassSet,
     /// How long a thread with many busy clients may wait to batch their requests.
@@ -451,6 +453,11 @@ pub static SETTINGS: &[SettingDescriptor] = &[
              and retry; no replies -UNCERTAIN",
         read: |to, text| set(&mut to.uncertain_closes, yes_no(text)),
         print: |of| yes_or_no(of.uncertain_closes), ..CLIENTS },
+    SettingDescriptor { name: "scan-own-slots", value: "yes|no", default: Value("no"),
+        help: "With the layout spread, whether DBSIZE, KEYS, SCAN and RANDOMKEY cover only the \
+             keys that this node coordinates, as in Redis Cluster. For clients that ask every master",
+        read: |to, text| set(&mut to.scan_own_slots, yes_no(text)),
+        print: |of| yes_or_no(of.scan_own_slots), ..CLIENTS },
     SettingDescriptor { name: "notify-keyspace-events", value: "LETTERS",
         help: "Which keyspace events are published, in Redis's notation, such as KEA or Ex. \
              CONFIG SET changes it on all nodes",

@@ -40,6 +40,7 @@ fn apply_settings(node: &Node, settings: &Settings) {
     node.pubsub.set_push_limit(settings.client_output_buffer_limit.pubsub.hard);
     node.pubsub.set_slowlog_threshold(settings.slowlog_log_slower_than);
     node.executor.scripting.set_busy_after(settings.busy_reply_threshold);
+    node.executor.set_scan_own_slots(settings.scan_own_slots);
     let topology = node.cluster.topology();
     let members = topology.members().iter().map(|member| member.node);
     let peers: Vec<_> = members.filter(|member| *member != node.cluster.id()).collect();

@@ -2,16 +2,18 @@
 //! FLUSHDB.
 //!
 //! A node answers for its own vnodes and asks peers for the others, so a client sees all keys
-//! through any node. Deletes go through each vnode's coordinator.
+//! through any node. Deletes go through each vnode's coordinator. With `scan-own-slots`, reads
+//! leave out the vnodes that another node coordinates.
 //!
 //! All but FLUSHALL apply to one database.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use smallvec::SmallVec;
 
 use crate::base::id::{MemberIndex, VnodeId};
-use crate::command::args::scan::ScanArgs;
+use crate::command::args::scan::{ScanArgs, ScanCursor};
 use crate::command::spec::ReplyMerge;
 use crate::command::spec::handler::FanOutCommand;
 use crate::coordinator::quorum::QuorumOverride;
@@ -24,6 +26,7 @@ use crate::node::common::{DONE, Request, RequestOutcome, reply_error};
 use crate::node::request::run_detached;
 use crate::resp::reply::Reply;
 use crate::ring::database::Database;
+use crate::ring::layout::Layout;
 use crate::storage::store::vnode_write::VnodeWrite;
 use crate::value::mutation::Mutation;
 use crate::value::view::KeyReader;
@@ -63,8 +66,11 @@ impl Executor {
             FanOutCommand::Flush | FanOutCommand::FlushDb => MergeRule::Merge(ReplyMerge::Ok),
         };
         let mut parts: Vec<(MemberIndex, Vec<VnodeId>)> = Vec::new();
-        let (groups, serving_node) = (self.groups.all(), self.serving_nodes(request.writes()));
-        for vnode in self.cluster.used_vnodes().filter(|vnode| !self.groups.contains(*vnode)) {
+        let (mut groups, serving_node) = (self.groups.all(), self.serving_nodes(request.writes()));
+        let is_covered = self.covered_vnodes(request);
+        groups.retain(|group| is_covered(group.spec.home()));
+        let is_wanted = |vnode: &VnodeId| !self.groups.contains(*vnode) && is_covered(*vnode);
+        for vnode in self.cluster.used_vnodes().filter(is_wanted) {
             let Some(peer) = serving_node(vnode) else {
                 let text = "CLUSTERDOWN some vnodes have no reachable replica, nothing was done";
                 return self.cluster_down(out, text);
@@ -75,6 +81,9 @@ impl Executor {
             }
         }
         let me = self.cluster.routes.me();
+        if parts.is_empty() && groups.is_empty() {
+            parts.push((me, Vec::new()));
+        }
         if let ([], [group]) = (&parts[..], &groups[..]) {
             return self.execute_in_group(batch, group, request, out, reply_to);
         }
@@ -105,6 +114,23 @@ impl Executor {
             }
         }
         RequestOutcome::Pending
+    }
+
+    /// Applies the setting `scan-own-slots`.
+    pub(crate) fn set_scan_own_slots(&self, is_on: bool) {
+        self.scans_own_slots.store(is_on, Ordering::Relaxed);
+    }
+
+    /// Which vnodes a client's request covers. One without a coordinator is always covered, so that
+    /// its keys are not left out silently.
+    fn covered_vnodes(&self, request: &Request<'_>) -> impl Fn(VnodeId) -> bool {
+        let is_own_only = self.scans_own_slots.load(Ordering::Relaxed)
+            && !request.writes()
+            && self.cluster.layout() == Layout::Spread;
+        move |vnode| {
+            !is_own_only
+                || self.leader_or_coordinator(vnode).is_none_or(|node| node == self.cluster.id())
+        }
     }
 
     /// [`Self::serving_node`] for many vnodes. Those of the main ring often have the same one.
@@ -320,12 +346,21 @@ impl Executor {
         if !scan::is_valid_cursor(scan.cursor, vnodes) {
             return reply_error(out, "ERR invalid cursor");
         }
+        let is_covered = self.covered_vnodes(request);
+        if !is_covered(scan.cursor.vnode) {
+            let next = (scan.cursor.vnode.0..vnodes).map(VnodeId).find(|vnode| is_covered(*vnode));
+            let next = next.map_or(ScanCursor::START, |vnode| ScanCursor { vnode, position: 0 });
+            out.array(2);
+            out.bulk(next.pack().to_string().as_bytes());
+            out.array(0);
+            return DONE;
+        }
         if let Some(group) = self.groups.of_vnode(scan.cursor.vnode) {
             return self.execute_in_group(batch, &group, request, out, reply_to);
         }
         let me = self.cluster.routes.me();
         let rest = (scan.cursor.vnode.0..vnodes).map(VnodeId);
-        let rest = rest.take_while(|vnode| !self.groups.contains(*vnode));
+        let rest = rest.take_while(|vnode| !self.groups.contains(*vnode) && is_covered(*vnode));
         let (mut here, serving_node) =
             (Vec::with_capacity(vnodes.into()), self.serving_nodes(false));
         here.extend(rest.take_while(|&vnode| serving_node(vnode) == Some(me)));

@@ -26,6 +26,7 @@ mod write;
 #[deprecated(note = "renamed to `txn::function_library`")]
 pub use txn::function_library as library;
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
@@ -86,6 +87,8 @@ pub(crate) struct Executor {
     pub scripting: Scripting,
     /// Held by a transaction that may touch any key.
     exclusive_txn: Mutex<()>,
+    /// The setting `scan-own-slots`.
+    scans_own_slots: AtomicBool,
     /// Tracks which expiries have been announced.
     pub(in crate::node) expired_events: Arc<ExpiredEvents>,
     /// Tracks the batches whose writes may not be in the replication streams yet.
@@ -145,6 +148,7 @@ impl Executor {
             handover: HandoverQueue::default(),
             scripting: Scripting::new(engine, cluster, request_timeout_ms),
             exclusive_txn: Mutex::default(),
+            scans_own_slots: AtomicBool::new(false),
             expired_events: pubsub.expired_events.clone(),
             grace_periods: Arc::default(),
             groups: group::LinearGroups::default(),

@@ -28,6 +28,7 @@ use crate::storage::store::KeyCounts;
 use super::auth::REDIS_VERSION;
 use super::cluster;
 use super::kv_status;
+use super::slot_map::replication_offset;
 use crate::server::Server;
 use crate::server::client_registry::ClientInfo;
 use crate::server::stats::process;
@@ -36,7 +37,7 @@ use crate::server::stats::process;
 pub(in crate::server) fn run(server: &Server, what: Info, args: &[&[u8]], out: &mut Reply) {
     match what {
         Info::Time => time(out),
-        Info::Role => role(out),
+        Info::Role => role(server, out),
         // Modules are not supported.
         Info::Modules => out.array(0),
         Info::Info => out.verbatim(&report(server, &args[1..])),
@@ -52,10 +53,10 @@ fn time(out: &mut Reply) {
 
 /// Runs ROLE, consistent with `INFO replication`. Every node is a master, because every node
 /// accepts writes.
-fn role(out: &mut Reply) {
+fn role(server: &Server, out: &mut Reply) {
     out.array(3);
     out.bulk(b"master");
-    out.integer(0);
+    out.integer(replication_offset(&server.node.cluster.topology()));
     out.array(0);
 }
 
@@ -470,7 +471,7 @@ fn write_replication(server: &Server, text: &mut InfoWriter) {
     text.field("connected_slaves", 0);
     text.field("master_failover_state", "no-failover");
     text.field("master_replid", run_id(server));
-    text.field("master_repl_offset", 0);
+    text.field("master_repl_offset", replication_offset(&server.node.cluster.topology()));
     text.field("second_repl_offset", -1);
     text.field("connected_members", peers_up(server));
     for status in server.node.member_statuses() {

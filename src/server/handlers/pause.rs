@@ -29,7 +29,7 @@ impl Session {
             ExecKind::Session(SessionCommand::Transaction(Transaction::Exec)) => {
                 self.multi.commands().any(|one| self.may_write(server, one.spec, &one.args()))
             }
-            // It rejects a command that wraps another, so the recursion is cut off here.
+            // It cannot be nested, which bounds the recursion.
             ExecKind::Session(SessionCommand::Kv(Kv::Quorum)) => kv::wrapped_command(args)
                 .is_some_and(|(inner, args)| {
                     inner.name != spec.name && self.may_write(server, inner, args)

@@ -263,11 +263,17 @@ impl<'a> SlotMap<'a> {
             ("ip", RespValue::bulk(host.clone())),
             ("endpoint", RespValue::bulk(host)),
             ("role", RespValue::bulk(role)),
-            ("replication-offset", RespValue::Integer(0)),
+            ("replication-offset", RespValue::Integer(replication_offset(self.topology))),
             ("health", RespValue::bulk(health)),
         ];
         RespValue::Map(rows.map(|(name, value)| (RespValue::bulk(name), value)).into())
     }
+}
+
+/// The replication offset that every member reports. There is no single stream to measure, but
+/// clients take a replica at offset 0 for one that has no data yet, and do not read from it.
+pub(in crate::server) fn replication_offset(topology: &Topology) -> i64 {
+    i64::from(topology.members().len() > 1)
 }
 
 /// The first and the last slot.

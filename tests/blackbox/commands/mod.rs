@@ -2,6 +2,7 @@
 
 pub(crate) mod blocking;
 pub(crate) mod clients;
+pub(crate) mod cluster_clients;
 pub(crate) mod collections;
 pub(crate) mod cross_slot;
 pub(crate) mod databases;

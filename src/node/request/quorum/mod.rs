@@ -411,6 +411,11 @@ impl Executor {
             // States only grow, so if this equals the confirmed state, the command ran on that.
             return Some(self.key_states(batch.now, work));
         }
+        if let (Some(ReplyTo::Blocked { id, .. }), Some(RequestOrigin::Session(replies))) =
+            (&operation.reply_to, &origin)
+        {
+            replies.mark_served(BlockedAt::Local(*id));
+        }
         let (w, waiter) = (operation.machine.w(), Some(AckWaiter::Quorum(slab_key)));
         let (_, replicas) = self.replicate(batch, work.vnode, &[], waiter, w);
         if self.cluster.routes.is_moving() {
@@ -484,10 +489,10 @@ impl Executor {
         let Some(operation) = self.operation(slab_key) else {
             return self.abandon_precheck(batch, slab_key);
         };
-        let Some(mut operation) = self.lock_unless_running(&operation) else { return true };
-        // Its peers have answered.
+        let Some(mut operation) = self.lock_unless_running(&operation) else { return false };
+        // It is not its peers that are slow.
         if self.is_behind_script(&operation) {
-            return true;
+            return false;
         }
         let outstanding =
             operation.machine.pending_peers().filter_map(|peer| self.cluster.routes.index(peer));

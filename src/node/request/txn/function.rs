@@ -30,6 +30,7 @@ use crate::value::view::{KeyReader, ValueKind};
 
 use super::TxnExecutor;
 use super::function_library;
+use super::function_repeat::FunctionCommand;
 use super::script::{ScriptArgs, Scripting};
 use crate::node::request::Executor;
 
@@ -191,7 +192,19 @@ impl TxnExecutor<'_, '_> {
         });
         if let Err(why) = self.store_libraries(&before, &after) {
             out.bytes.truncate(mark);
-            out.error(why);
+            return out.error(why);
+        }
+        // At level `linear` only one of two equal commands can be the one that made the change.
+        if self.executor.scope.is_some() {
+            return;
+        }
+        let changes = &self.executor.scripting.library_changes;
+        let command = FunctionCommand { args: requested, origin: self.origin, now: self.now };
+        if out.bytes.get(mark) != Some(&b'-') {
+            changes.record(command, [&before, &after], &out.bytes[mark..]);
+        } else if let Some(reply) = changes.repeat(command, &before) {
+            out.bytes.truncate(mark);
+            out.bytes.extend_from_slice(&reply);
         }
     }
 

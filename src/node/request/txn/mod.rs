@@ -13,6 +13,7 @@ pub(super) mod all_keys;
 pub(crate) mod busy_script;
 pub(super) mod function;
 pub mod function_library;
+mod function_repeat;
 pub(super) mod publish;
 pub(crate) mod script;
 

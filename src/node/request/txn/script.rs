@@ -41,6 +41,7 @@ use crate::value::number::parse_strict_integer;
 
 use super::TxnExecutor;
 use super::busy_script::{BusyScript, BusyScripts};
+use super::function_repeat::RecentLibraryChanges;
 use crate::node::request::Executor;
 
 /// The Redis version reported to scripts.
@@ -73,6 +74,7 @@ pub struct Scripting {
     pub scripts: Arc<ScriptCache>,
     /// The function library cache for FCALL.
     pub(super) libraries: Arc<FunctionCache>,
+    pub(super) library_changes: RecentLibraryChanges,
     pub(super) busy_scripts: Arc<BusyScripts>,
 }
 
@@ -88,6 +90,7 @@ impl Scripting {
             request_timeout_ms,
             scripts: Arc::default(),
             libraries: Arc::default(),
+            library_changes: RecentLibraryChanges::default(),
             busy_scripts: Arc::default(),
         }
     }
