@@ -124,10 +124,8 @@ impl ClientInfo {
     /// The client's line in CLIENT LIST, without the line break. Buffers that Kvorum does not have
     /// are reported as 0. `current_args` is the running request, if known.
     pub fn line(&self, now: UnixMs, current_args: &[&[u8]]) -> String {
+        let (flags, age, idle) = (self.flags(), self.age_s(now), self.idle_s(now));
         let attributes = self.attributes.lock();
-        let since = |then: u64| now.0.saturating_sub(then) / 1_000;
-        let (age, idle) =
-            (since(self.connected_at.0), since(self.last_active_ms.load(Ordering::Relaxed)));
         let queued = self.queued.load(Ordering::Relaxed);
         let arguments: usize = current_args.iter().map(|arg| arg.len()).sum();
         let input = self.input.load(Ordering::Relaxed) + request_size(current_args) as u64;
@@ -137,7 +135,6 @@ impl ClientInfo {
         let ClientAttributes {
             name, command, database, protocol, library, library_version, ..
         } = &*attributes;
-        let flags = attributes.flags(self.is_subscriber(), self.is_blocked(), queued >= 0);
         let memory = self.memory();
         let redirect = attributes.tracking.as_ref().map_or(-1, |one| one.redirect_id() as i64);
         let [sub, psub, ssub] = self.subscriptions.each_ref().map(|n| n.load(Ordering::Relaxed));
@@ -147,6 +144,22 @@ impl ClientInfo {
              multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem={unread} tot-mem={memory} events=r cmd={command} \
              user=default redir={redirect} resp={protocol} lib-name={library} lib-ver={library_version}"
         )
+    }
+
+    /// The `flags` field of CLIENT LIST.
+    pub fn flags(&self) -> String {
+        let is_in_multi = self.queued.load(Ordering::Relaxed) >= 0;
+        self.attributes.lock().flags(self.is_subscriber(), self.is_blocked(), is_in_multi)
+    }
+
+    /// Whole seconds since it connected.
+    pub fn age_s(&self, now: UnixMs) -> u64 {
+        now.0.saturating_sub(self.connected_at.0) / 1_000
+    }
+
+    /// Whole seconds since its last request.
+    pub fn idle_s(&self, now: UnixMs) -> u64 {
+        now.0.saturating_sub(self.last_active_ms.load(Ordering::Relaxed)) / 1_000
     }
 
     /// Whether it waits for a key or for the end of a CLIENT PAUSE.

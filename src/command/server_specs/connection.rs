@@ -35,27 +35,31 @@ const ON_OFF: &[Arg] =
 
 const CLIENT_TYPES: &[Arg] = &[
     Arg::pure_token("normal", "NORMAL"),
-    Arg::pure_token("master", "MASTER"),
-    Arg::pure_token("replica", "REPLICA"),
-    Arg::pure_token("pubsub", "PUBSUB"),
-];
-
-const KILL_TYPES: &[Arg] = &[
-    Arg::pure_token("normal", "NORMAL"),
     Arg::pure_token("master", "MASTER").since("3.2.0"),
     Arg::pure_token("slave", "SLAVE"),
     Arg::pure_token("replica", "REPLICA").since("5.0.0"),
     Arg::pure_token("pubsub", "PUBSUB"),
 ];
 
-const KILL_FILTERS: &[Arg] = &[
-    Arg::integer("client-id").token("ID").since("2.8.12"),
-    Arg::oneof("client-type", KILL_TYPES).token("TYPE").since("2.8.12"),
-    Arg::string("username").token("USER"),
-    Arg::string("ip:port").token("ADDR"),
-    Arg::string("ip:port").token("LADDR").since("6.2.0"),
+/// The filters of CLIENT LIST and CLIENT KILL, without their `NOT-` forms.
+const CLIENT_FILTERS: &[Arg] = &[
+    Arg::integer("client-id").token("ID").since("2.8.12").multiple().optional(),
+    Arg::oneof("client-type", CLIENT_TYPES).token("TYPE").since("2.8.12").optional(),
+    Arg::string("username").token("USER").optional(),
+    Arg::string("ip:port").token("ADDR").optional(),
+    Arg::string("ip:port").token("LADDR").since("6.2.0").optional(),
     Arg::oneof("skipme", &[Arg::pure_token("yes", "YES"), Arg::pure_token("no", "NO")])
-        .token("SKIPME"),
+        .token("SKIPME")
+        .optional(),
+    Arg::integer("maxage").token("MAXAGE").since("7.4.0").optional(),
+    Arg::integer("idle").token("IDLE").optional(),
+    Arg::string("name").token("NAME").optional(),
+    Arg::string("flags").token("FLAGS").optional(),
+    Arg::string("lib-name").token("LIB-NAME").optional(),
+    Arg::string("lib-ver").token("LIB-VER").optional(),
+    Arg::integer("db").token("DB").optional(),
+    Arg::string("capa").token("CAPA").optional(),
+    Arg::string("ip").token("IP").optional(),
 ];
 
 const CLIENT: &[Spec] = &[
@@ -119,7 +123,7 @@ const CLIENT: &[Spec] = &[
     .since("2.4.0")
     .args(&[Arg::oneof(
         "filter",
-        &[Arg::string("ip:port"), Arg::oneof("new-format", KILL_FILTERS).multiple()],
+        &[Arg::string("ip:port"), Arg::block("new-format", CLIENT_FILTERS)],
     )]),
     connection_spec(
         "client|list",
@@ -130,10 +134,7 @@ const CLIENT: &[Spec] = &[
     )
     .docs(CommandGroup::Connection, "2.4.0", PER_CLIENT, "Describes the connections of this node")
     .tips(&["nondeterministic_output"])
-    .args(&[
-        Arg::oneof("client-type", CLIENT_TYPES).token("TYPE").since("5.0.0").optional(),
-        Arg::integer("client-id").token("ID").since("6.2.0").optional().multiple(),
-    ]),
+    .args(CLIENT_FILTERS),
     connection_spec(
         "client|no-evict",
         3,

@@ -1,5 +1,6 @@
 //! The CLIENT command: connection attributes, and listing, pausing, unblocking and killing clients.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::command::spec::Spec;
@@ -11,6 +12,7 @@ use crate::coordinator::blocked_queue::UnblockReason;
 use crate::resp::reply::Reply;
 use crate::value::number::parse_strict_integer;
 
+use super::client_filter::{ClientFilter, FilterUse};
 use super::{ErrorLine, parse_timeout, syntax_error, tracking};
 use crate::server::Server;
 use crate::server::client_pause::PauseMode;
@@ -161,15 +163,14 @@ fn reply(session: &mut Session, args: &[&[u8]], out: &mut Reply) -> Result<(), E
     Ok(())
 }
 
-/// Parses a client type into whether it selects subscribers. `None` for the replication types,
-/// which match no client here.
-fn parse_client_type(kind: &[u8]) -> Result<Option<bool>, ErrorLine> {
-    match kind.to_ascii_lowercase().as_slice() {
-        b"normal" => Ok(Some(false)),
-        b"pubsub" => Ok(Some(true)),
-        b"master" | b"slave" | b"replica" => Ok(None),
-        _ => Err([b"ERR Unknown client type '", kind, b"'"].concat()),
-    }
+/// The clients that pass a filter, oldest first.
+fn select(server: &Server, session: &Session, filter: &ClientFilter<'_>) -> Vec<Arc<ClientInfo>> {
+    let mut clients = server.clients.all();
+    clients.retain(|client| {
+        !(filter.skips_caller && client.id == session.client.id)
+            && filter.matches(client, session.batch.now())
+    });
+    clients
 }
 
 fn list(
@@ -178,24 +179,9 @@ fn list(
     args: &[&[u8]],
     out: &mut Reply,
 ) -> Result<(), ErrorLine> {
-    let mut clients = server.clients.all();
-    match &args[2..] {
-        [] => {}
-        [word, kind] if is_keyword(word, "type") => {
-            let is_subscriber = parse_client_type(kind)?;
-            clients.retain(|client| Some(client.is_subscriber()) == is_subscriber);
-        }
-        [word, ids @ ..] if is_keyword(word, "id") && !ids.is_empty() => {
-            let ids = ids
-                .iter()
-                .map(|id| parse_strict_integer(id).ok_or_else(|| b"ERR Invalid client ID".to_vec()))
-                .collect::<Result<Vec<i64>, ErrorLine>>()?;
-            let position = |id: u64| ids.iter().position(|&asked| asked as u64 == id);
-            clients.retain(|client| position(client.id).is_some());
-            clients.sort_by_key(|client| position(client.id));
-        }
-        _ => return Err(syntax_error()),
-    }
+    let filter = ClientFilter::parse(&args[2..], FilterUse::List, session.settings.databases)?;
+    let mut clients = select(server, session, &filter);
+    clients.sort_by_key(|client| filter.position_of(client));
     let mut text = String::new();
     for client in clients {
         let current_args = if client.id == session.client.id { args } else { &[] };
@@ -226,129 +212,35 @@ fn unblock(server: &Server, args: &[&[u8]], out: &mut Reply) -> Result<(), Error
     Ok(())
 }
 
-/// The filters of CLIENT KILL.
-#[derive(Default)]
-struct KillFilter<'a> {
-    id: Option<u64>,
-    address: Option<&'a [u8]>,
-    local: Option<&'a [u8]>,
-    /// The TYPE filter, as parsed by [`parse_client_type`].
-    kind: Option<Option<bool>>,
-    includes_self: bool,
-}
-
-impl<'a> KillFilter<'a> {
-    fn parse(filters: &[&'a [u8]]) -> Result<KillFilter<'a>, ErrorLine> {
-        let mut kill_filter = KillFilter::default();
-        for filter in filters.chunks(2) {
-            let [word, value] = *filter else { return Err(syntax_error()) };
-            match word.to_ascii_lowercase().as_slice() {
-                b"id" => match parse_strict_integer(value) {
-                    Some(id @ 1..) => kill_filter.id = Some(id as u64),
-                    _ => return Err(b"ERR client-id should be greater than 0".to_vec()),
-                },
-                b"type" => kill_filter.kind = Some(parse_client_type(value)?),
-                b"addr" => kill_filter.address = Some(value),
-                b"laddr" => kill_filter.local = Some(value),
-                b"user" if value == b"default" => {}
-                b"user" => return Err([b"ERR No such user '", value, b"'"].concat()),
-                b"skipme" if is_keyword(value, "yes") => kill_filter.includes_self = false,
-                b"skipme" if is_keyword(value, "no") => kill_filter.includes_self = true,
-                _ => return Err(syntax_error()),
-            }
-        }
-        Ok(kill_filter)
-    }
-
-    fn matches(&self, client: &ClientInfo) -> bool {
-        let is_at = |address: std::net::SocketAddr, asked: Option<&[u8]>| {
-            asked.is_none_or(|asked| address.to_string().as_bytes() == asked)
-        };
-        self.kind.is_none_or(|is_subscriber| Some(client.is_subscriber()) == is_subscriber)
-            && self.id.is_none_or(|id| client.id == id)
-            && is_at(client.address, self.address)
-            && is_at(client.local, self.local)
-    }
-}
-
 fn kill(
     server: &Server,
     session: &mut Session,
     args: &[&[u8]],
     out: &mut Reply,
 ) -> Result<(), ErrorLine> {
-    // The old form takes one address, which may be the caller's own.
-    let old = args.len() == 3;
-    let kill_filter = if old {
-        KillFilter { address: Some(args[2]), includes_self: true, ..KillFilter::default() }
-    } else {
-        KillFilter::parse(&args[2..])?
+    let is_old_form = args.len() == 3;
+    let filter = match is_old_form {
+        true => ClientFilter::of_address(args[2]),
+        false => ClientFilter::parse(&args[2..], FilterUse::Kill, session.settings.databases)?,
     };
-    let mut killed = 0;
-    for client in server.clients.all().iter().filter(|client| kill_filter.matches(client)) {
-        if client.id != session.client.id {
-            client.request_close(CloseRequest::Kill);
-        } else if kill_filter.includes_self {
-            session.closing = true;
-        } else {
-            continue;
+    let clients = select(server, session, &filter);
+    for client in &clients {
+        match client.id == session.client.id {
+            true => session.closing = true,
+            false => client.request_close(CloseRequest::Kill),
         }
-        killed += 1;
     }
-    match (old, killed) {
+    match (is_old_form, clients.len() as i64) {
         (true, 0) => return Err(b"ERR No such client".to_vec()),
         (true, _) => out.ok(),
-        (false, _) => out.integer(killed),
+        (false, killed) => out.integer(killed),
     }
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    use std::net::SocketAddr;
-
     use super::*;
-    use crate::base::time::UnixMs;
-    use crate::server::client_registry::ClientRegistry;
-
-    fn parse<'a>(filters: &[&'a str]) -> Result<KillFilter<'a>, String> {
-        let filters: Vec<&[u8]> = filters.iter().map(|word| word.as_bytes()).collect();
-        KillFilter::parse(&filters).map_err(|text| String::from_utf8(text).expect("UTF-8"))
-    }
-
-    #[test]
-    fn filters_are_joined_by_and() {
-        let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
-        let client = ClientRegistry::default().register(address(5000), address(6379), 3, UnixMs(0));
-        for (filters, expected) in [
-            (&["ID", "1"][..], true),
-            (&["id", "2"], false),
-            (&["addr", "127.0.0.1:5000", "laddr", "127.0.0.1:6379", "user", "default"], true),
-            (&["addr", "127.0.0.1:5000", "id", "2"], false),
-            (&["type", "normal", "skipme", "no"], true),
-            (&["type", "pubsub"], false),
-        ] {
-            assert_eq!(
-                parse(filters).map(|kill_filter| kill_filter.matches(&client)),
-                Ok(expected)
-            );
-        }
-    }
-
-    #[test]
-    fn invalid_filters_are_rejected() {
-        for (filters, expected) in [
-            (&["id", "0"][..], "ERR client-id should be greater than 0"),
-            (&["id", "x"], "ERR client-id should be greater than 0"),
-            (&["type", "foo"], "ERR Unknown client type 'foo'"),
-            (&["user", "bob"], "ERR No such user 'bob'"),
-            (&["skipme", "maybe"], "ERR syntax error"),
-            (&["a", "b"], "ERR syntax error"),
-            (&["id", "1", "addr"], "ERR syntax error"),
-        ] {
-            assert_eq!(parse(filters).err().as_deref(), Some(expected), "{filters:?}");
-        }
-    }
 
     #[test]
     fn names_do_not_break_the_list() {

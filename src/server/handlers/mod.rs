@@ -2,6 +2,7 @@
 
 pub(super) mod auth;
 pub(super) mod client;
+mod client_filter;
 pub(super) mod cluster;
 pub(super) mod config;
 pub(super) mod connection;

@@ -62,3 +62,23 @@ fn pause_of_writes_holds_up_exactly_the_requests_that_may_write() {
     }
     assert_eq!(admin.info("clients", "blocked_clients").expect("INFO"), "0");
 }
+
+#[test]
+fn list_and_kill_select_the_same_clients() {
+    let cluster = Cluster::start(1, 1, 1, 1);
+    let [mut admin, mut worker, mut spared] = [(); 3].map(|()| cluster.client(1));
+    for client in [&mut admin, &mut worker, &mut spared] {
+        run(client, "CLIENT SETINFO LIB-NAME jobs");
+    }
+    run(&mut spared, "SELECT 4");
+    let mut count = |filters: &str| {
+        let listed = run(&mut admin, &format!("CLIENT LIST {filters}"));
+        String::from_utf8_lossy(listed.last_string().expect("a text")).lines().count()
+    };
+    assert_eq!(count("LIB-NAME jobs NOT-DB 4"), 2);
+    assert_eq!(count("LIB-NAME jobs NOT-DB 4 SKIPME yes"), 1);
+    assert_eq!(run(&mut admin, "CLIENT KILL LIB-NAME jobs MAXAGE 100000"), Value::Integer(0));
+    assert_eq!(run(&mut admin, "CLIENT KILL LIB-NAME jobs NOT-DB 4"), Value::Integer(1));
+    assert!(worker.run("PING").is_err());
+    assert_eq!(run(&mut spared, "ECHO here"), Value::bulk("here"));
+}
