@@ -83,7 +83,7 @@ impl Server {
         node.pubsub.set_notify_classes(settings.notify_keyspace_events);
         let settings = RwLock::new(Arc::new(settings));
         let (clients, stop) = (ClientRegistry::default(), Arc::default());
-        Arc::new(Server {
+        let server = Arc::new(Server {
             node,
             settings,
             settings_generation: AtomicU64::new(0),
@@ -95,7 +95,13 @@ impl Server {
             slot_map_cache: SlotMapCache::default(),
             saved_writes: Arc::default(),
             stop,
-        })
+        });
+        let weak = Arc::downgrade(&server);
+        server.node.executor.scripting.set_info_source(move |sections| {
+            let report = |server: Arc<Server>| handlers::info::report_for_script(&server, sections);
+            weak.upgrade().map(report).unwrap_or_default()
+        });
+        server
     }
 
     /// Waits until a client sends SHUTDOWN.

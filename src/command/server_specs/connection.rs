@@ -371,6 +371,15 @@ pub const SPECS: &[Spec] = &[
     .since("7.2.0")
     .args(&[Arg::integer("numlocal"), Arg::integer("numreplicas"), Arg::integer("timeout")]),
     connection_spec(
+        "asking",
+        1,
+        SessionCommand::Cluster(Cluster::Asking),
+        &[Fast],
+        "Has no effect, because no node redirects with ASK",
+    )
+    .since("3.0.0")
+    .group(CommandGroup::Cluster),
+    connection_spec(
         "readonly",
         1,
         SessionCommand::Cluster(Cluster::ReadOnly),

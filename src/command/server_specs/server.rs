@@ -141,6 +141,10 @@ pub const SPECS: &[Spec] = &[
         .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
         .docs(CommandGroup::Server, "1.0.0", CONSTANT, "Reports this node's state by sections")
         .args(&[Arg::string("section").optional().multiple()]),
+    Spec::new("lolwut", -1, ExecKind::Session(SessionCommand::Info(Info::Lolwut)))
+        .flags(&[Flag::Readonly, Fast], &[])
+        .docs(CommandGroup::Server, "5.0.0", CONSTANT, "Reports the version; there is no picture")
+        .args(&[Arg::integer("version").token("VERSION").optional()]),
     Spec::new("role", 1, ExecKind::Session(SessionCommand::Info(Info::Role)))
         .flags(&[Noscript, Loading, Stale, Fast], &[AclCategory::Admin, AclCategory::Dangerous])
         .docs(

@@ -74,15 +74,15 @@ command_names! {
     Config { Get ResetStat Rewrite Set }
 }
 command_names! {
-    /// CLUSTER's subcommands, READONLY and READWRITE.
+    /// CLUSTER's subcommands, ASKING, READONLY and READWRITE.
     Cluster {
-        CountKeysInSlot GetKeysInSlot Info KeySlot Links MyId MyShardId Nodes ReadOnly ReadWrite
-        Replicas Shards Slots
+        Asking CountKeysInSlot GetKeysInSlot Info KeySlot Links MyId MyShardId Nodes ReadOnly
+        ReadWrite Replicas Shards Slots
     }
 }
 command_names! {
     /// Commands that report on the node.
-    Info { Info Modules Role Time }
+    Info { Info Lolwut Modules Role Time }
 }
 command_names! {
     /// Persistence commands and SHUTDOWN.
@@ -121,7 +121,7 @@ command_names! {
 }
 command_names! {
     /// Lua script commands.
-    Script { Eval EvalRo EvalSha EvalShaRo Exists Flush Kill Load }
+    Script { Eval EvalRo EvalSha EvalShaRo Exists Flush Kill Load Show }
 }
 command_names! {
     /// Function library commands.

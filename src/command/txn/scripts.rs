@@ -96,6 +96,16 @@ const SCRIPT: &[Spec] = &[
         "Caches a script for EVALSHA and returns its SHA-1",
     )
     .args(&[TEXT]),
+    script_spec(
+        "script|show",
+        3,
+        Script::Show,
+        &[Noscript],
+        "O(1)",
+        "Returns the text of a cached script",
+    )
+    .since("8.0.0")
+    .args(&[SHA]),
 ];
 
 /// The command specs.

@@ -61,6 +61,7 @@ pub(in crate::server) fn run(
         server.slot_map_cache.write_reply(state, key, out, render);
     };
     match command {
+        Cluster::Asking => out.ok(),
         Cluster::ReadOnly => set_readonly(session, true, out),
         Cluster::ReadWrite => set_readonly(session, false, out),
         // Each node appears alone in its shard, so both have the same id.

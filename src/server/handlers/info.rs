@@ -1,4 +1,4 @@
-//! INFO, ROLE and TIME: this node's state in sections, under Redis's field names where they exist.
+//! INFO, LOLWUT, ROLE and TIME: this node's state in sections, under Redis's field names where they exist.
 //!
 //! Redis fields that have no meaning here are left out, except those that clients wait for
 //! (`loading`, `role`, `maxmemory`) or dashboards read.
@@ -12,6 +12,7 @@ use crate::base::id::{NodeId, VnodeId};
 use crate::base::time::UnixMs;
 use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::Info;
+use crate::command::spec::parse::{is_keyword, parse_i64};
 use crate::command::table::lookup;
 use crate::coordinator::quorum::Quorum;
 use crate::metrics::commands::CommandStats;
@@ -38,10 +39,21 @@ pub(in crate::server) fn run(server: &Server, what: Info, args: &[&[u8]], out: &
     match what {
         Info::Time => time(out),
         Info::Role => role(server, out),
+        Info::Lolwut => lolwut(args, out),
         // Modules are not supported.
         Info::Modules => out.array(0),
-        Info::Info => out.verbatim(&report(server, &args[1..])),
+        Info::Info => out.verbatim(&report(server, |name| is_requested(name, &args[1..]))),
     }
+}
+
+fn lolwut(args: &[&[u8]], out: &mut Reply) {
+    if let [_, word, version, ..] = args
+        && is_keyword(word, "version")
+        && let Err(error) = parse_i64(version)
+    {
+        return out.error(error.line());
+    }
+    out.verbatim(&format!("Kvorum {}, as Redis ver. {REDIS_VERSION}\n", env!("CARGO_PKG_VERSION")));
 }
 
 fn time(out: &mut Reply) {
@@ -149,9 +161,17 @@ const NON_DEFAULT_SECTIONS: [&str; 2] = ["Commandstats", "Latencystats"];
 /// The reported latency percentiles and their names.
 const PERCENTILES: [(f64, &str); 3] = [(0.5, "p50"), (0.99, "p99"), (0.999, "p99.9")];
 
-fn report(server: &Server, requested: &[&[u8]]) -> String {
+/// Kvorum's own sections. They take locks of tasks that may be waiting for a script's keys.
+const NON_SCRIPT_SECTIONS: [&str; 3] = ["Quorum", "Linear", "Peers"];
+
+/// The text of INFO for a script, which holds its keys' locks meanwhile.
+pub(in crate::server) fn report_for_script(server: &Server, requested: &[&[u8]]) -> String {
+    report(server, |name| is_requested(name, requested) && !NON_SCRIPT_SECTIONS.contains(&name))
+}
+
+fn report(server: &Server, is_wanted: impl Fn(&str) -> bool) -> String {
     let mut text = InfoWriter::default();
-    for (name, fill) in SECTIONS.iter().filter(|(name, _)| is_requested(name, requested)) {
+    for (name, fill) in SECTIONS.iter().filter(|(name, _)| is_wanted(name)) {
         if !text.0.is_empty() {
             text.0.push_str("\r\n");
         }

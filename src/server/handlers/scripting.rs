@@ -215,6 +215,10 @@ pub(in crate::server) fn run(
                 out.integer(i64::from(known.is_some()));
             }
         }
+        Script::Show => match ScriptSha::parse(args[2]).and_then(|digest| scripts.get(&digest)) {
+            Some(script) => out.bulk(&script.text),
+            None => out.error("NOSCRIPT No matching script."),
+        },
         Script::Flush => {
             if !is_valid_flush(args) {
                 return out.error("ERR SCRIPT FLUSH only support SYNC|ASYNC option");

@@ -72,7 +72,8 @@ impl Session {
                 &[*digest][..]
             }
             [name, what, digests @ ..]
-                if is_keyword(name, "script") && is_keyword(what, "exists") =>
+                if is_keyword(name, "script")
+                    && (is_keyword(what, "exists") || is_keyword(what, "show")) =>
             {
                 digests
             }

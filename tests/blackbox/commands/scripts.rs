@@ -20,6 +20,9 @@ fn script_loaded_at_one_node_runs_at_all() {
     let unknown = "0".repeat(40);
     for node in 1..=3 {
         let mut client = cluster.client(node);
+        if node == 2 {
+            assert_eq!(client.call(&["SCRIPT", "SHOW", &sha]).unwrap(), Value::bulk(load[2]));
+        }
         let reply = client.call(&["SCRIPT", "EXISTS", &unknown, &sha]).expect("an answer");
         assert_eq!(reply, Value::Array(vec![Value::Integer(0), Value::Integer(1)]), "n{node}");
         let missing = client.call(&["EVALSHA", &unknown, "0"]).expect("an answer");

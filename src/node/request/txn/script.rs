@@ -8,9 +8,9 @@
 //! ```
 
 use std::cell::RefCell;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::channel;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
@@ -65,6 +65,9 @@ thread_local! {
     static ENGINE: RefCell<Option<ScriptEngine>> = const { RefCell::new(None) };
 }
 
+/// Produces the text of INFO for the requested sections.
+type InfoSource = Box<dyn Fn(&[&[u8]]) -> String + Send + Sync>;
+
 /// A node's scripts and functions: those that are cached, and those that are running for long.
 pub struct Scripting {
     pub(super) engine: Arc<Engine>,
@@ -76,6 +79,8 @@ pub struct Scripting {
     pub(super) libraries: Arc<FunctionCache>,
     pub(super) library_changes: RecentLibraryChanges,
     pub(super) busy_scripts: Arc<BusyScripts>,
+    /// Supplied by the server, which is a layer above.
+    info: Arc<OnceLock<InfoSource>>,
 }
 
 impl Scripting {
@@ -92,6 +97,7 @@ impl Scripting {
             libraries: Arc::default(),
             library_changes: RecentLibraryChanges::default(),
             busy_scripts: Arc::default(),
+            info: Arc::default(),
         }
     }
 
@@ -105,8 +111,14 @@ impl Scripting {
             scripts: self.scripts.clone(),
             libraries: self.libraries.clone(),
             busy_scripts: self.busy_scripts.clone(),
+            info: self.info.clone(),
             ..Scripting::new(engine, cluster, self.request_timeout_ms)
         }
+    }
+
+    /// Sets how scripts get the text of INFO. Only the first call counts.
+    pub fn set_info_source(&self, source: impl Fn(&[&[u8]]) -> String + Send + Sync + 'static) {
+        self.info.get_or_init(|| Box::new(source));
     }
 
     /// Runs `act` with this thread's Lua engine.
@@ -366,6 +378,12 @@ impl ScriptHost<'_, '_, '_> {
                     }
                 }
                 reply.ok();
+            }
+            ExecKind::Session(SessionCommand::Info(Info::Info)) => {
+                // INFO counts the keys of every vnode, those of this script too.
+                self.txn.txn.release_metadata();
+                let source = self.txn.executor.scripting.info.get();
+                reply.verbatim(&source.map(|source| source(&args[1..])).unwrap_or_default());
             }
             ExecKind::Session(SessionCommand::Info(Info::Time)) => {
                 let now = match self.txn.executor.scope {
