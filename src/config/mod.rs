@@ -18,10 +18,12 @@ pub(crate) mod output_limit;
 pub(crate) mod parse;
 pub(crate) mod redaction;
 pub(crate) mod resolve;
+pub(crate) mod rewrite;
 pub(crate) mod secret;
 pub mod settings;
 pub mod source;
 mod suggest;
+pub(crate) mod tuning;
 pub(crate) mod warnings;
 
 #[doc(hidden)]

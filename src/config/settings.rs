@@ -7,6 +7,7 @@
 //! Invariant of all [`Settings`] that [`super::resolve`] returns: this node is one of the members,
 //! member ids and addresses are distinct, and every value is valid for its descriptor.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -153,6 +154,10 @@ pub struct Settings {
     pub config: Option<PathBuf>,
     /// Warnings about input that has no effect, one log line each.
     pub without_effect: Vec<String>,
+    /// The [tuning parameters](super::tuning) that CONFIG SET has set, by name.
+    pub(crate) tuning: BTreeMap<&'static str, String>,
+    /// The names of the settings that CONFIG SET has set, which CONFIG REWRITE writes.
+    pub(crate) set_at_runtime: BTreeSet<&'static str>,
 }
 
 impl Settings {

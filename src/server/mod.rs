@@ -19,7 +19,7 @@ pub(crate) mod stats;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 use tracing::warn;
 
@@ -56,6 +56,8 @@ pub(crate) struct Server {
     settings: RwLock<Arc<Settings>>,
     /// Incremented by every `CONFIG SET`, so that sessions know when to reload the settings.
     pub(super) settings_generation: AtomicU64,
+    /// Held while CONFIG REWRITE changes the configuration file.
+    config_file_lock: Mutex<()>,
     pub(super) clients: ClientRegistry,
     slowlog: Slowlog,
     latency: LatencyMonitor,
@@ -87,6 +89,7 @@ impl Server {
             node,
             settings,
             settings_generation: AtomicU64::new(0),
+            config_file_lock: Mutex::default(),
             clients,
             slowlog: Slowlog::default(),
             latency: LatencyMonitor::default(),

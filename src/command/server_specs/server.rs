@@ -114,7 +114,7 @@ const CONFIG: &[Spec] = &[
         CommandGroup::Server,
         "2.8.0",
         CONSTANT,
-        "Always fails: Kvorum does not write its settings file",
+        "Writes what CONFIG SET has changed into this node's configuration file",
     ),
     server_spec("config|set", -4, SessionCommand::Config(Config::Set), ADMIN_FLAGS)
         .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])

@@ -3,7 +3,8 @@
 //! | parameter | value |
 //! |---|---|
 //! | a setting of this node | its value; [`crate::config::settings`] says whether it is mutable |
-//! | one that only Redis has | a constant, which can only be "set" to the same value |
+//! | a tuning parameter of Redis | what was last set, without any effect |
+//! | another that only Redis has | a constant, which can only be "set" to the same value |
 //!
 //! CONFIG SET is atomic: all pairs are validated before any is applied.
 
@@ -14,7 +15,9 @@ use crate::command::spec::error::CommandError;
 use crate::command::spec::handler::Config;
 use crate::command::spec::parse::is_keyword;
 use crate::config::descriptor::SettingDescriptor;
+use crate::config::rewrite::rewrite;
 use crate::config::settings::{SETTINGS, Settings};
+use crate::config::tuning::{TUNING, TuningParameter};
 use crate::resp::reply::Reply;
 use crate::value::number::parse_strict_integer;
 
@@ -33,11 +36,7 @@ pub(in crate::server) fn run(
     out: &mut Reply,
 ) {
     match what {
-        Config::Get => {
-            let notify_keyspace_events = server.node.pubsub.notify_classes();
-            let settings = Settings { notify_keyspace_events, ..(*server.settings()).clone() };
-            get(&settings, &args[2..], out);
-        }
+        Config::Get => get(&current_settings(server), &args[2..], out),
         Config::Set => match set(server, &args[2..]) {
             Ok(()) => {
                 session.settings = server.settings();
@@ -61,13 +60,34 @@ pub(in crate::server) fn run(
             server.saved_writes.store(-unsaved, Ordering::Relaxed);
             out.ok();
         }
-        Config::Rewrite if server.settings().config.is_none() => {
-            out.error("ERR The server is running without a config file");
-        }
-        Config::Rewrite => {
-            out.error("ERR Rewriting config file: Kvorum does not write its settings file")
-        }
+        Config::Rewrite => match rewrite_file(server) {
+            Ok(()) => out.ok(),
+            Err(text) => out.error(text),
+        },
     }
+}
+
+/// This node's settings, with the one that CONFIG SET on another node may have changed.
+fn current_settings(server: &Server) -> Settings {
+    let notify_keyspace_events = server.node.pubsub.notify_classes();
+    Settings { notify_keyspace_events, ..(*server.settings()).clone() }
+}
+
+/// Writes the settings that CONFIG SET has set into the configuration file.
+fn rewrite_file(server: &Server) -> Result<(), String> {
+    // The disk may be slow, and of two rewrites the later must read the later settings.
+    tokio::task::block_in_place(|| {
+        let _one = server.config_file_lock.lock();
+        let settings = current_settings(server);
+        let path =
+            settings.config.as_ref().ok_or("ERR The server is running without a config file")?;
+        let values: Vec<_> = SETTINGS
+            .iter()
+            .filter(|descriptor| settings.set_at_runtime.contains(descriptor.name))
+            .map(|descriptor| (descriptor, (descriptor.print)(&settings)))
+            .collect();
+        rewrite(path, &values).map_err(|why| format!("ERR Rewriting config file: {why}"))
+    })
 }
 
 /// What a CONFIG parameter refers to.
@@ -75,13 +95,15 @@ pub(in crate::server) fn run(
 enum ParameterKind {
     /// A setting of this node.
     Setting(&'static SettingDescriptor),
+    /// A tuning parameter of Redis.
+    Tuning(&'static TuningParameter),
     /// A constant that is immutable in Redis too.
     Immutable(&'static str),
     /// A constant that is mutable in Redis.
     Fixed(&'static str),
 }
 
-use ParameterKind::{Fixed, Immutable, Setting};
+use ParameterKind::{Fixed, Immutable, Setting, Tuning};
 
 /// Redis parameters that have a fixed value in Kvorum.
 const FIXED: &[(&str, ParameterKind)] = &[
@@ -93,21 +115,6 @@ const FIXED: &[(&str, ParameterKind)] = &[
     ("save", Fixed("")),
     ("dbfilename", Immutable(SNAPSHOT_DIR)),
     ("appenddirname", Immutable("log")),
-    // The thresholds that OBJECT ENCODING and PFADD use, also under their old names.
-    ("hash-max-listpack-entries", Fixed("128")),
-    ("hash-max-ziplist-entries", Fixed("128")),
-    ("hash-max-listpack-value", Fixed("64")),
-    ("hash-max-ziplist-value", Fixed("64")),
-    ("list-max-listpack-size", Fixed("-2")),
-    ("list-max-ziplist-size", Fixed("-2")),
-    ("set-max-intset-entries", Fixed("512")),
-    ("set-max-listpack-entries", Fixed("128")),
-    ("set-max-listpack-value", Fixed("64")),
-    ("zset-max-listpack-entries", Fixed("128")),
-    ("zset-max-ziplist-entries", Fixed("128")),
-    ("zset-max-listpack-value", Fixed("64")),
-    ("zset-max-ziplist-value", Fixed("64")),
-    ("hll-sparse-max-bytes", Fixed("3000")),
     ("latency-tracking", Fixed("yes")),
     ("latency-tracking-info-percentiles", Fixed("50 99 99.9")),
     ("protected-mode", Fixed("no")),
@@ -133,7 +140,10 @@ fn all() -> impl Iterator<Item = ConfigParameter> {
             .chain(renamed)
             .map(|name| ConfigParameter { name, kind: Setting(descriptor) })
     });
-    fixed.chain(own)
+    let tuning = TUNING.iter().flat_map(|parameter| {
+        parameter.names().map(move |name| ConfigParameter { name, kind: Tuning(parameter) })
+    });
+    fixed.chain(tuning).chain(own)
 }
 
 fn find(name: &[u8]) -> Option<ConfigParameter> {
@@ -144,6 +154,9 @@ impl ConfigParameter {
     fn value(self, settings: &Settings) -> String {
         match self.kind {
             Setting(descriptor) => (descriptor.print)(settings),
+            Tuning(TuningParameter { name, default, .. }) => {
+                settings.tuning.get(name).map_or(*default, String::as_str).to_owned()
+            }
             Immutable(value) | Fixed(value) => value.to_owned(),
         }
     }
@@ -158,7 +171,7 @@ impl ConfigParameter {
         match self.kind {
             Setting(descriptor) => !descriptor.is_mutable,
             Immutable(_) => true,
-            Fixed(_) => false,
+            Tuning(_) | Fixed(_) => false,
         }
     }
 
@@ -172,7 +185,15 @@ impl ConfigParameter {
             {
                 Err("argument couldn't be parsed into an integer".to_owned())
             }
-            Setting(descriptor) => (descriptor.read)(next, text).map_err(|why| why.redis_message),
+            Setting(descriptor) => {
+                next.set_at_runtime.insert(descriptor.name);
+                (descriptor.read)(next, text).map_err(|why| why.redis_message)
+            }
+            Tuning(parameter) => {
+                let value = parameter.normalize(text).map_err(|why| why.redis_message)?;
+                next.tuning.insert(parameter.name, value);
+                Ok(())
+            }
             Immutable(value) | Fixed(value) if value.eq_ignore_ascii_case(text) => Ok(()),
             Immutable(value) | Fixed(value) => Err(format!("argument must be '{value}' in Kvorum")),
         }

@@ -99,8 +99,6 @@ fn config_file_and_required_password_are_reported() {
     let cluster = &mut Cluster::with(options.password("sesame"));
     let mut client = cluster.client(1);
     assert_eq!(client.info("server", "config_file").expect("INFO"), file.display().to_string());
-    let reply = client.run("CONFIG REWRITE").expect("an answer").text();
-    assert!(reply.contains("Kvorum does not write its settings file"), "{reply}");
     let port = cluster.address(1).port().to_string();
     for command in ["status", "repair"] {
         let (exit, output) = tool_at(&[command, "--port", &port]);
@@ -108,4 +106,33 @@ fn config_file_and_required_password_are_reported() {
     }
     let (exit, output) = tool_at(&["health", "--ready", "--port", &port]);
     assert!(exit.success(), "{output}");
+}
+
+#[test]
+fn settings_written_by_config_rewrite_survive_a_restart() {
+    let dir = TempDir::with_prefix("kvorum-").expect("a directory");
+    let file = dir.path().join("k.toml");
+    fs::write(&file, "# ours\nmaxclients = 77 # few\n").expect("a file");
+    let options = Options::new(1, 1, 1, 1).args(&format!("--config {}", file.display()));
+    let mut cluster = Cluster::with(options);
+    let mut client = cluster.client(1);
+    let set = client.run("CONFIG SET maxclients 88 maxmemory 1gb slowlog-log-slower-than -1");
+    assert_eq!(set.expect("an answer"), Value::ok());
+    // Whatever can be set must be written in a form that the next start accepts.
+    let before = client.run("CONFIG GET *").expect("an answer");
+    let Value::Array(pairs) = &before else { panic!("no settings") };
+    for pair in pairs.chunks(2) {
+        let [name, value] = [0, 1].map(|at| pair[at].last_string().expect("a text"));
+        client.call(&[b"CONFIG", &b"SET"[..], name, value]).expect("an answer");
+    }
+    assert_eq!(client.run("CONFIG REWRITE").expect("an answer"), Value::ok());
+    let text = fs::read_to_string(&file).expect("a file");
+    assert!(text.starts_with("# ours\nmaxclients = \"88\" # few\n"), "{text}");
+    cluster.kill(1);
+    cluster.restart(1);
+    let mut client = cluster.client(1);
+    assert_eq!(client.run("CONFIG GET *").expect("an answer"), before);
+    fs::remove_file(&file).expect("it is removed");
+    let reply = client.run("CONFIG REWRITE").expect("an answer").text();
+    assert!(reply.starts_with("-ERR Rewriting config file: "), "{reply}");
 }

@@ -1,0 +1,129 @@
+//! CONFIG REWRITE: writes settings into the TOML file, and keeps its comments and all other lines.
+//!
+//! The file is replaced atomically, so a crash leaves either the old or the new one.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+use std::path::Path;
+
+use toml::de::DeTable;
+
+use super::descriptor::SettingDescriptor;
+use super::encoding::read_text;
+
+/// Sets these values in the file at `path`. On an error, which names the reason, the file is
+/// unchanged unless only the last sync has failed.
+pub(crate) fn rewrite(path: &Path, values: &[(&SettingDescriptor, String)]) -> Result<(), String> {
+    let before = read_text(path)?;
+    let after = values.iter().try_fold(before.clone(), |text, (descriptor, value)| {
+        with_value(text, descriptor, value)
+    })?;
+    if after == before {
+        return Ok(());
+    }
+    replace_file(path, &after).map_err(|why| why.to_string())
+}
+
+/// Replaces the value of a setting under each of its names, or adds a line for it.
+fn with_value(
+    mut text: String,
+    descriptor: &SettingDescriptor,
+    value: &str,
+) -> Result<String, String> {
+    // The parser's own report quotes the line, which may hold a secret.
+    let table = DeTable::parse(&text).map_err(|_| "it is no longer valid TOML".to_owned())?;
+    let entries = || table.get_ref().iter();
+    let mut spans: Vec<_> = entries()
+        .filter(|(key, _)| descriptor.names().any(|name| name == key.get_ref()))
+        .map(|(_, value)| value.span())
+        .collect();
+    spans.sort_by_key(|span| span.start);
+    // A line after a table's header would belong to that table.
+    let line_starts = entries().map(|(key, _)| line_start(&text, key.span().start));
+    let first_header = line_starts.filter(|&at| text[at..].trim_start().starts_with('[')).min();
+    drop(table);
+    let value = toml::Value::from(value).to_string();
+    if spans.is_empty() {
+        let at = first_header.unwrap_or(text.len());
+        let newline = if text.contains("\r\n") { "\r\n" } else { "\n" };
+        let lead = if at == line_start(&text, at) { "" } else { newline };
+        text.insert_str(at, &format!("{lead}{} = {value}{newline}", descriptor.name));
+    }
+    spans.into_iter().rev().for_each(|span| text.replace_range(span, &value));
+    Ok(text)
+}
+
+/// The offset of the line that contains `offset`, after any byte order mark.
+fn line_start(text: &str, offset: usize) -> usize {
+    let first = text.len() - text.trim_start_matches('\u{feff}').len();
+    text[..offset].rfind('\n').map_or(first, |end| end + 1)
+}
+
+/// Replaces the file that `path` leads to by one with the same permissions.
+fn replace_file(path: &Path, text: &str) -> io::Result<()> {
+    let path = fs::canonicalize(path)?;
+    // A rename would also replace a file that the operator has made read-only.
+    let old = OpenOptions::new().write(true).open(&path)?.metadata()?;
+    let draft = path.with_extension(format!("rewrite-{:016x}", fastrand::u64(..)));
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&draft)?;
+    // Only root may give a file away. Otherwise it now belongs to this process's user.
+    let _ = fchown(&file, Some(old.uid()), None);
+    let _ = fchown(&file, None, Some(old.gid()));
+    let written = file
+        .write_all(text.as_bytes())
+        .and_then(|()| file.set_permissions(old.permissions()))
+        .and_then(|()| file.sync_all())
+        .and_then(|()| fs::rename(&draft, &path));
+    if written.is_err() {
+        let _ = fs::remove_file(&draft);
+    }
+    written?;
+    path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{PermissionsExt, symlink};
+
+    use super::super::descriptor::find_setting;
+    use super::*;
+
+    fn setting(name: &str) -> &'static SettingDescriptor {
+        find_setting(name).expect("a setting")
+    }
+
+    #[test]
+    fn value_is_replaced_or_added_and_all_else_stays() {
+        for (before, after) in [
+            ("", "appendfsync = \"no\"\n"),
+            ("port = 1", "port = 1\nappendfsync = \"no\"\n"),
+            ("# a\nfsync = 'always' # b\nport = 1\n", "# a\nfsync = \"no\" # b\nport = 1\n"),
+            ("fsync = 'always'\nappendfsync = 'always'", "fsync = \"no\"\nappendfsync = \"no\""),
+            (
+                "port = 1\r\n[[member]]\r\nid = 1\r\n[[member]]\r\nid = 2\r\n",
+                "port = 1\r\nappendfsync = \"no\"\r\n[[member]]\r\nid = 1\r\n[[member]]\r\nid = 2\r\n",
+            ),
+            ("\u{feff}[[member]]\n", "\u{feff}appendfsync = \"no\"\n[[member]]\n"),
+        ] {
+            let rewritten = with_value(before.to_owned(), setting("appendfsync"), "no");
+            assert_eq!(rewritten.as_deref(), Ok(after));
+        }
+        assert!(with_value("port = ".to_owned(), setting("appendfsync"), "no").is_err());
+    }
+
+    #[test]
+    fn rewritten_file_reads_back_and_keeps_its_mode_and_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let (real, link) = (dir.path().join("real.toml"), dir.path().join("link.toml"));
+        fs::write(&real, "").unwrap();
+        fs::set_permissions(&real, fs::Permissions::from_mode(0o640)).unwrap();
+        symlink(&real, &link).unwrap();
+        let password = "a \"b\" 'c' \\ \n[d]";
+        rewrite(&link, &[(setting("requirepass"), password.to_owned())]).unwrap();
+        let read = super::super::file::read(&real).unwrap();
+        assert_eq!(read.iter().map(|one| &one.text[..]).collect::<Vec<_>>(), [password]);
+        assert_eq!(fs::metadata(&real).unwrap().mode() & 0o777, 0o640);
+        assert!(link.is_symlink() && fs::read_dir(dir.path()).unwrap().count() == 2);
+    }
+}
