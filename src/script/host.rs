@@ -1,5 +1,7 @@
 //! The interface from scripts to their host: running commands, checking for a kill, and logging.
 
+use std::time::Duration;
+
 use crate::resp::reply::Reply;
 
 /// Runs a script's commands. It lives for one run.
@@ -12,6 +14,11 @@ pub trait LuaHost {
     /// clients meanwhile, and signals here that the script must be killed.
     fn pulse(&mut self) -> Interrupt {
         Interrupt::Continue
+    }
+
+    /// The CPU time of the calling thread, for `os.clock`.
+    fn cpu_time(&mut self) -> Duration {
+        Duration::ZERO
     }
 
     /// Whether the user may run `args`; `None` if there is no such command.

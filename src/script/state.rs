@@ -21,7 +21,7 @@ use super::base::{compile, install, natives};
 use super::error::{PRELUDE, lua_error};
 use super::error_report::until_nul;
 use super::library::{FunctionRegistry, register_function};
-use super::run::RunContext;
+use super::run::{RunContext, with_host};
 use super::stack::set_string_tables;
 use super::{bits, json, math_random, msgpack, strings, structs};
 
@@ -121,11 +121,15 @@ impl SandboxBuilder {
             for name in ["resume", "wrap"] {
                 coroutine.raw_set(name, self.prelude_exports.raw_get::<Value>(name)?)?;
             }
+            let os = lua.create_table()?;
+            let clock = |_: &Lua, ()| Ok(with_host(|host| host.cpu_time()).as_secs_f64());
+            os.raw_set("clock", lua.create_function(clock)?)?;
             for (name, library) in [
                 ("string", string?),
                 ("math", math?),
                 ("table", table?),
                 ("coroutine", coroutine),
+                ("os", os),
                 ("bit", bits::table(lua)?),
                 ("struct", structs::table(lua, run)?),
                 ("cjson", json::table(lua, run)?),

@@ -42,6 +42,8 @@ pub struct ClientInfo {
     pub input_free: AtomicU64,
     /// Commands queued since MULTI; -1 outside a transaction.
     pub queued: AtomicI64,
+    /// The number of keys that it watches.
+    pub watched: AtomicU32,
     /// The numbers of its channel, pattern and shard channel subscriptions.
     pub subscriptions: [AtomicU32; 3],
     /// Whether its next request waits for the end of a CLIENT PAUSE.
@@ -127,6 +129,7 @@ impl ClientInfo {
         let (flags, age, idle) = (self.flags(), self.age_s(now), self.idle_s(now));
         let attributes = self.attributes.lock();
         let queued = self.queued.load(Ordering::Relaxed);
+        let watched = self.watched.load(Ordering::Relaxed);
         let arguments: usize = current_args.iter().map(|arg| arg.len()).sum();
         let input = self.input.load(Ordering::Relaxed) + request_size(current_args) as u64;
         let input_free = self.input_free.load(Ordering::Relaxed);
@@ -140,7 +143,7 @@ impl ClientInfo {
         let [sub, psub, ssub] = self.subscriptions.each_ref().map(|n| n.load(Ordering::Relaxed));
         format!(
             "id={id} addr={address} laddr={local} fd={fd} name={name} age={age} idle={idle} \
-             flags={flags} db={database} sub={sub} psub={psub} ssub={ssub} multi={queued} qbuf={input} qbuf-free={input_free} argv-mem={arguments} \
+             flags={flags} db={database} sub={sub} psub={psub} ssub={ssub} multi={queued} watch={watched} qbuf={input} qbuf-free={input_free} argv-mem={arguments} \
              multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem={unread} tot-mem={memory} events=r cmd={command} \
              user=default redir={redirect} resp={protocol} lib-name={library} lib-ver={library_version}"
         )
@@ -256,6 +259,7 @@ impl ClientRegistry {
             unread: AtomicU64::new(0),
             input_free: AtomicU64::new(0),
             queued: AtomicI64::new(-1),
+            watched: AtomicU32::new(0),
             subscriptions: Default::default(),
             is_paused: AtomicBool::new(false),
             attributes: Mutex::new(ClientAttributes {
@@ -356,7 +360,7 @@ mod tests {
         );
         let end = "cmd=client|list user=default redir=-1 resp=3 lib-name=redis-py lib-ver=5.0";
         assert!(line.ends_with(end), "{line}");
-        assert!(line.contains(" multi=-1 qbuf=26 qbuf-free=0 argv-mem=10 "), "{line}");
+        assert!(line.contains(" multi=-1 watch=0 qbuf=26 qbuf-free=0 argv-mem=10 "), "{line}");
         assert!(line.split(' ').all(|field| field.contains('=')), "{line}");
     }
 

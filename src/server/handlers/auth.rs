@@ -8,6 +8,7 @@ use tracing::warn;
 
 use crate::base::invisible_chars;
 use crate::command::spec::parse::is_keyword;
+use crate::node::request::txn::script::REDIS_VERSION;
 use crate::resp::reply::{Protocol, Reply};
 use crate::value::number::parse_strict_integer;
 
@@ -15,10 +16,6 @@ use super::client::{INVALID_NAME, is_valid_name};
 use super::cluster;
 use crate::server::Server;
 use crate::server::session::Session;
-
-/// The Redis version reported to clients, which use it to decide what they may send. INFO also
-/// reports Kvorum's own.
-pub(in crate::server) const REDIS_VERSION: &str = "7.2.0";
 
 const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 

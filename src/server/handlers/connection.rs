@@ -1,8 +1,6 @@
 //! Connection commands: PING, ECHO, SELECT, SWAPDB, WAIT, QUIT and RESET, and dispatch to HELLO and
 //! AUTH.
 
-use std::sync::atomic::Ordering;
-
 use crate::command::key::database::parse_db_index;
 use crate::command::spec::Spec;
 use crate::command::spec::error::CommandError;
@@ -101,8 +99,7 @@ fn reset(session: &mut Session, out: &mut Reply) {
     session.touches = true;
     session.select(Database::FIRST);
     session.reply_mode = ReplyMode::On;
-    session.multi.clear();
-    session.client.queued.store(-1, Ordering::Relaxed);
+    session.end_multi();
     (session.min_w, session.wrote_keyspace_ring, session.wrote_linear) = (None, false, false);
     let mut attributes = session.client.attributes.lock();
     attributes.name.clear();

@@ -21,12 +21,12 @@ use crate::node::common::clock;
 use crate::node::common::publish_batch::ChannelKind;
 use crate::node::engine::LoadingStats;
 use crate::node::engine::jobs::JobStats;
+use crate::node::request::txn::script::REDIS_VERSION;
 use crate::peer::state::LinkState;
 use crate::resp::reply::Reply;
 use crate::ring::database::Database;
 use crate::storage::store::KeyCounts;
 
-use super::auth::REDIS_VERSION;
 use super::cluster;
 use super::kv_status;
 use super::slot_map::replication_offset;
@@ -323,6 +323,8 @@ fn write_clients(server: &Server, text: &mut InfoWriter) {
     text.field("client_recent_max_input_buffer", most(input));
     text.field("client_recent_max_output_buffer", most(ClientInfo::unread));
     text.field("clients_in_timeout_table", server.clients.blocked());
+    let watching = clients.iter().filter(|client| client.watched.load(Ordering::Relaxed) > 0);
+    text.field("watching_clients", watching.count());
 }
 
 fn write_memory(server: &Server, text: &mut InfoWriter) {

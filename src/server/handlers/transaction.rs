@@ -100,9 +100,8 @@ impl Session {
         let Some(queue) = self.multi.queue.take() else {
             return out.error("ERR EXEC without MULTI");
         };
-        self.client.queued.store(-1, Ordering::Relaxed);
         let watched = self.multi.watched.snapshot();
-        self.multi.unwatch();
+        self.end_multi();
         if queue.is_aborted {
             return out.error("EXECABORT Transaction discarded because of previous errors.");
         }
@@ -176,6 +175,7 @@ impl Session {
             return out.ok();
         }
         let from = self.multi.watched.begin(keys.iter().copied());
+        self.client.watched.fetch_add(keys.len() as u32, Ordering::Relaxed);
         let count = keys.len().to_string();
         let mut request: SmallVec<[&[u8]; 8]> = SmallVec::new();
         request.extend([specs::WATCH.name.as_bytes(), count.as_bytes()]);
@@ -214,12 +214,11 @@ pub(in crate::server) fn run(
         }
         Transaction::Discard if !session.multi.is_open() => out.error("ERR DISCARD without MULTI"),
         Transaction::Discard => {
-            session.multi.clear();
-            session.client.queued.store(-1, Ordering::Relaxed);
+            session.end_multi();
             out.ok();
         }
         Transaction::Unwatch => {
-            session.multi.unwatch();
+            session.unwatch();
             out.ok();
         }
         Transaction::Exec => session.exec(server, args, out),

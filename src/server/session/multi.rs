@@ -96,23 +96,9 @@ impl MultiState {
         self.queue.is_some()
     }
 
-    /// Discards the queue and the watched keys.
-    pub(in crate::server) fn clear(&mut self) {
-        self.queue = None;
-        self.unwatch();
-    }
-
     /// The queued commands.
     pub(in crate::server) fn commands(&self) -> impl Iterator<Item = QueuedCommand<'_>> {
         self.queue.iter().flat_map(MultiQueue::commands)
-    }
-
-    /// Forgets the watched keys.
-    pub(in crate::server) fn unwatch(&mut self) {
-        if !self.watched.is_empty() {
-            // In-flight WATCH results go to the old set.
-            self.watched = Arc::default();
-        }
     }
 }
 
@@ -145,6 +131,22 @@ fn multi_rejection(spec: &Spec, is_together: bool) -> Option<String> {
 }
 
 impl Session {
+    /// Discards the queue and the watched keys.
+    pub(in crate::server) fn end_multi(&mut self) {
+        self.multi.queue = None;
+        self.client.queued.store(-1, Ordering::Relaxed);
+        self.unwatch();
+    }
+
+    /// Forgets the watched keys.
+    pub(in crate::server) fn unwatch(&mut self) {
+        if self.client.watched.load(Ordering::Relaxed) > 0 {
+            self.client.watched.store(0, Ordering::Relaxed);
+            // In-flight WATCH results go to the old set.
+            self.multi.watched = Arc::default();
+        }
+    }
+
     /// Queues a request inside MULTI. Returns `false` if it must run at once.
     pub(in crate::server) fn try_queue(
         &mut self,
@@ -169,8 +171,7 @@ impl Session {
                 }
             },
             Err(LookupError::Arity(spec)) if spec.name == "exec" => {
-                self.multi.clear();
-                self.client.queued.store(-1, Ordering::Relaxed);
+                self.end_multi();
                 out.error(
                     "EXECABORT Transaction discarded because of: wrong number of arguments for \
                      'exec' command",

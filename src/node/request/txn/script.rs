@@ -14,6 +14,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
+use rustix::time::{ClockId, clock_gettime};
 use smallvec::SmallVec;
 
 use crate::command::key::database::{KeyRewrite, parse_db_index};
@@ -44,8 +45,8 @@ use super::busy_script::{BusyScript, BusyScripts};
 use super::function_repeat::RecentLibraryChanges;
 use crate::node::request::Executor;
 
-/// The Redis version reported to scripts.
-const VERSION: &str = "7.2.0";
+/// The Redis version reported to scripts and clients, which use it to decide what they may send.
+pub const REDIS_VERSION: &str = "7.4.0";
 
 /// Memory limit of one thread's Lua state, in bytes.
 const MEMORY_MAX: usize = 256 << 20;
@@ -129,8 +130,10 @@ impl Scripting {
         let memory_max = self.engine.script_memory_limit(MEMORY_MAX);
         ENGINE.with_borrow_mut(|engine| {
             if engine.as_ref().is_none_or(|engine| engine.memory_max() != memory_max) {
-                *engine =
-                    Some(ScriptEngine::new(Options { memory_max, version: VERSION.to_owned() }));
+                *engine = Some(ScriptEngine::new(Options {
+                    memory_max,
+                    version: REDIS_VERSION.to_owned(),
+                }));
             }
             act(engine.as_mut().expect("made above"))
         })
@@ -461,6 +464,10 @@ impl LuaHost for ScriptHost<'_, '_, '_> {
             true => Interrupt::Kill,
             false => Interrupt::Continue,
         }
+    }
+
+    fn cpu_time(&mut self) -> Duration {
+        clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
     }
 
     fn may_call(&mut self, args: &[&[u8]]) -> Option<bool> {
