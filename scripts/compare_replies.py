@@ -18,11 +18,12 @@ import sys
 
 from jobs.leadership import await_stable
 from jobs.servers import Kvorum, Started, ask, await_reply, free_port
-from replies import bitmaps, geo, hashes, strings, valkey
+from replies import bitmaps, geo, hashes, streams, strings, valkey
 from replies.family import Family
 from replies.sequence import compare_sequence
 
 FAMILIES = {
+    "streams": streams.FAMILY,
     "geo": geo.FAMILY,
     "hashes": hashes.FAMILY,
     "strings": strings.FAMILY,

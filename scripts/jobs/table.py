@@ -60,6 +60,7 @@ JOBS = (
     Job("bee-queue", "node/bee_queue.mjs", needs=(MESSAGES,), endures=True),
     Job("bull", "node/bull.mjs", needs=(MESSAGES,), endures=True),
     Job("bullmq", "node/bullmq.mjs", needs=(STREAMS,), endures=True),
+    Job("node-consumer-group", "node/consumer_group.mjs", needs=(GROUPS,), endures=True),
     Job("socket.io", "node/socketio.mjs classic", needs=(MESSAGES,)),
     Job("socket.io-sharded", "node/socketio.mjs sharded", needs=("ssubscribe",)),
     Job("socket.io-streams", "node/socketio.mjs streams", needs=(MESSAGES, STREAMS)),

@@ -49,8 +49,11 @@ class ObservedServer:
         events = []
         while True:
             _, _, channel, key = (item.text for item in self.subscriber.read().items)
+            event = f"{channel.removeprefix('__keyevent')} {key}"
             if key != MARKER_KEY:
-                events.append(f"{channel.removeprefix('__keyevent')} {key}")
+                # Redis reports a miss for each time that it looks a key up.
+                if not (channel.endswith(":keymiss") and event in events):
+                    events.append(event)
             elif channel.endswith(":set"):
                 return reply, events
 

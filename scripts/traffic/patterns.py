@@ -27,6 +27,10 @@ FIELDS = [word for number in range(5) for word in (f"field{number}", VALUE)]
 PUSH = ["RPUSH", KEY, *[VALUE] * 100]
 BIT_OFFSETS = random.Random(1).sample(range(8 * 10**6), 5_000)
 JOB_KEYS = ["{q}:id", "{q}:job:__sequence__", "{q}:wait", "{q}:active"]
+ENTRY = ["event", "created", "data", VALUE]
+ENTRY_IDS = [str(ms) for ms in range(1, 201)]
+STREAM = "stream:__sequence__"
+READ_GROUP = ["XREADGROUP", "GROUP", "g", "c", "COUNT", "1", "STREAMS", STREAM, ">"]
 
 PATTERNS = (
     Load("SET … EX", [[["SET", KEY, VALUE, "EX", "600"]]]),
@@ -54,5 +58,23 @@ PATTERNS = (
         [[["SETBIT", KEY, str(offset), bit]] for bit in "01" for offset in BIT_OFFSETS],
         fill=[["SET", KEY, random.Random(1).randbytes(10**6)]],
         keys=1,
+    ),
+    Load("XADD", [[["XADD", KEY, "*", *ENTRY]]], after=[["DEL", KEY]], keys=100),
+    Load("XADD, MAXLEN ~ 1000", [[["XADD", KEY, "MAXLEN", "~", "1000", "*", *ENTRY]]], keys=100),
+    Load(
+        "XRANGE of 10",
+        [[["XRANGE", KEY, str(start), "+", "COUNT", "10"]] for start in range(1, 990, 7)],
+        fill=[["XADD", KEY, str(ms), *ENTRY] for ms in range(1, 1_001)],
+        keys=100,
+    ),
+    Load(
+        "XREADGROUP and XACK, 200 times",
+        [[command for ms in ENTRY_IDS for command in (READ_GROUP, ["XACK", STREAM, "g", ms])]],
+        before=[
+            ["XGROUP", "CREATE", STREAM, "g", "0", "MKSTREAM"],
+            *(["XADD", STREAM, ms, *ENTRY] for ms in ENTRY_IDS),
+        ],
+        after=[["DEL", STREAM]],
+        count_max=2_000,
     ),
 )

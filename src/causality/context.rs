@@ -48,6 +48,9 @@ pub struct CountedDot {
     pub n: u32,
 }
 
+/// For each actor, the write to a key up to which all are known.
+pub type VersionVector = SmallVec<[Dot; 2]>;
+
 /// The causal (happens-before) relation between two contexts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CausalRelation {
@@ -123,6 +126,11 @@ impl CausalContext {
     /// The version vector: for each actor, the write up to which all are known. Sorted by actor.
     pub fn vector(&self) -> &[CountedDot] {
         &self.vector
+    }
+
+    /// A copy of the version vector, without counts.
+    pub fn vector_dots(&self) -> VersionVector {
+        self.vector.iter().map(|mark| mark.dot).collect()
     }
 
     /// The single dots above the vector, sorted.

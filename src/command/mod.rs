@@ -23,6 +23,7 @@ pub(crate) mod list;
 pub(crate) mod server_specs;
 pub(crate) mod set;
 pub mod spec;
+pub(crate) mod stream;
 pub(crate) mod string;
 pub mod table;
 pub(crate) mod txn;

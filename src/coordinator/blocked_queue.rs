@@ -14,7 +14,8 @@
 //!
 //! Invariants:
 //! - Among the waiters for one kind of value at one key, only the first runs, so none overtakes
-//!   another.
+//!   another. Readers of a stream wait for different things, so after a change each runs once, in
+//!   order, whatever the key then holds.
 //! - No wakeup is lost. A waiter that is running when a key changes learns of it on return, and a
 //!   queued waiter is found by the writer.
 //! - Unblocking a running waiter takes effect only if the run finds nothing, so a popped element is
@@ -114,11 +115,25 @@ pub struct BlockedQueue<T> {
     next_id: WaiterId,
     waiters: HashMap<WaiterId, BlockedWaiter<T>>,
     queues: HashMap<Vec<u8>, BTreeSet<WaiterId>>,
+    /// The queued stream readers that have not run since a key changed.
+    due_readers: HashMap<Vec<u8>, BTreeSet<WaiterId>>,
+}
+
+/// Removes a waiter from the set of `key`, and returns whether others remain.
+fn leave(sets: &mut HashMap<Vec<u8>, BTreeSet<WaiterId>>, key: &[u8], id: WaiterId) -> bool {
+    let Some(set) = sets.get_mut(key) else { return false };
+    set.remove(&id);
+    let has_others = !set.is_empty();
+    if !has_others {
+        sets.remove(key);
+    }
+    has_others
 }
 
 impl<T> Default for BlockedQueue<T> {
     fn default() -> Self {
-        BlockedQueue { next_id: 1, waiters: HashMap::new(), queues: HashMap::new() }
+        let (waiters, queues, due_readers) = Default::default();
+        BlockedQueue { next_id: 1, waiters, queues, due_readers }
     }
 }
 
@@ -160,23 +175,54 @@ impl<T> BlockedQueue<T> {
         for key in &own {
             self.queues.entry(key.clone()).or_default().insert(id);
         }
+        // A reader may have read its keys before it got here.
+        let changed = kind == ValueKind::Stream;
         let state = match is_running {
-            true => WaiterState::Running { changed: false, unblock: None },
+            true => WaiterState::Running { changed, unblock: None },
             false => WaiterState::Queued,
         };
         self.waiters.insert(id, BlockedWaiter { kind, keys: own, state, payload });
+        if !is_running {
+            self.mark_due(id);
+        }
         id
+    }
+
+    /// Makes a queued waiter run at the next look at one of its keys, if it is a stream reader.
+    fn mark_due(&mut self, id: WaiterId) {
+        let reader = self.waiters.get(&id).filter(|waiter| waiter.kind == ValueKind::Stream);
+        for key in reader.iter().flat_map(|reader| &reader.keys) {
+            self.due_readers.entry(key.clone()).or_default().insert(id);
+        }
+    }
+
+    /// Whether a stream reader of `key` must run.
+    pub fn has_due_reader(&self, key: &[u8]) -> bool {
+        self.due_readers.contains_key(key)
+    }
+
+    /// Marks the first such reader as running.
+    pub fn start_next_reader(&mut self, key: &[u8]) -> Option<(WaiterId, &T)> {
+        let id = *self.due_readers.get(key)?.first()?;
+        let reader = self.waiters.get_mut(&id)?;
+        reader.keys.iter().for_each(|key| _ = leave(&mut self.due_readers, key, id));
+        reader.state = WaiterState::Running { changed: false, unblock: None };
+        Some((id, &reader.payload))
     }
 
     /// Records that `key` changed, and returns whether it has waiters.
     pub fn on_key_changed(&mut self, key: &[u8]) -> bool {
         let Some(queue) = self.queues.get(key) else { return false };
+        let mut readers = BTreeSet::new();
         for id in queue {
-            if let Some(BlockedWaiter { state: WaiterState::Running { changed, .. }, .. }) =
-                self.waiters.get_mut(id)
-            {
-                *changed = true;
+            match self.waiters.get_mut(id).map(|waiter| (waiter.kind, &mut waiter.state)) {
+                Some((_, WaiterState::Running { changed, .. })) => *changed = true,
+                Some((ValueKind::Stream, WaiterState::Queued)) => _ = readers.insert(*id),
+                _ => {}
             }
+        }
+        if !readers.is_empty() {
+            self.due_readers.insert(key.to_vec(), readers);
         }
         true
     }
@@ -184,7 +230,7 @@ impl<T> BlockedQueue<T> {
     /// `key` has a value of this kind: marks the first waiter for it as running. `None` if there is
     /// no such waiter, or if it is running already.
     pub fn start_next(&mut self, key: &[u8], kind: ValueKind) -> Option<(WaiterId, &T)> {
-        let queue = self.queues.get(key)?;
+        let queue = self.queues.get(key).filter(|_| kind != ValueKind::Stream)?;
         let id = *queue.iter().find(|&id| self.waiters[id].kind == kind)?;
         let waiter = self.waiters.get_mut(&id)?;
         if waiter.state != WaiterState::Queued {
@@ -204,11 +250,12 @@ impl<T> BlockedQueue<T> {
             },
             WaiterState::Running { changed, .. } => {
                 waiter.state = WaiterState::Queued;
-                if changed {
-                    RequeueOutcome::Recheck(waiter.keys.clone())
-                } else {
-                    RequeueOutcome::Queued
+                if !changed {
+                    return RequeueOutcome::Queued;
                 }
+                let keys = waiter.keys.clone();
+                self.mark_due(id);
+                RequeueOutcome::Recheck(keys)
             }
             WaiterState::Queued => RequeueOutcome::Queued,
         }
@@ -218,13 +265,8 @@ impl<T> BlockedQueue<T> {
     pub fn remove(&mut self, id: WaiterId) -> Option<RemovedWaiter<T>> {
         let BlockedWaiter { mut keys, payload: waiter, .. } = self.waiters.remove(&id)?;
         keys.retain(|key| {
-            let Some(queue) = self.queues.get_mut(key) else { return false };
-            queue.remove(&id);
-            let others = !queue.is_empty();
-            if !others {
-                self.queues.remove(key);
-            }
-            others
+            leave(&mut self.due_readers, key, id);
+            leave(&mut self.queues, key, id)
         });
         Some(RemovedWaiter { id, payload: waiter, keys })
     }

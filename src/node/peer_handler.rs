@@ -4,7 +4,6 @@
 use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bytes::BytesMut;
 use parking_lot::Mutex;
@@ -350,7 +349,7 @@ impl Node {
             "data directory is older than a peer's record of this node (wiped or restored?); \
              recovering from replicas"
         );
-        self.engine.actor.store(Actor::new(self.cluster.id(), boot).0, Ordering::Release);
+        self.engine.store.set_actor(Actor::new(self.cluster.id(), boot));
         if let Some(links) = self.replication.running() {
             links.set_boot(boot);
         }

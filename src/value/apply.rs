@@ -82,6 +82,8 @@ pub enum ApplyError {
     RecordTooLarge,
     /// Too many insertions at one list position: no element name is left between the neighbours.
     TooManyInsertions,
+    /// A member runs a release that cannot read streams.
+    StreamsUnsupported,
 }
 
 impl std::fmt::Display for ApplyError {
@@ -101,6 +103,9 @@ impl std::fmt::Display for ApplyError {
             ApplyError::TooManyInsertions => f.write_str(
                 "ERR too many elements were inserted at one position of the list, nothing was \
                  done",
+            ),
+            ApplyError::StreamsUnsupported => f.write_str(
+                "ERR streams need all nodes of the cluster to be upgraded, nothing was done",
             ),
             ApplyError::CollectionTooLarge => write!(
                 f,

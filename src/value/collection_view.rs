@@ -117,7 +117,7 @@ impl<'a> CollectionView<'a> {
         CollectionView::new(collection.kind(), ElementSource::Owned(Box::new(collection)), now)
     }
 
-    fn collection(&self) -> Result<&Collection, &[Element<'a>]> {
+    pub(super) fn collection(&self) -> Result<&Collection, &[Element<'a>]> {
         match &self.source {
             ElementSource::List(elements) => Err(elements),
             ElementSource::Borrowed(collection) => Ok(collection),
@@ -337,7 +337,7 @@ impl<'a> CollectionView<'a> {
     /// throughout. A small collection is returned in one page.
     pub fn scan(&self, cursor: u64, count: usize) -> (Vec<Element<'_>>, u64) {
         match self.collection() {
-            Ok(collection) if collection.is_large() && self.kind != ValueKind::List => {
+            Ok(collection) if collection.is_large() && !self.kind.is_ordered_by_name() => {
                 let (mut found, next) = collection.scan(cursor_to_hash(cursor), count.max(1));
                 found.retain(self.unexpired_filter());
                 (found, next.map_or(0, hash_to_cursor))

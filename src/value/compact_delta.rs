@@ -16,7 +16,7 @@
 //! head    0–1  0 removed · 1 uncompressed value · 2 one LZ4 block · 3 empty value
 //!         2    it expires
 //!         3    the name is encoded as a position
-//!         4–6  type: 1 list · 2 hash · 3 set · 4 sorted set
+//!         4–6  type: 1 list · 2 hash · 3 set · 4 sorted set · 5 stream
 //!         7    all replaced writes are by the dot's actor
 //! ```
 //!
@@ -90,7 +90,7 @@ impl<Marks: Deref<Target = [CountedDot]>, Name: Deref<Target = [u8]>>
 
     /// The position, if it is enough to reconstruct the whole name.
     fn implied_position(&self) -> Option<u64> {
-        if self.kind != ValueKind::List {
+        if !self.kind.is_ordered_by_name() {
             return None;
         }
         split_list_name(&self.name)

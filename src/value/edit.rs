@@ -26,6 +26,7 @@ use super::fragment::RemovedElements;
 use super::fragment_builder::{FragmentBuilder, FragmentDots};
 use super::mutation::{Amount, Edit, EditBatch, NewCollection, PrebuiltCollection};
 use super::register::Sibling;
+use super::stream::name::with_dot;
 use super::view::ValueKind;
 
 impl From<NameTooLong> for ApplyError {
@@ -304,7 +305,7 @@ impl EditRun<'_> {
     fn is_full_state_smaller(&self, removed: usize) -> bool {
         let len = self.entry.collection(self.kind).map_or(0, Collection::len);
         self.author.knows_own_writes()
-            && self.kind == ValueKind::List
+            && self.kind.is_ordered_by_name()
             && self.entry.size() <= WHOLE_COLLECTION_SIZE_MAX
             && removed >= BULK_REMOVAL_MIN
             && removed / 8 >= len.saturating_sub(removed)
@@ -318,6 +319,8 @@ impl EditRun<'_> {
     fn set(&mut self, name: &[u8], value: &[u8], expire_at: Option<UnixMs>) {
         let mut scratch = Vec::new();
         let (dot, value) = (self.dots.allocate(), pack(value, &mut scratch));
+        let in_stream = (self.kind == ValueKind::Stream).then(|| with_dot(name, dot));
+        let name = in_stream.as_deref().unwrap_or(name);
         self.replace(name, CellUpdate::Single { dot, value, expire_at });
         self.fragment.write(name, &CellUpdate::Single { dot, value, expire_at });
     }

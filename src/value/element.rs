@@ -99,6 +99,7 @@ pub(super) const fn tag(kind: ValueKind) -> u8 {
         ValueKind::Hash => 2,
         ValueKind::Set => 3,
         ValueKind::Zset => 4,
+        ValueKind::Stream => 5,
     }
 }
 
@@ -109,6 +110,7 @@ pub(super) const fn kind_of(tag: u8) -> Option<ValueKind> {
         2 => Some(ValueKind::Hash),
         3 => Some(ValueKind::Set),
         4 => Some(ValueKind::Zset),
+        5 => Some(ValueKind::Stream),
         _ => None,
     }
 }
@@ -133,9 +135,9 @@ pub(super) fn split_list_name(name: &[u8]) -> Option<(u64, Dot)> {
     name[8..POSITION_SIZE].iter().all(|&digit| digit == 0).then_some((step, dot))
 }
 
-/// The position of a list element name in steps, rounded down. Meaningless for other names.
+/// The position of a list or stream element's name in steps, rounded down. It rises with the name.
 pub(super) fn position_in_steps(name: &[u8]) -> u64 {
-    name.first_chunk().map_or(0, |step| u64::from_be_bytes(*step))
+    name.first_chunk().map_or_else(|| leading_digits(name), |step| u64::from_be_bytes(*step))
 }
 
 /// Chooses a name between two neighbours for the list element created by `dot`.

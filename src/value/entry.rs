@@ -49,9 +49,6 @@ use super::register::{
 use super::string_patch::PATCHED_SIZE_MIN;
 use super::view::{KeyView, ValueKind, ViewValue};
 
-const KINDS: [ValueKind; 5] =
-    [ValueKind::String, ValueKind::List, ValueKind::Hash, ValueKind::Set, ValueKind::Zset];
-
 /// Flag in the collection count: the entry also has a string.
 pub(super) const HAS_STRING: u8 = 128;
 
@@ -318,7 +315,7 @@ impl Entry {
     /// The types that concurrent writers gave the key, as of `now`; the visible one is last.
     pub fn kinds(&self, now: UnixMs) -> Vec<ValueKind> {
         let Some((visible, _)) = self.visible(now) else { return Vec::new() };
-        let others = KINDS.into_iter().filter(|kind| *kind != visible);
+        let others = ValueKind::ALL.into_iter().filter(|kind| *kind != visible);
         others.filter(|kind| self.has_kind(*kind)).chain([visible]).collect()
     }
 
@@ -711,7 +708,7 @@ impl Entry {
         out.put_varint(self.meta.len() as u64);
         for meta in &self.meta {
             encode_dot(out, meta.dot);
-            let kind = KINDS.iter().position(|kind| *kind == meta.kind).unwrap_or(0) as u8;
+            let kind = ValueKind::ALL.iter().position(|kind| *kind == meta.kind).unwrap_or(0) as u8;
             out.put_u8(kind | u8::from(meta.expire_at.is_some()) << 7);
             if let Some(at) = meta.expire_at {
                 out.put_varint(at.0);
@@ -874,7 +871,7 @@ fn prune_cell(cell: &Cell<'_>) -> CellUpdate<'static> {
 pub(super) fn decode_meta(cursor: &mut Cursor<'_>) -> Result<KeyMeta, WireError> {
     let dot = decode_dot(cursor)?;
     let tag = cursor.u8()?;
-    let kind = *KINDS.get(usize::from(tag & 0x7F)).ok_or(WireError::Malformed("type"))?;
+    let kind = *ValueKind::ALL.get(usize::from(tag & 0x7F)).ok_or(WireError::Malformed("type"))?;
     let expire_at = if tag & 0x80 == 0 { None } else { Some(UnixMs(cursor.varint()?)) };
     Ok(KeyMeta { dot, kind, expire_at })
 }

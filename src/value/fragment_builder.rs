@@ -92,9 +92,9 @@ impl FragmentBuilder {
         other_removed: RemovedElements,
     ) -> Fragment {
         let kind = self.written.kind();
-        // A list element's name contains its dot, so a removed name never returns.
+        // A list element's name contains its dot, and a stream's edits never set what they remove.
         let may_recreate =
-            !other_removed.is_empty() || kind != ValueKind::List && !self.removed.is_empty();
+            !other_removed.is_empty() || !kind.is_ordered_by_name() && !self.removed.is_empty();
         let look_up = |other_removed| {
             let mut names: Vec<_> = self.removed.iter().map(|(_, name)| name.clone()).collect();
             self.written.for_each_cell(|name, _| names.push(OwnedName::from_slice(name)));

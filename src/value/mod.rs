@@ -29,6 +29,7 @@ pub mod register;
 mod single_edit;
 pub mod state_part;
 mod stepwise_merge;
+pub mod stream;
 pub mod string_patch;
 pub mod view;
 

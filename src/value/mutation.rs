@@ -111,7 +111,7 @@ const ELEMENT_OVERHEAD: usize = 24;
 pub enum Edit<'a> {
     /// Sets a field or member to a value, an empty value, or a score (see [`Edit::score`]).
     Set {
-        /// Field or member.
+        /// Field or member. The name of a stream's element gets its dot appended if it needs one.
         name: Cow<'a, [u8]>,
         /// The new value.
         value: Cow<'a, [u8]>,
@@ -148,7 +148,7 @@ pub enum Edit<'a> {
         /// The new value.
         value: Cow<'a, [u8]>,
     },
-    /// Removes a range of a list or a sorted set.
+    /// Removes a range of a list, a stream or a sorted set.
     RemoveRange {
         /// Zero-based index of the first one.
         index: usize,
@@ -186,7 +186,7 @@ pub struct NewCollection<'a> {
     pub kind: ValueKind,
     /// When it expires.
     pub expire_at: Option<UnixMs>,
-    /// At least one; in order for a list. If a name occurs twice, the last one wins.
+    /// At least one; in order for a list or stream. Otherwise the last of equal names wins.
     pub elements: Vec<Element<'a>>,
 }
 
@@ -249,7 +249,7 @@ impl<'a> Mutation<'a> {
         Ok(Mutation::Put { value: value.into(), expire })
     }
 
-    /// Replaces the key's value with the elements of `view`.
+    /// Replaces the key's value with the elements of a collection other than a stream.
     pub fn copy(expire_at: Option<UnixMs>, fields: &CollectionView<'_>) -> Mutation<'a> {
         match fields.copy_without_dots() {
             Some(collection) => {
@@ -270,6 +270,15 @@ impl<'a> Mutation<'a> {
             Mutation::Create(new_collection) => new_collection.size(),
             Mutation::Copy(copied) => copied.collection.size(),
             _ => 0,
+        }
+    }
+
+    /// Whether it writes a stream.
+    pub fn writes_stream(&self) -> bool {
+        match self {
+            Mutation::Edit(edits) => edits.kind == ValueKind::Stream,
+            Mutation::Create(new_collection) => new_collection.kind == ValueKind::Stream,
+            _ => false,
         }
     }
 

@@ -1,5 +1,5 @@
-//! A range removal: one small record that removes any number of adjacent elements of a list or a
-//! sorted set.
+//! A range removal: one small record that removes any number of adjacent elements of a list, a
+//! stream or a sorted set.
 //!
 //! A fragment would name each removed write. This record names the first and last element of each
 //! range, and has a checksum of the removed dots. A replica selects the elements in those ranges
@@ -84,7 +84,7 @@ impl RangeRemoval {
         let mut cursor = Cursor::new(bytes);
         let seen = CausalContext::decode(&mut cursor)?;
         let (dot, n) = (decode_dot(&mut cursor)?, decode_n(&mut cursor)?);
-        let is_ordered = |kind: &ValueKind| matches!(kind, ValueKind::List | ValueKind::Zset);
+        let is_ordered = |kind: &ValueKind| kind.is_ordered_by_name() || *kind == ValueKind::Zset;
         let kind = kind_of(cursor.u8()?).filter(is_ordered).ok_or(MALFORMED)?;
         let (checksum, mut ranges) = (Digest(cursor.u128()?), SmallVec::new());
         while !cursor.is_empty() && ranges.len() < RANGES_MAX {
@@ -158,7 +158,7 @@ impl Entry {
         let Some(ranges) = removed_ranges(edits) else { return false };
         let Some((_, collection)) = self.only_visible_collection(now) else { return false };
         let (count, len) = (ranges.iter().map(Range::len).sum::<usize>(), collection.len());
-        let is_worthwhile = edits.kind == ValueKind::List
+        let is_worthwhile = edits.kind.is_ordered_by_name()
             || count >= (len / ZSET_SHARE_MIN).min(REMOVED_BY_NAME_MAX);
         let is_within = count < len && ranges.iter().all(|range| range.end <= len);
         if count < count_min || !is_worthwhile || !is_within || !self.has_large_collection() {

@@ -17,6 +17,7 @@ use super::compressed::pack;
 use super::entry::Entry;
 use super::fragment_builder::FragmentDots;
 use super::mutation::{Edit, EditBatch};
+use super::stream::name::with_dot;
 use super::view::ValueKind;
 
 impl Entry {
@@ -34,13 +35,17 @@ impl Entry {
         let (name, value) = match edit {
             Edit::Set { name, value, expire_at } => {
                 let (value, expire_at) = (pack(value, &mut scratch), *expire_at);
-                collection.update(name, |current| {
+                let name = match kind {
+                    ValueKind::Stream => with_dot(name, dot),
+                    _ => SmallVec::from_slice(name),
+                };
+                collection.update(&name, |current| {
                     current
                         .into_iter()
                         .for_each(|current| for_each_cell_dot(current, |dot| replaced.push(dot)));
                     CellUpdate::Single { dot, value, expire_at }
                 });
-                (SmallVec::from_slice(name), Some((value, expire_at)))
+                (name, Some((value, expire_at)))
             }
             // Removing the last visible element deletes the key, which takes the general path.
             Edit::Remove { name } if collection.len() > 1 && !collection.has_expired(now) => {

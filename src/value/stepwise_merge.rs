@@ -37,7 +37,7 @@ impl Entry {
         let known = std::mem::take(&mut target.context);
         merge_dots(&mut target.meta, &known, &source.meta, &source.context, |_, _| {});
         target.string.merge(&known, &source.string, &source.context);
-        for kind in [ValueKind::List, ValueKind::Hash, ValueKind::Set, ValueKind::Zset] {
+        for kind in ValueKind::ALL.into_iter().filter(|kind| *kind != ValueKind::String) {
             let mut from = (target.has_kind(kind) || source.has_kind(kind)).then_some(0);
             while let Some(start) = from {
                 from = merge_range(target.collection_mut(kind), &known, &source, start);

@@ -6,7 +6,9 @@ use std::cell::RefCell;
 use smallvec::SmallVec;
 
 use crate::base::hash::HashSeed;
+use crate::base::id::Actor;
 use crate::base::time::UnixMs;
+use crate::causality::context::VersionVector;
 
 use super::collection_view::CollectionView;
 use super::compressed::PackedBytes;
@@ -26,9 +28,26 @@ pub enum ValueKind {
     Set,
     /// A sorted set.
     Zset,
+    /// A stream.
+    Stream,
 }
 
 impl ValueKind {
+    /// All types, in the order of their encoding.
+    pub const ALL: [ValueKind; 6] = [
+        ValueKind::String,
+        ValueKind::List,
+        ValueKind::Hash,
+        ValueKind::Set,
+        ValueKind::Zset,
+        ValueKind::Stream,
+    ];
+
+    /// Whether elements are stored in the order of their names, not of a hash.
+    pub(super) const fn is_ordered_by_name(self) -> bool {
+        matches!(self, ValueKind::List | ValueKind::Stream)
+    }
+
     /// The name that `TYPE` returns.
     pub const fn name(self) -> &'static str {
         match self {
@@ -37,6 +56,7 @@ impl ValueKind {
             ValueKind::Hash => "hash",
             ValueKind::Set => "set",
             ValueKind::Zset => "zset",
+            ValueKind::Stream => "stream",
         }
     }
 }
@@ -104,6 +124,16 @@ pub trait KeyReader {
     /// key.
     fn history(&self, _key: &[u8]) -> Option<Entry> {
         None
+    }
+
+    /// The version vector of `key`.
+    fn version_vector(&self, key: &[u8]) -> VersionVector {
+        self.history(key).map(|entry| entry.context().vector_dots()).unwrap_or_default()
+    }
+
+    /// The author of the writes that the command requests.
+    fn actor(&self) -> Actor {
+        Actor(0)
     }
 
     /// Whether this node is the keys' only replica. No concurrent removal is then possible, so

@@ -15,6 +15,7 @@ const SUBLAYERS: &[(&str, &[&str])] = &[
             "string",
             "hash",
             "list",
+            "stream",
             "set",
             "zset",
             "geo",

@@ -4,11 +4,11 @@
 //!  BLPOP   a b 5          waits for lists at a, b
 //!  BLMOVE  a b LEFT … 0   waits for a list at a, without a timeout
 //!  BZMPOP  1.5 2 a b MIN  waits for sorted sets at a, b
+//!  XREAD   BLOCK 5 … a $  waits for entries of the stream at a, for 5 ms
 //! ```
 //!
-//! A blocking command's handler makes one non-blocking attempt. It replies null and changes nothing
-//! if and only if it cannot be served yet ([`is_null_reply`]). No other reply of such a command is
-//! null.
+//! A blocking command's handler makes one non-blocking attempt. It replies null if and only if it
+//! cannot be served yet ([`is_null_reply`]), and can then be repeated without harm.
 
 use std::time::Duration;
 
@@ -16,7 +16,8 @@ use crate::base::time::UnixMs;
 use crate::command::spec::Spec;
 use crate::command::spec::error::CommandError;
 use crate::command::spec::flags::Flag;
-use crate::value::number::parse_pair;
+use crate::command::spec::stream_layout::StreamReadLayout;
+use crate::value::number::{parse_pair, parse_strict_integer};
 use crate::value::view::ValueKind;
 
 /// Parses the timeout of a wait that starts at `now`. `None` means no timeout.
@@ -35,8 +36,29 @@ pub fn parse_timeout<'a>(text: &[u8], now: UnixMs) -> Result<Option<Duration>, C
     Ok((ms > 0.0).then(|| Duration::from_millis(ms as u64)))
 }
 
+/// The same for a whole number of milliseconds.
+///
+/// # Errors
+/// As [`parse_timeout`].
+pub fn parse_timeout_ms<'a>(
+    text: &[u8],
+    now: UnixMs,
+) -> Result<Option<Duration>, CommandError<'a>> {
+    const NOT_INTEGER: &str = "ERR timeout is not an integer or out of range";
+    let ms = parse_strict_integer(text).ok_or(CommandError::Custom(NOT_INTEGER))?;
+    let ms = u64::try_from(ms).map_err(|_| CommandError::NegativeTimeout)?;
+    if ms > (i64::MAX as u64).saturating_sub(now.0) {
+        return Err(CommandError::TimeoutOutOfRange);
+    }
+    Ok((ms > 0).then(|| Duration::from_millis(ms)))
+}
+
 /// The timeout of a blocking request that has already been validated.
 pub fn block_timeout(spec: &Spec, args: &[&[u8]]) -> Option<Duration> {
+    if spec.is_stream_read() {
+        let text = args[StreamReadLayout::of(args)?.timeout?];
+        return parse_timeout_ms(text, UnixMs(0)).ok().flatten();
+    }
     let is_first = matches!(spec.name, "blmpop" | "bzmpop");
     let text = if is_first { args.get(1) } else { args.last() };
     text.and_then(|text| parse_timeout(text, UnixMs(0)).ok().flatten())
@@ -45,7 +67,11 @@ pub fn block_timeout(spec: &Spec, args: &[&[u8]]) -> Option<Duration> {
 /// The key type that a blocking request waits for.
 pub fn awaited_kind(spec: &Spec) -> ValueKind {
     debug_assert!(spec.flags.has(Flag::Blocking), "{} is not a blocking command", spec.name);
-    if spec.name.starts_with("bz") { ValueKind::Zset } else { ValueKind::List }
+    match spec.name {
+        _ if spec.is_stream_read() => ValueKind::Stream,
+        name if name.starts_with("bz") => ValueKind::Zset,
+        _ => ValueKind::List,
+    }
 }
 
 /// The keys that a blocking request waits on. Destination keys are excluded.

@@ -71,10 +71,8 @@ pub enum TypeFilter {
 
 impl TypeFilter {
     fn from_name(name: &[u8]) -> TypeFilter {
-        let kinds =
-            [ValueKind::String, ValueKind::List, ValueKind::Hash, ValueKind::Set, ValueKind::Zset];
         let has_name = |kind: &ValueKind| kind.name().as_bytes().eq_ignore_ascii_case(name);
-        kinds.into_iter().find(has_name).map_or(TypeFilter::Nothing, TypeFilter::Only)
+        ValueKind::ALL.into_iter().find(has_name).map_or(TypeFilter::Nothing, TypeFilter::Only)
     }
 
     /// Whether a key of type `kind` passes the filter.

@@ -12,13 +12,14 @@
 //! hash    2   count │ field, value, expiry …      expiry: 0 for none, else Unix ms + 1
 //! set     3   count │ member …
 //! zset    4   count │ member, score f64 …
+//! stream  5   count │ name, value …               see `value::stream::export`
 //! ```
 //!
 //! Counts and lengths are varints, and every string in a collection is length-prefixed. A key's TTL
 //! and causal history are not part of the payload: RESTORE is a new write.
 //!
 //! Invariant: every payload that decodes could have been written by DUMP. No collection is empty,
-//! no name occurs twice, and no score is NaN.
+//! no field or member occurs twice, and no score is NaN.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -32,8 +33,11 @@ use crate::command::spec::error::{CommandError, reply_or_error};
 use crate::command::spec::event::{DEL, KeyEvent, KeyEvents};
 use crate::command::spec::parse::{is_keyword, parse_i64};
 use crate::command::string::hyperloglog::merged_string;
+use crate::value::collection_view::CollectionView;
 use crate::value::element::Element;
 use crate::value::mutation::{Expire, Mutation};
+use crate::value::stream::StreamView;
+use crate::value::stream::export::is_valid_export;
 use crate::value::view::{KeyView, ValueKind, WrongType};
 
 const RESTORE: KeyEvents = &[KeyEvent::generic("restore")];
@@ -93,6 +97,7 @@ const fn type_tag(kind: ValueKind) -> u8 {
         ValueKind::Hash => 2,
         ValueKind::Set => 3,
         ValueKind::Zset => 4,
+        ValueKind::Stream => 5,
     }
 }
 
@@ -123,7 +128,11 @@ fn encode_payload(
         out.put(&merged_string(call.views, key, call.now, view)?);
         return Ok(append_checksum(out));
     }
-    let fields = view.collection(view.kind)?;
+    let mut fields = view.collection(view.kind)?;
+    if view.kind == ValueKind::Stream {
+        let elements = StreamView::of(&fields).export(&call.views.version_vector(key));
+        fields = Cow::Owned(CollectionView::from_elements(view.kind, elements));
+    }
     let mut out = payload_header(view.kind);
     out.put_varint(fields.len() as u64);
     for element in fields.iter() {
@@ -135,7 +144,7 @@ fn encode_payload(
                 out.put_bytes(&element.value);
                 out.put_varint(element.expire_at.map_or(0, |at| at.0.saturating_add(1)));
             }
-            ValueKind::List => out.put_bytes(&element.value),
+            ValueKind::List | ValueKind::Stream => out.put_bytes(&element.value),
             ValueKind::Zset => out.put_u64(element.score.to_bits()),
             ValueKind::Set | ValueKind::String => {}
         }
@@ -160,6 +169,7 @@ fn decode_payload(payload: &[u8]) -> Result<DumpValue<'_>, RestoreError> {
         2 => ValueKind::Hash,
         3 => ValueKind::Set,
         4 => ValueKind::Zset,
+        5 => ValueKind::Stream,
         _ => return Err(RestoreError::Format),
     };
     let elements = read_elements(kind, body).map_err(|_| RestoreError::Format)?;
@@ -177,7 +187,7 @@ fn read_elements(kind: ValueKind, body: &[u8]) -> Result<Vec<Element<'_>>, WireE
     let mut names = HashSet::new();
     for _ in 0..count {
         let name = if kind == ValueKind::List { &[][..] } else { cursor.bytes()? };
-        if kind != ValueKind::List && !names.insert(name) {
+        if !matches!(kind, ValueKind::List | ValueKind::Stream) && !names.insert(name) {
             return Err(WireError::Malformed("name"));
         }
         elements.push(match kind {
@@ -189,7 +199,7 @@ fn read_elements(kind: ValueKind, body: &[u8]) -> Result<Vec<Element<'_>>, WireE
                 }
                 Element { expire_at, ..field }
             }
-            ValueKind::List => Element::item(cursor.bytes()?),
+            ValueKind::List | ValueKind::Stream => Element::field(name, cursor.bytes()?),
             ValueKind::Zset => {
                 let score = f64::from_bits(cursor.u64()?);
                 if score.is_nan() {
@@ -201,6 +211,9 @@ fn read_elements(kind: ValueKind, body: &[u8]) -> Result<Vec<Element<'_>>, WireE
         });
     }
     cursor.end()?;
+    if kind == ValueKind::Stream && !is_valid_export(&elements) {
+        return Err(WireError::Malformed("stream"));
+    }
     Ok(elements)
 }
 

@@ -13,6 +13,7 @@ mod tests;
 
 use crate::base::limits::WHOLE_COLLECTION_SIZE_MAX;
 use crate::value::mutation::{Expire, Mutation};
+use crate::value::stream::StreamView;
 use crate::value::view::{KeyView, ValueKind};
 
 use super::spec::CommandContext;
@@ -64,6 +65,10 @@ fn copy_mutation<'a>(
         let elements = view.collection(view.kind)?;
         if elements.stored_size() > WHOLE_COLLECTION_SIZE_MAX {
             return Err(CommandError::Custom(TOO_LARGE_TO_COPY));
+        }
+        if view.kind == ValueKind::Stream {
+            let elements = StreamView::of(&elements).export(&call.views.version_vector(key));
+            return Ok(Mutation::create(view.kind, view.expire_at, elements));
         }
         return Ok(Mutation::copy(view.expire_at, &elements));
     }

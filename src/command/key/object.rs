@@ -55,6 +55,9 @@ fn encoding<'a>(view: &KeyView<'_>) -> Result<&'static str, CommandError<'a>> {
             _ => "raw",
         });
     }
+    if view.kind == ValueKind::Stream {
+        return Ok("stream");
+    }
     let fields = view.collection(view.kind)?;
     let is_short = |element: Element<'_>| {
         element.name.len().max(element.value.len()) <= LISTPACK_VALUE_SIZE_MAX
@@ -69,7 +72,7 @@ fn encoding<'a>(view: &KeyView<'_>) -> Result<&'static str, CommandError<'a>> {
         ValueKind::List => "quicklist",
         _ if is_small() => "listpack",
         ValueKind::Zset => "skiplist",
-        ValueKind::Hash | ValueKind::Set | ValueKind::String => "hashtable",
+        _ => "hashtable",
     })
 }
 

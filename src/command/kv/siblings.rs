@@ -24,11 +24,13 @@ use crate::command::spec::CommandContext;
 use crate::command::spec::error::{CommandError, reply_or_error};
 use crate::command::spec::event::{DEL, NO_EVENTS};
 use crate::command::spec::parse::is_keyword;
+use crate::command::stream::entry_reply::reply_all_entries;
 use crate::command::string::{Options, OptionsDialect, set_events};
 use crate::resp::reply::Reply;
 use crate::value::collection_view::CollectionView;
 use crate::value::context_token::TokenSigner;
 use crate::value::mutation::{ContextWrite, Mutation};
+use crate::value::stream::StreamView;
 use crate::value::view::ValueKind;
 
 /// `KV.GET key`: the siblings, their types, the version vector and a context token. Siblings are
@@ -62,10 +64,11 @@ pub fn get(call: &mut CommandContext<'_, '_>) {
     call.reply.bulk(token.as_bytes());
 }
 
-/// Replies with a whole collection: a hash as a map, a set or list as an array, and a sorted set as
-/// an array of member-score pairs.
+/// Replies with a whole collection: a hash as a map, a set or list as an array, a sorted set as
+/// an array of member-score pairs, and a stream as XRANGE does.
 fn reply_collection(fields: &CollectionView<'_>, reply: &mut Reply) {
     match fields.kind() {
+        ValueKind::Stream => return reply_all_entries(StreamView::of(fields), reply),
         ValueKind::Hash => reply.map(fields.len()),
         _ => reply.array(fields.len()),
     }
@@ -81,7 +84,7 @@ fn reply_collection(fields: &CollectionView<'_>, reply: &mut Reply) {
                 reply.double(element.score);
             }
             ValueKind::Set => reply.bulk(&element.name),
-            ValueKind::List | ValueKind::String => reply.bulk(&element.value),
+            _ => reply.bulk(&element.value),
         }
     }
 }

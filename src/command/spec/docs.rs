@@ -25,6 +25,8 @@ pub enum CommandGroup {
     SortedSet,
     /// Geo indexes.
     Geo,
+    /// Streams.
+    Stream,
     /// Connection management.
     Connection,
     /// Node management.
@@ -54,6 +56,7 @@ impl CommandGroup {
             CommandGroup::Set => "set",
             CommandGroup::SortedSet => "sorted-set",
             CommandGroup::Geo => "geo",
+            CommandGroup::Stream => "stream",
             CommandGroup::Connection => "connection",
             CommandGroup::Server => "server",
             CommandGroup::Cluster => "cluster",

@@ -127,6 +127,8 @@ pub enum AclCategory {
     Hyperloglog,
     /// Geo indexes.
     Geo,
+    /// Streams.
+    Stream,
     /// Publish and subscribe.
     Pubsub,
     /// Administrative commands.
@@ -149,7 +151,7 @@ pub enum AclCategory {
 
 impl AclCategory {
     /// Every category with its name, in Redis's order.
-    pub const ALL: [(AclCategory, &'static str); 20] = [
+    pub const ALL: [(AclCategory, &'static str); 21] = [
         (AclCategory::Keyspace, "keyspace"),
         (AclCategory::Read, "read"),
         (AclCategory::Write, "write"),
@@ -161,6 +163,7 @@ impl AclCategory {
         (AclCategory::Bitmap, "bitmap"),
         (AclCategory::Hyperloglog, "hyperloglog"),
         (AclCategory::Geo, "geo"),
+        (AclCategory::Stream, "stream"),
         (AclCategory::Pubsub, "pubsub"),
         (AclCategory::Admin, "admin"),
         (AclCategory::Fast, "fast"),

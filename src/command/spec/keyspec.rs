@@ -8,6 +8,7 @@
 use crate::value::number::parse_strict_integer;
 
 use super::flags::{Access, AccessFlags};
+use super::stream_layout::StreamReadLayout;
 
 /// One rule for where keys are and how they are accessed, as `COMMAND INFO` reports it.
 #[derive(Clone, Copy, Debug)]
@@ -47,6 +48,8 @@ pub enum KeyExtent {
     AfterKeyword(&'static str),
     /// Keys that are derived from stored values and are not among the arguments.
     Derived,
+    /// The first half of the arguments after STREAMS.
+    Streams,
 }
 
 impl KeySpec {
@@ -95,6 +98,11 @@ impl KeySpec {
         KeySpec::new(0, KeyExtent::Derived, accesses)
     }
 
+    /// The keys of XREAD or XREADGROUP, whose STREAMS is at position `first` or later.
+    pub const fn streams(first: i32, accesses: &[Access]) -> KeySpec {
+        KeySpec::new(first, KeyExtent::Streams, accesses)
+    }
+
     /// Whether the key follows a keyword.
     pub fn is_after_keyword(&self) -> bool {
         matches!(self.extent, KeyExtent::AfterKeyword(_) | KeyExtent::AfterOption { .. })
@@ -136,7 +144,7 @@ impl KeySpec {
             KeyExtent::Counted | KeyExtent::CountedPairs => {
                 KeyRange { numkeys_index: self.first, ..KeyRange::NONE }
             }
-            KeyExtent::AfterOption { .. } => KeyRange::NONE,
+            KeyExtent::AfterOption { .. } | KeyExtent::Streams => KeyRange::NONE,
             KeyExtent::AfterKeyword(_) | KeyExtent::Derived => KeyRange::NONE,
         }
     }
@@ -162,6 +170,10 @@ impl KeySpec {
             }
             KeyExtent::AfterKeyword(_) => Ok(KeyPositions::NONE.with_keyword_key(self, args)),
             KeyExtent::Derived => Ok(KeyPositions::NONE),
+            KeyExtent::Streams => {
+                let keys = StreamReadLayout::of(args).ok_or(NoKeysError::InvalidNumKeys)?.keys;
+                Ok(KeyPositions { extra: (keys.start, keys.end), ..KeyPositions::NONE })
+            }
         }
     }
 
@@ -218,7 +230,7 @@ impl KeyRange {
             [head, .., tail] => match tail.extent {
                 KeyExtent::Counted => KeyRange { numkeys_index: tail.first, ..head.range() },
                 KeyExtent::CountedPairs => panic!("pairs must be a command's only keys"),
-                KeyExtent::AfterOption { .. } => head.range(),
+                KeyExtent::AfterOption { .. } | KeyExtent::Streams => head.range(),
                 KeyExtent::AfterKeyword(_) | KeyExtent::Derived => head.range(),
                 KeyExtent::Range { .. } => KeyRange {
                     first: head.range().first,

@@ -9,6 +9,7 @@ pub(crate) mod flags;
 pub mod handler;
 pub(crate) mod keyspec;
 pub(crate) mod parse;
+pub(crate) mod stream_layout;
 
 use smallvec::SmallVec;
 
@@ -23,6 +24,7 @@ use fast_path::{ElementOpParser, FastPath, IncrementParser};
 use flags::{AclCategories, AclCategory, CommandFlags, Flag};
 use handler::{AdminCommand, AtomicCommand, FanOutCommand, SessionCommand};
 use keyspec::{KeyExtent, KeyPositions, KeyRange, KeySpec, NoKeysError};
+use stream_layout::StreamReadLayout;
 
 /// The context of one invocation of a keyed command. The handler reads key views, writes exactly
 /// one reply and lists its mutations. It modifies no data itself.
@@ -317,12 +319,27 @@ impl Spec {
             // Shard channels have key specs, but are not keys.
             return Err(NoKeysError::TakesNoKeys);
         }
+        if self.is_stream_read() {
+            return self.key_specs[0].positions(args);
+        }
         let positions = self.keys.positions(args)?;
         Ok(match self.key_specs {
             [_, .., last] if last.is_after_keyword() => positions.with_keyword_key(last, args),
             [only] if matches!(only.extent, KeyExtent::CountedPairs) => only.positions(args)?,
             _ => positions,
         })
+    }
+
+    /// Whether this is XREAD or XREADGROUP.
+    pub(crate) const fn is_stream_read(&self) -> bool {
+        matches!(self.key_specs, [KeySpec { extent: KeyExtent::Streams, .. }])
+    }
+
+    /// Whether this request waits if it finds nothing.
+    #[inline]
+    pub(crate) fn can_block(&self, args: &[&[u8]]) -> bool {
+        let has_timeout = || StreamReadLayout::of(args).is_some_and(|at| at.timeout.is_some());
+        self.flags.has(Flag::Blocking) && (!self.is_stream_read() || has_timeout())
     }
 
     /// Whether a request may name a database other than the selected one.

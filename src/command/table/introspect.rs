@@ -96,6 +96,7 @@ fn reply_key_spec(spec: &KeySpec, reply: &mut Reply) {
     reply.bulk(b"begin_search");
     match spec.extent {
         KeyExtent::AfterKeyword(_) | KeyExtent::Derived => reply_search_rule("unknown", &[], reply),
+        KeyExtent::Streams => reply_keyword_rule("STREAMS", spec.first, reply),
         KeyExtent::Range { .. } | KeyExtent::Counted | KeyExtent::CountedPairs => {
             reply_search_rule("index", &[("index", spec.first)], reply);
         }
@@ -109,6 +110,9 @@ fn reply_key_spec(spec: &KeySpec, reply: &mut Reply) {
                 &[("lastkey", last), ("keystep", step), ("limit", 0)],
                 reply,
             );
+        }
+        KeyExtent::Streams => {
+            reply_search_rule("range", &[("lastkey", -1), ("keystep", 1), ("limit", 2)], reply);
         }
         KeyExtent::Counted | KeyExtent::CountedPairs => {
             let step = if spec.extent == KeyExtent::Counted { 1 } else { 2 };
@@ -303,7 +307,7 @@ fn reply_keys(args: &[&[u8]], reply: &mut Reply, each: impl Fn(&[u8], AccessFlag
     let Ok(spec) = table::lookup_spec(args) else {
         return reply.error("ERR Invalid command specified");
     };
-    if spec.keys.is_empty() {
+    if spec.key_specs.is_empty() {
         return reply.error("ERR The command has no key arguments");
     }
     if !spec.accepts_arg_count(args.len()) {

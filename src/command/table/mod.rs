@@ -16,12 +16,13 @@ use error::LookupError;
 /// Longest command name that fits in the folded word. Subcommands are not folded.
 const NAME_SIZE_MAX: usize = 16;
 
-const FAMILIES: [&[Spec]; 19] = [
+const FAMILIES: &[&[Spec]] = &[
     super::string::specs::SPECS,
     super::string::bitmap_specs::SPECS,
     super::string::hyperloglog_specs::SPECS,
     super::hash::specs::SPECS,
     super::list::specs::SPECS,
+    super::stream::specs::SPECS,
     super::set::specs::SPECS,
     super::zset::specs::SPECS,
     super::geo::specs::SPECS,

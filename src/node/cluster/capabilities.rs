@@ -23,7 +23,7 @@ pub(in crate::node) enum Capability {
     Handover = 7,
     /// Groups of level `linear`.
     Linear = 8,
-    /// Dependent records, requests for their entries, and states in parts.
+    /// Dependent records, requests for their entries, states in parts, and streams.
     PartialValues = 9,
 }
 

@@ -13,6 +13,7 @@ use crate::coordinator::blocked_queue::{
 };
 use crate::peer::message::FwdStatus;
 use crate::ring::topology::groups::GroupId;
+use crate::value::view::ValueKind;
 
 use super::OwnedRequest;
 use super::batch::{Batch, ReplyTo};
@@ -107,14 +108,17 @@ impl BlockedClients {
         (id, ending)
     }
 
-    /// Starts an attempt for the next request blocked on `key`.
+    /// Starts an attempt for the next request blocked on `key`, which has a value of this kind.
     pub(in crate::node) fn begin(
         &self,
         key: &[u8],
-        kind: crate::value::view::ValueKind,
+        kind: Option<ValueKind>,
     ) -> Option<(WaiterId, Arc<OwnedRequest>)> {
         let mut table = self.table.lock();
-        let (id, blocked) = table.waits.start_next(key, kind)?;
+        let (id, blocked) = match table.waits.has_due_reader(key) {
+            true => table.waits.start_next_reader(key)?,
+            false => table.waits.start_next(key, kind?)?,
+        };
         Some((id, blocked.request.clone()))
     }
 
@@ -193,6 +197,10 @@ impl BlockedClients {
     pub(in crate::node) fn release_served(&self, batch: &mut Batch) -> bool {
         let Some(written) = batch.pending_writes.last_mut() else { return false };
         let ReplyTo::Blocked { id, .. } = written.reply_to else { return false };
+        // XREADGROUP may have created its consumer, and found nothing.
+        if is_null_reply(&written.reply) {
+            return false;
+        }
         let mut table = self.table.lock();
         let Some(left) = table.waits.remove(id) else { return false };
         self.on_removed(&mut table, &left);

@@ -2,7 +2,6 @@
 
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::time::{MonotonicMs, UnixMs};
-use crate::command::spec::flags::Flag;
 use crate::coordinator::blocked_queue::UnblockReason;
 use crate::coordinator::quorum::Quorum;
 use crate::node::common::held_output::LeaderForward;
@@ -75,7 +74,7 @@ impl RemoteBlock {
     pub(in crate::node) fn of(request: &Request<'_>) -> Option<Box<RemoteBlock>> {
         let owned = || OwnedRequest::of(request);
         let remote = || Box::new(RemoteBlock { request: owned(), ending: None, unserved: None });
-        request.spec.flags.has(Flag::Blocking).then(remote)
+        request.can_block().then(remote)
     }
 
     /// Whether it is at the peer, as far as this node knows.

@@ -5,6 +5,8 @@
 
 use std::cell::{Cell, RefCell};
 
+use crate::base::id::Actor;
+use crate::causality::context::VersionVector;
 use crate::metrics::counters::Metrics;
 use crate::value::context_token::TokenSigner;
 use crate::value::entry::Entry;
@@ -86,6 +88,14 @@ impl<V: KeyReader> KeyReader for CountingViews<'_, V> {
         let found = self.views.view(key);
         self.record(found.is_some());
         found
+    }
+
+    fn version_vector(&self, key: &[u8]) -> VersionVector {
+        self.views.version_vector(key)
+    }
+
+    fn actor(&self) -> Actor {
+        self.views.actor()
     }
 
     fn is_only_replica(&self) -> bool {

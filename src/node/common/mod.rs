@@ -163,6 +163,11 @@ impl Request<'_> {
         self.spec.flags.has(Flag::Write)
     }
 
+    /// Whether it waits if it finds nothing.
+    pub(super) fn can_block(&self) -> bool {
+        self.spec.can_block(self.args)
+    }
+
     /// The properties that routing depends on.
     pub(super) fn traits(&self) -> RequestTraits<impl Fn() -> bool> {
         let is_blind = || self.spec.is_blind(self.args);

@@ -16,7 +16,7 @@ mod usage;
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -135,8 +135,6 @@ pub struct Engine {
     pub(super) store: Arc<Store>,
     pub(super) log: Option<Arc<Log>>,
     pub(super) node_state: Arc<NodeState>,
-    /// The author of local writes: this node in its current incarnation.
-    pub(super) actor: AtomicU32,
     pub(super) damaged: DamagedVnodes,
     /// Whether the WAL is not writable, so that replicated writes are not stored.
     pub(super) is_ignoring_changes: AtomicBool,
@@ -169,13 +167,13 @@ impl Engine {
         segment_size: u32,
         metrics: &Arc<Metrics>,
     ) -> Engine {
+        store.set_actor(actor);
         Engine {
             damaged: DamagedVnodes::new(store.vnode_count()),
             loading: AtomicBool::new(log.is_some()),
             store,
             log,
             node_state,
-            actor: AtomicU32::new(actor.0),
             is_ignoring_changes: AtomicBool::new(false),
             is_clearing_loss: AtomicBool::new(false),
             metrics: metrics.clone(),
@@ -374,7 +372,7 @@ impl Engine {
 
 impl Engine {
     pub(super) fn actor(&self) -> Actor {
-        Actor(self.actor.load(Ordering::Acquire))
+        self.store.actor()
     }
 
     /// Whether the store has a key of the main ring.

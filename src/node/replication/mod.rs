@@ -190,15 +190,20 @@ impl Replication {
 
     /// Tells the store which records the members can be sent.
     pub(super) fn update_peer_formats(&self, engine: &Engine) {
-        engine.store.set_peer_formats(
-            if !self.cluster.peers().all(|peer| self.reads_partial_values(peer)) {
-                PeerFormats::Basic
-            } else if self.cluster.peers().all(|peer| self.is_linked(peer)) {
-                PeerFormats::All
-            } else {
-                PeerFormats::Degraded
-            },
-        );
+        // Every release that has made a handshake announces GC watermarks.
+        let is_outdated = |peer: MemberIndex| {
+            self.peers[usize::from(peer)].supports(Capability::GcWatermarks)
+                && !self.reads_partial_values(peer)
+        };
+        engine.store.set_peer_formats(if self.cluster.peers().any(is_outdated) {
+            PeerFormats::Outdated
+        } else if !self.cluster.peers().all(|peer| self.reads_partial_values(peer)) {
+            PeerFormats::Basic
+        } else if self.cluster.peers().all(|peer| self.is_linked(peer)) {
+            PeerFormats::All
+        } else {
+            PeerFormats::Degraded
+        });
     }
 
     /// A member that is not known to support level `linear`, if there is one.

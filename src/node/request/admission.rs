@@ -118,7 +118,7 @@ impl Executor {
         let runs_now = route == RouteDecision::Local
             && routes.is_serving(vnode, routes.me())
             && !routes.is_moving()
-            && !request.spec.flags.has(Flag::Blocking)
+            && !request.can_block()
             && !self.must_queue(request)
             && !self.handover.has_queued_requests(vnode)
             && !self.must_throttle_write(request, vnode);

@@ -1,4 +1,4 @@
-//! Blocking commands: BLPOP and related commands.
+//! Blocking commands: BLPOP, XREAD and related commands.
 //!
 //! ```text
 //!  session's node                                coordinator
@@ -11,12 +11,13 @@
 //!  routes the request again
 //! ```
 //!
-//! Invariants: a blocked request has had no effect, so it can be moved to another node. It enters
+//! Invariants: a blocked request can be repeated, so it can be moved to another node. It enters
 //! the queues before its keys are read for the last time, so no change is missed
 //! ([`crate::coordinator::blocked_queue`]). A wait ends only by its reply, or by its session or
 //! link: the coordinator has no timer.
 
 use std::cell::Cell;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -26,13 +27,14 @@ use tokio::time::Instant;
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::time::UnixMs;
 use crate::command::args::blocking::{awaited_keys, awaited_kind, is_null_reply};
+use crate::command::stream::read::{pinned_id, relative_ids};
 use crate::coordinator::blocked_queue::UnblockReason;
 use crate::node::common::batch::{Batch, ReplyTo};
 use crate::node::common::blocked_clients::{BlockedAt, BlockedClient};
 use crate::node::common::forwarded_request::{ForwardedRequest, RemoteBlock, RerouteTime};
 use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
 use crate::node::common::slab::SlabKey;
-use crate::node::common::{OwnedRequest, Request, RequestOutcome, VnodeRequest};
+use crate::node::common::{OwnedRequest, Request, RequestOutcome, VnodeRequest, reply_error};
 use crate::node::pubsub::monitor::RequestOrigin;
 use crate::peer::message::{FwdStatus, Message};
 use crate::resp::reply::{Protocol, Reply};
@@ -55,6 +57,52 @@ impl Executor {
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
     ) -> RequestOutcome {
+        let pinned = match self.pin_stream_ids(batch, task.request) {
+            Ok(pinned) if pinned.is_empty() => {
+                return self.serve_or_block(batch, task, out, reply_to);
+            }
+            Ok(pinned) => pinned,
+            Err(why) => {
+                return reply_error(
+                    out,
+                    format!("ERR the value is on disk and cannot be read: {why}"),
+                );
+            }
+        };
+        let mut args = task.request.args.to_vec();
+        pinned.iter().for_each(|(at, id)| args[*at] = id.as_bytes());
+        let request = &Request { args: &args, ..*task.request };
+        self.serve_or_block(batch, VnodeRequest { request, ..task }, out, reply_to)
+    }
+
+    /// The ids, with their positions, that stand for the current end of a stream in an XREAD. A
+    /// later attempt must not take its end for them.
+    fn pin_stream_ids(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+    ) -> io::Result<Vec<(usize, String)>> {
+        let mut pinned = Vec::new();
+        for (key, at) in relative_ids(request.spec, request.args) {
+            let vnode = self.cluster.vnode_of(key);
+            let id = self.engine.run_loading_blocking(batch, |batch| {
+                self.engine.store.read(vnode, batch.now, |keys| {
+                    let (id, cold) = (pinned_id(keys, key, request.args[at]), keys.missing());
+                    if cold.is_empty() { Ok(id) } else { Err(cold) }
+                })
+            })?;
+            pinned.extend(id.map(|id| (at, id.to_string())));
+        }
+        Ok(pinned)
+    }
+
+    fn serve_or_block(
+        &self,
+        batch: &mut Batch,
+        task: VnodeRequest<'_, '_>,
+        out: &mut Reply,
+        reply_to: impl FnOnce() -> ReplyTo,
+    ) -> RequestOutcome {
         let VnodeRequest { request, vnode } = task;
         let keys = awaited_keys(request.spec, request.args);
         let reply_to = Cell::new(Some(reply_to));
@@ -69,7 +117,10 @@ impl Executor {
             (id, ending.and_then(|ending| self.blocked.end(id, ending)))
         };
         let mark = out.bytes.len();
-        if self.blocked.any_at(&keys) && !self.has_wrong_type(batch, request, vnode, &keys) {
+        if !request.spec.is_stream_read()
+            && self.blocked.any_at(&keys)
+            && !self.has_wrong_type(batch, request, vnode, &keys)
+        {
             // Queue behind earlier clients, but validate the arguments first.
             run_keyless(batch, request, out);
             if !is_null_reply(&out.bytes[mark..]) {
@@ -137,13 +188,13 @@ impl Executor {
     }
 
     /// Serves the clients blocked on `key`, until one finds nothing or must query other nodes
-    /// first.
+    /// first. Readers of a stream do not hold up each other.
     fn serve_key(&self, batch: &mut Batch, key: &[u8]) {
         let vnode = self.cluster.vnode_of(key);
         loop {
             let read_kind = |keys: &dyn KeyReader| keys.view(key).map(|view| view.kind);
             let kind = self.engine.store.read(vnode, batch.now, |keys| read_kind(keys));
-            let Some((id, request)) = kind.and_then(|kind| self.blocked.begin(key, kind)) else {
+            let Some((id, request)) = self.blocked.begin(key, kind) else {
                 return;
             };
             let mut out = Reply::new(request.protocol);
@@ -155,12 +206,12 @@ impl Executor {
                 })
             });
             match outcome {
-                RequestOutcome::Pending if self.blocked.release_served(batch) => {}
-                RequestOutcome::Pending => return,
+                RequestOutcome::Pending => _ = self.blocked.release_served(batch),
                 RequestOutcome::Replied(status) => {
                     let reply = ReplyBytes::from_slice(&out.bytes);
                     match self.blocked.on_attempt_done(id, status, reply) {
                         Some((reply_to, reply)) => batch.complete(reply_to, status, reply),
+                        None if request.spec.is_stream_read() => {}
                         None => return,
                     }
                 }

@@ -9,7 +9,6 @@ use smallvec::{SmallVec, smallvec};
 
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::time::UnixMs;
-use crate::command::spec::flags::Flag;
 use crate::command::spec::{ExecKind, ReplyMerge};
 use crate::coordinator::admission::{AdmissionError, RouteDecision};
 use crate::coordinator::routing_table::{ReplicaSet, WriteRecipient};
@@ -128,6 +127,9 @@ impl Executor {
                 self.queue_for_coordinator(batch, task, mode, reply_to())
             }
             RouteDecision::Local => self.coordinate(batch, task, out, reply_to),
+            RouteDecision::ReplicaRead if request.can_block() => {
+                self.coordinate(batch, task, out, reply_to)
+            }
             RouteDecision::ReplicaRead => {
                 let once = |batch: &mut Batch, out: &mut Reply| {
                     self.run_read(batch, task, out).map(|()| DONE)
@@ -182,7 +184,7 @@ impl Executor {
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
     ) -> RequestOutcome {
-        if task.request.spec.flags.has(Flag::Blocking) {
+        if task.request.can_block() {
             return self.coordinate_blocking(batch, task, out, reply_to);
         }
         self.coordinate_now(batch, task, out, reply_to)
@@ -198,7 +200,7 @@ impl Executor {
     ) -> RequestOutcome {
         // A blocking command arrives unwrapped; every other cross-vnode request is a transaction by
         // now.
-        if task.request.spec.flags.has(Flag::Blocking) && self.spans_vnodes(task.request) {
+        if task.request.can_block() && self.spans_vnodes(task.request) {
             return self.coordinate_as_txn(batch, task, out, reply_to);
         }
         // Shared by the immediate and the parked path; only one of them takes it.

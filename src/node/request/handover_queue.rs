@@ -21,7 +21,6 @@ use parking_lot::Mutex;
 
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::time::UnixMs;
-use crate::command::spec::flags::Flag;
 use crate::coordinator::admission::{AdmissionError, ForwardReason, RouteDecision};
 use crate::coordinator::blocked_queue::UnblockReason;
 use crate::node::cluster::Cluster;
@@ -82,7 +81,7 @@ impl HandoverQueue {
     pub(super) fn unblock_queued(&self, batch: &mut Batch, of: &ReplyQueue, ending: UnblockReason) {
         let mut queued = self.queue.lock();
         let is_it = |queued: &QueuedRequest| {
-            queued.request.spec.flags.has(Flag::Blocking)
+            queued.request.with(|request| request.can_block())
                 && session_of(&queued.reply_to).is_some_and(|replies| ptr::eq(&*replies, of))
         };
         // If it is in transit, it sees the ending at its next stop.
@@ -135,7 +134,7 @@ impl Executor {
         reply_to: ReplyTo,
     ) {
         let VnodeRequest { request, vnode } = task;
-        if request.spec.flags.has(Flag::Blocking)
+        if request.can_block()
             && let Some(replies) = session_of(&reply_to)
             && let Some(ending) = replies.block_at(BlockedAt::Queued)
         {
@@ -245,7 +244,7 @@ impl Executor {
         out: &mut Reply,
         reply_to: ReplyTo,
     ) -> RequestOutcome {
-        let is_blocking = task.request.spec.flags.has(Flag::Blocking);
+        let is_blocking = task.request.can_block();
         let is_paused = self.handover.is_paused();
         if is_paused && is_blocking {
             // The sender routes it again.
@@ -280,9 +279,7 @@ impl Executor {
                 self.coordinate(batch, task, out, reply_to)
             }
             // The sender routes it again.
-            RouteDecision::Forward { .. } | RouteDecision::Rejected(_)
-                if request.spec.flags.has(Flag::Blocking) =>
-            {
+            RouteDecision::Forward { .. } | RouteDecision::Rejected(_) if request.can_block() => {
                 RequestOutcome::Replied(FwdStatus::Unserved)
             }
             RouteDecision::Forward { to, .. } => {

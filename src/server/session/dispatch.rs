@@ -242,7 +242,7 @@ impl Session {
         if submitted == Submitted::Pending && matches!(spec.run, ExecKind::Atomic(_)) {
             self.may_publish = true;
         }
-        if submitted == Submitted::Pending && spec.flags.has(Flag::Blocking) {
+        if submitted == Submitted::Pending && spec.can_block(args) {
             // More than a clock can show is for ever.
             let timeout = block_timeout(spec, args);
             let until = timeout.and_then(|timeout| Instant::now().checked_add(timeout));

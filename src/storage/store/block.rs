@@ -111,8 +111,6 @@ const ADDRESS_SIZE: usize = 6;
 const ADDRESS_MASK: usize = (1 << (8 * ADDRESS_SIZE)) - 1;
 
 const POSITION_SIZE: usize = 8;
-pub(super) const KINDS: [ValueKind; 5] =
-    [ValueKind::String, ValueKind::List, ValueKind::Hash, ValueKind::Set, ValueKind::Zset];
 
 /// How a block stores its value.
 #[derive(Clone, PartialEq, Debug)]
@@ -353,7 +351,7 @@ impl BlockLayout {
             digest,
             state_digest,
             hlc_max,
-            kind: KINDS[usize::from(kind & !(VISIBLE | ALIVE))],
+            kind: ValueKind::ALL[usize::from(kind & !(VISIBLE | ALIVE))],
             visible: kind & VISIBLE != 0,
             alive: kind & ALIVE != 0,
             raw_len,

@@ -25,7 +25,7 @@ use super::vnode_write::VnodeWrite;
 const REST_MS: u64 = 10_000;
 
 /// What the other members can be sent.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum PeerFormats {
     /// All kinds of records.
     All = 0,
@@ -34,6 +34,8 @@ pub enum PeerFormats {
     Degraded = 1,
     /// A member may not read dependent records, nor states in parts.
     Basic = 2,
+    /// A member is known to read neither, nor streams.
+    Outdated = 3,
 }
 
 impl Store {
@@ -42,8 +44,8 @@ impl Store {
         self.peer_formats.store(formats as u8, Ordering::Relaxed);
     }
 
-    fn peer_formats(&self) -> PeerFormats {
-        [PeerFormats::All, PeerFormats::Degraded, PeerFormats::Basic]
+    pub(super) fn peer_formats(&self) -> PeerFormats {
+        [PeerFormats::All, PeerFormats::Degraded, PeerFormats::Basic, PeerFormats::Outdated]
             [usize::from(self.peer_formats.load(Ordering::Relaxed))]
     }
 
@@ -52,7 +54,7 @@ impl Store {
     #[inline]
     pub(super) fn outgrows_peers(&self, size: usize, added: usize) -> bool {
         (size..size + added).contains(&WHOLE_COLLECTION_SIZE_MAX)
-            && self.peer_formats() == PeerFormats::Basic
+            && self.peer_formats() >= PeerFormats::Basic
     }
 
     /// Whether a vnode has patched strings that are not compressed yet.
@@ -89,16 +91,18 @@ impl VnodeWrite<'_> {
         out: &mut BytesMut,
     ) -> bool {
         match (change, self.store.peer_formats()) {
-            (Mutation::Patch(_), PeerFormats::Basic) => false,
+            (Mutation::Patch(_), PeerFormats::Basic | PeerFormats::Outdated) => false,
             (Mutation::Patch(edit), _) => entry.patch_string(key, edit, (dot, self.now), out),
             (Mutation::Edit(edits), formats) if entry.has_large_collection() => {
                 let count_min = match formats {
                     PeerFormats::All => REMOVED_MIN,
                     // A larger collection exists only if all members have read such records.
-                    PeerFormats::Basic if entry.size() <= WHOLE_COLLECTION_SIZE_MAX => {
+                    PeerFormats::Basic | PeerFormats::Outdated
+                        if entry.size() <= WHOLE_COLLECTION_SIZE_MAX =>
+                    {
                         return false;
                     }
-                    PeerFormats::Degraded | PeerFormats::Basic => REMOVED_BY_NAME_MAX,
+                    _ => REMOVED_BY_NAME_MAX,
                 };
                 entry.remove_ranges(key, (edits, count_min), (dot, self.now), out)
             }

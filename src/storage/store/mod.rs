@@ -70,7 +70,7 @@ use std::hash::{Hash, Hasher};
 use std::ops::Deref;
 use std::ptr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::BytesMut;
 use parking_lot::Mutex;
@@ -78,6 +78,7 @@ use smallvec::{SmallVec, smallvec};
 
 use crate::anti_entropy::merkle::{BucketSet, MerkleTree, bucket_of};
 use crate::base::hash::{Digest, HashSeed, PrehashedMap};
+use crate::base::id::Actor;
 use crate::base::id::VnodeId;
 use crate::base::prefetch::prefetch;
 use crate::base::time::{Hlc, UnixMs};
@@ -149,6 +150,8 @@ pub struct Store {
     parts: PartStates,
     /// The [`dependent_write::PeerFormats`].
     peer_formats: AtomicU8,
+    /// The author of this node's writes.
+    actor: AtomicU32,
     /// Whether the log is being replayed, so that nothing can be appended yet.
     replaying: AtomicBool,
     /// Whether the replayed log has missing frames.
@@ -438,6 +441,7 @@ impl Store {
                 .as_ref()
                 .map(|log| Arc::new(PageFile::new(log.disk().clone(), log.dir().join("pages")))),
             parts: PartStates::default(),
+            actor: AtomicU32::new(0),
             peer_formats: AtomicU8::new(dependent_write::PeerFormats::All as u8),
             log,
             replaying: AtomicBool::new(false),
@@ -531,6 +535,16 @@ impl Store {
     /// effect its own clock is its GC watermark.
     pub fn set_only_replica(&self, vnode: VnodeId, is_only_replica: bool) {
         self.state(vnode).is_only_replica = is_only_replica;
+    }
+
+    /// The author of this node's writes.
+    pub fn actor(&self) -> Actor {
+        Actor(self.actor.load(Ordering::Acquire))
+    }
+
+    /// Sets that author.
+    pub fn set_actor(&self, actor: Actor) {
+        self.actor.store(actor.0, Ordering::Release);
     }
 
     /// Promises that no later access uses a time before `now`.

@@ -19,8 +19,10 @@ use bytes::BytesMut;
 use parking_lot::MutexGuard;
 use smallvec::SmallVec;
 
+use crate::base::id::Actor;
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
+use crate::causality::context::VersionVector;
 use crate::ring::database::{Database, StoredKey, vnode_of_key};
 use crate::ring::slot::slot_of;
 use crate::storage::log::Log;
@@ -531,6 +533,14 @@ impl KeyReader for TxnGuard<'_> {
 
     fn history(&self, key: &[u8]) -> Option<Entry> {
         self.read(key)?.history(key)
+    }
+
+    fn version_vector(&self, key: &[u8]) -> VersionVector {
+        self.read(key).map(|keys| keys.version_vector(key)).unwrap_or_default()
+    }
+
+    fn actor(&self) -> Actor {
+        self.store.actor()
     }
 
     fn is_only_replica(&self) -> bool {

@@ -12,7 +12,9 @@ use smallvec::SmallVec;
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::limits::{CHECK_RECORD_SIZE_MAX, RECORD_SIZE_MAX};
 use crate::base::time::{Hlc, UnixMs};
+use crate::base::wire::Cursor;
 use crate::causality::context::CausalContext;
+use crate::causality::context::VersionVector;
 use crate::causality::summary::{EntrySummary, ObservedEntry};
 use crate::storage::log::frame::STATE_SIZE_MAX;
 use crate::value::context_token::TokenSigner;
@@ -71,6 +73,16 @@ impl KeyReader for VnodeRead<'_> {
             self.lfu.record(hash);
         }
         self.entry(key)
+    }
+
+    fn version_vector(&self, key: &[u8]) -> VersionVector {
+        let Some(block) = self.find(self.seed.hash_key(key), key) else {
+            return VersionVector::new();
+        };
+        match block.encoding() {
+            Encoding::Large(entry) => entry.context().vector_dots(),
+            _ => context_of(block).map(|context| context.vector_dots()).unwrap_or_default(),
+        }
     }
 
     fn token_signer(&self) -> TokenSigner {
@@ -307,7 +319,7 @@ pub(super) fn context_of(block: &Block) -> Option<CausalContext> {
     match block.encoding() {
         Encoding::Plain(plain) => Some(CausalContext::up_to(plain.dot, plain.n)),
         Encoding::ColdPlain(stub) => Some(CausalContext::up_to(stub.plain.dot, stub.plain.n)),
-        Encoding::Entry(bytes) => Some(decoded(bytes).context().clone()),
+        Encoding::Entry(bytes) => CausalContext::decode(&mut Cursor::new(bytes)).ok(),
         Encoding::Large(entry) => Some(entry.context().clone()),
         Encoding::ColdEntry(_) => None,
     }

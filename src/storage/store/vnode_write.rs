@@ -21,6 +21,7 @@ use crate::base::hash::{Digest, HashSeed};
 use crate::base::id::Actor;
 use crate::base::limits::WHOLE_COLLECTION_SIZE_MAX;
 use crate::base::time::{Dot, Hlc, UnixMs};
+use crate::causality::context::VersionVector;
 use crate::ring::database::{Database, flush_marker_scope};
 use crate::storage::log::frame::FrameKind;
 use crate::storage::log::position::LogPosition;
@@ -41,6 +42,7 @@ use super::accounting::{BlockStats, StatsBeforeChange, decoded};
 use super::block::{Block, Encoding, Generation};
 use super::cold_read::block_of;
 use super::concurrent_rewrite::capture_change;
+use super::dependent_write::PeerFormats;
 use super::footprint::Footprint;
 use super::table::TableMut;
 use super::vnode_read::{VnodeRead, state_digest};
@@ -114,6 +116,14 @@ impl KeyReader for VnodeWrite<'_> {
 
     fn history(&self, key: &[u8]) -> Option<Entry> {
         self.read().history(key)
+    }
+
+    fn version_vector(&self, key: &[u8]) -> VersionVector {
+        self.read().version_vector(key)
+    }
+
+    fn actor(&self) -> Actor {
+        self.store.actor()
     }
 
     fn is_only_replica(&self) -> bool {
@@ -224,6 +234,9 @@ impl VnodeWrite<'_> {
         actor: Actor,
         out: &mut BytesMut,
     ) -> Result<Dot, ApplyError> {
+        if change.writes_stream() && self.store.peer_formats() == PeerFormats::Outdated {
+            return Err(ApplyError::StreamsUnsupported);
+        }
         if self.tracks_access {
             self.store.sweep.lfu.record(self.seed().hash_key(key));
         }

@@ -23,7 +23,7 @@ impl Collection {
         self.used_bytes = self.chunks.update(self.chunks.first(), |leaf| {
             if leaf.count == 0 {
                 let lower =
-                    if context.kind == ValueKind::List { position_in_steps(name) } else { 0 };
+                    if context.kind.is_ordered_by_name() { position_in_steps(name) } else { 0 };
                 (leaf.hlc, leaf.lower) = (new.hlc().unwrap_or_default().0, lower);
                 leaf.bytes.reserve(name.len() + new.size());
             }
@@ -34,7 +34,7 @@ impl Collection {
 
     /// Puts the elements of a list in order.
     pub(in crate::value) fn finish_appending(&mut self) {
-        if self.kind != ValueKind::List || self.len() < 2 {
+        if !self.kind.is_ordered_by_name() || self.len() < 2 {
             return;
         }
         let context = LeafContext { kind: self.kind, actors: &self.actors };

@@ -7,7 +7,8 @@ use crate::base::hash::HashSeed;
 use crate::base::id::Actor;
 use crate::base::time::{Dot, Hlc, UnixMs};
 use crate::value::compressed::{PackedBytes, pack};
-use crate::value::element::{Element, FIRST_STEP, list_name};
+use crate::value::element::{Element, FIRST_STEP, list_name, position_in_steps};
+use crate::value::stream::name::with_dot;
 use crate::value::view::ValueKind;
 
 use super::cell::{expiry_of, to_element};
@@ -21,7 +22,7 @@ use super::{CachedDigest, Collection};
 const INCREMENTAL_LEN_MAX: usize = 128;
 
 impl Collection {
-    /// Builds a collection from these elements (in order, for a list), with consecutive dots
+    /// Builds a collection from these elements (in order, for a list or stream), with consecutive dots
     /// starting at `first`. If a name occurs twice, the later element wins.
     pub(in crate::value) fn bulk_build(
         kind: ValueKind,
@@ -42,6 +43,7 @@ impl Collection {
             let new = CellUpdate::Single { dot, value, expire_at: element.expire_at };
             match kind {
                 ValueKind::List => put(&list_name(FIRST_STEP + nth, dot), new),
+                ValueKind::Stream => put(&with_dot(&element.name, dot), new),
                 _ => put(&element.name, new),
             }
         };
@@ -60,6 +62,7 @@ impl Collection {
             if leaves.is_full(LEAF_SIZE_TARGET) && last != Some(hash) {
                 let lower = match kind {
                     ValueKind::List => FIRST_STEP + nth,
+                    ValueKind::Stream => position_in_steps(&elements[nth as usize].name),
                     _ if last.is_none() => 0,
                     _ => hash,
                 };
@@ -128,7 +131,7 @@ impl Collection {
         self.for_each_leaf(|leaf| {
             // Small leaves are merged.
             if leaves.is_full(LEAF_SIZE_TARGET / 2) {
-                let is_first = kind != ValueKind::List && leaves.is_new();
+                let is_first = !kind.is_ordered_by_name() && leaves.is_new();
                 let lower = if is_first { 0 } else { leaf.lower };
                 leaves.start_leaf(Leaf::with_origin(Hlc(leaf.hlc), lower));
             }
@@ -162,7 +165,7 @@ impl Collection {
 /// Each element's sort key (hash or position) and input index, sorted. If a name occurs several
 /// times, only the last is kept.
 fn sorted_placements(kind: ValueKind, seed: HashSeed, elements: &[Element<'_>]) -> Vec<(u64, u64)> {
-    if kind == ValueKind::List {
+    if kind.is_ordered_by_name() {
         return (0..elements.len() as u64).map(|nth| (nth, nth)).collect();
     }
     let hashes = elements.iter().map(|element| seed.hash_key(&element.name));

@@ -108,7 +108,7 @@ pub(super) fn to_element<'a>(kind: ValueKind, item: &LeafItem<'a>) -> Element<'a
 }
 
 /// The visible string of a cell.
-fn text_of<'a>(cell: &Cell<'a>) -> Cow<'a, [u8]> {
+pub(in crate::value) fn text_of<'a>(cell: &Cell<'a>) -> Cow<'a, [u8]> {
     match cell {
         Cell::Single { value, .. } => value.unpack().expect("stored LZ4 blocks are valid"),
         Cell::Register(_) => match register_of(cell).view_value() {

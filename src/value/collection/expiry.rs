@@ -7,7 +7,6 @@
 use std::collections::BTreeSet;
 
 use crate::base::time::UnixMs;
-use crate::value::view::ValueKind;
 
 use super::Collection;
 use super::cell::{expiry_of, is_cell_visible};
@@ -121,7 +120,7 @@ impl Collection {
     pub(super) fn add_expiry(&mut self, name: &[u8], at: UnixMs) {
         self.expiring += 1;
         self.next_expiry = self.next_expiry.min(at);
-        if self.is_large() && self.kind != ValueKind::List {
+        if self.is_large() && !self.kind.is_ordered_by_name() {
             let hash = self.seed.hash_key(name);
             self.expiry_index.get_or_insert_default().insert((at, hash));
         }
@@ -147,7 +146,7 @@ impl Collection {
 
     /// Rebuilds the expiry index of a large collection; a small one needs none.
     pub(super) fn rebuild_expiry_index(&mut self) {
-        let needs_index = self.is_large() && self.expiring > 0 && self.kind != ValueKind::List;
+        let needs_index = self.is_large() && self.expiring > 0 && !self.kind.is_ordered_by_name();
         self.expiry_index = needs_index.then(|| {
             let expiries = self.items().filter_map(|item| {
                 expiry_of(&item.cell).map(|at| (at, self.seed.hash_key(item.name.bytes())))

@@ -58,7 +58,7 @@ impl Collection {
 
     /// The first leaf covers all hashes below those of the other leaves.
     fn reset_lower_bound(&mut self) {
-        if self.kind != ValueKind::List {
+        if !self.kind.is_ordered_by_name() {
             self.chunks.update(self.chunks.first(), |leaf| leaf.lower = 0);
         }
     }
@@ -90,13 +90,15 @@ impl Collection {
         let size = leaf.bytes.len();
         let parts: SmallVec<[Leaf; 2]> = match (self.kind, was_small) {
             // A list that grows at its end leaves full leaves behind.
-            (ValueKind::List, false) if grew_at_end => {
+            (ValueKind::List | ValueKind::Stream, false) if grew_at_end => {
                 split_by_size(leaf, self.leaf_context(), LEAF_SIZE_MAX - 1).into()
             }
-            (ValueKind::List, true) => {
+            (ValueKind::List | ValueKind::Stream, true) => {
                 split_by_size(leaf, self.leaf_context(), LEAF_SIZE_TARGET).into()
             }
-            (ValueKind::List, false) => split_by_size(leaf, self.leaf_context(), size / 2).into(),
+            (ValueKind::List | ValueKind::Stream, false) => {
+                split_by_size(leaf, self.leaf_context(), size / 2).into()
+            }
             (_, true) => {
                 split_by_hash(leaf, self.leaf_context(), self.seed, LEAF_SIZE_TARGET).into()
             }
@@ -141,7 +143,7 @@ impl Collection {
             return;
         }
         self.seed = seed;
-        if self.kind == ValueKind::List
+        if self.kind.is_ordered_by_name()
             || self.only_leaf().is_some() && self.used_bytes <= ONLY_LEAF_SIZE_MAX
         {
             return;

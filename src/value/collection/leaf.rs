@@ -261,7 +261,7 @@ impl Leaf {
         let bytes = &self.bytes[..];
         let head = bytes[at];
         let mut at = at + 1;
-        let is_position = context.kind == ValueKind::List && head & SPECIAL == 0;
+        let is_position = context.kind.is_ordered_by_name() && head & SPECIAL == 0;
         let written = varint(bytes, &mut at);
         let mut name = ElementName::Explicit(&[]);
         if !is_position {
@@ -321,7 +321,7 @@ impl Leaf {
 
     /// The offset of the named element of a hash or set.
     pub(super) fn find(&self, kind: ValueKind, name: &[u8]) -> Option<usize> {
-        debug_assert!(kind != ValueKind::List, "a list's names are in order");
+        debug_assert!(!kind.is_ordered_by_name(), "a list's names are in order");
         let bytes = &self.bytes[..];
         let mut at = 0;
         while at < bytes.len() {
@@ -343,7 +343,7 @@ impl Leaf {
         kind: ValueKind,
         mut visit: impl FnMut(&'a [u8], Range<usize>),
     ) {
-        debug_assert!(kind != ValueKind::List, "list names are derived");
+        debug_assert!(!kind.is_ordered_by_name(), "list names are derived");
         let bytes = &self.bytes[..];
         let mut at = 0;
         while at < bytes.len() {
@@ -369,7 +369,7 @@ impl Leaf {
         let head = bytes[at];
         at += 1;
         let written = varint(bytes, &mut at) as usize;
-        if kind != ValueKind::List || head & SPECIAL != 0 {
+        if !kind.is_ordered_by_name() || head & SPECIAL != 0 {
             at += written;
         }
         self.end_after_name(kind, head, at)
@@ -406,7 +406,7 @@ impl Leaf {
             return None;
         }
         let mut at = at + 1;
-        if kind == ValueKind::List && head & SPECIAL == 0 {
+        if kind.is_ordered_by_name() && head & SPECIAL == 0 {
             skip_varint(bytes, &mut at);
         } else {
             at += varint(bytes, &mut at) as usize;
@@ -499,7 +499,7 @@ impl Leaf {
             self.count += 1;
         }
         // Do not shrink after a pop: the leaf will be emptied or refilled.
-        let is_pop = context.kind == ValueKind::List && (start == 0 || end == len);
+        let is_pop = context.kind.is_ordered_by_name() && (start == 0 || end == len);
         if self.bytes.len() < len && !(is_pop && self.bytes.capacity() <= COMMON_SIZE_MAX) {
             shrink_if_sparse(&mut self.bytes);
         }
@@ -545,7 +545,7 @@ impl Leaf {
         origin: LeafOrigin,
         out: &mut impl WireWrite,
     ) {
-        if self.hlc == origin.hlc && (kind != ValueKind::List || self.lower == origin.lower) {
+        if self.hlc == origin.hlc && (!kind.is_ordered_by_name() || self.lower == origin.lower) {
             return out.put(&self.bytes);
         }
         let mut at = 0;
@@ -572,7 +572,7 @@ impl Leaf {
     ) -> usize {
         let (bytes, head, mut at) = (&self.bytes[..], self.bytes[start], start + 1);
         let written = varint(bytes, &mut at);
-        let is_position = kind == ValueKind::List && head & SPECIAL == 0;
+        let is_position = kind.is_ordered_by_name() && head & SPECIAL == 0;
         if is_position {
             out.put_u8(head);
             out.put_varint(zigzag(unzigzag(written, self.lower), origin.lower));
@@ -659,14 +659,14 @@ impl Leaf {
         expire_at: Option<UnixMs>,
         out: &mut impl WireWrite,
     ) {
-        let is_list = context.kind == ValueKind::List;
-        let position = if is_list {
+        let has_positions = context.kind.is_ordered_by_name();
+        let position = if has_positions {
             split_list_name(name).filter(|(_, name_dot)| *name_dot == dot)
         } else {
             None
         };
         let is_score = context.kind == ValueKind::Zset && !value.lz4 && value.bytes.len() == 8;
-        let special = if is_list { position.is_none() } else { is_score };
+        let special = if has_positions { position.is_none() } else { is_score };
         let form = match (value.lz4, value.bytes.is_empty()) {
             (true, _) => LZ4,
             (false, true) => EMPTY,
@@ -711,7 +711,7 @@ fn names_equal(a: &[u8], b: &[u8]) -> bool {
 }
 
 fn encode_register(kind: ValueKind, name: &[u8], register: &Register, out: &mut impl WireWrite) {
-    let special = if kind == ValueKind::List { SPECIAL } else { 0 };
+    let special = if kind.is_ordered_by_name() { SPECIAL } else { 0 };
     out.put_u8(REGISTER | special | (ACTORS_MAX as u8) << ACTOR_SHIFT);
     out.put_bytes(name);
     let mut size = ByteCounter::default();
@@ -723,12 +723,12 @@ fn encode_register(kind: ValueKind, name: &[u8], register: &Register, out: &mut 
 fn check_item(cursor: &mut Cursor<'_>, context: LeafContext<'_>) -> Result<(), WireError> {
     const MALFORMED: WireError = WireError::Malformed("element");
     let head = cursor.u8()?;
-    let is_list = context.kind == ValueKind::List;
-    if is_list && head & SPECIAL == 0 {
+    let has_positions = context.kind.is_ordered_by_name();
+    if has_positions && head & SPECIAL == 0 {
         cursor.varint()?;
     } else {
         let name = cursor.bytes()?;
-        if is_list && name.len() < BASIC_NAME_SIZE {
+        if context.kind == ValueKind::List && name.len() < BASIC_NAME_SIZE {
             return Err(MALFORMED);
         }
     }
@@ -736,7 +736,7 @@ fn check_item(cursor: &mut Cursor<'_>, context: LeafContext<'_>) -> Result<(), W
         let mut register = Cursor::new(cursor.bytes()?);
         Register::decode(&mut register)?;
         register.end()?;
-        return if is_list && head & SPECIAL == 0 { Err(MALFORMED) } else { Ok(()) };
+        return if has_positions && head & SPECIAL == 0 { Err(MALFORMED) } else { Ok(()) };
     }
     if usize::from(head >> ACTOR_SHIFT) >= context.actors.len() {
         return Err(MALFORMED);

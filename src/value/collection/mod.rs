@@ -3,7 +3,7 @@
 //! ```text
 //! small   one leaf, scanned linearly; hash and set in insertion order
 //! large   hash, set, sorted set   a chunk list of leaves, ordered by keyed hash of the name
-//!         list                    leaves ordered by position
+//!         list, stream            leaves ordered by name, which starts with a position
 //!         sorted set              in addition, an index of all members by score
 //! ```
 //!
@@ -18,7 +18,7 @@
 //!
 //! Encoding:
 //! ```text
-//! kind u8 │ actors count u8 { u32 } … │ hlc u64 │ lower u64, lists only │ count varint
+//! kind u8 │ actors count u8 { u32 } … │ hlc u64 │ lower u64, if ordered by name │ count varint
 //!         │ elements, varint-prefixed (see `leaf`)
 //! ```
 
@@ -33,6 +33,7 @@ mod expiry;
 mod external_sort;
 mod layout;
 pub(super) mod leaf;
+mod name_scan;
 mod paging;
 pub(super) mod range_removal;
 pub(super) mod range_scan;
@@ -99,7 +100,7 @@ pub(super) enum Trust {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LeafHint(ChunkPosition);
 
-/// The elements of a hash, set, sorted set or list, stored in leaves.
+/// The elements of a hash, set, sorted set, list or stream, stored in leaves.
 #[derive(Clone, Debug)]
 pub(super) struct Collection {
     kind: ValueKind,
@@ -183,7 +184,7 @@ impl Collection {
         if self.only_leaf().is_some() {
             return self.chunks.first();
         }
-        if self.kind != ValueKind::List {
+        if !self.kind.is_ordered_by_name() {
             let hash = self.seed.hash_key(name);
             return self.chunks.find_hash(hash);
         }
@@ -193,7 +194,7 @@ impl Collection {
 
     /// An element's leaf and offset, or the offset at which to insert it.
     fn find(&self, name: &[u8]) -> (ChunkPosition, Result<usize, usize>) {
-        if self.kind == ValueKind::List
+        if self.kind.is_ordered_by_name()
             && let Some(found) = self.find_at_list_end(name)
         {
             return found;
@@ -201,7 +202,7 @@ impl Collection {
         let position = self.find_leaf(name);
         let leaf = self.chunks.run(position);
         let found = match self.kind {
-            ValueKind::List => leaf.find_in_order(self.leaf_context(), name),
+            ValueKind::List | ValueKind::Stream => leaf.find_in_order(self.leaf_context(), name),
             kind => leaf.find(kind, name).ok_or(leaf.bytes.len()),
         };
         (position, found)
@@ -230,7 +231,7 @@ impl Collection {
     /// Prefetches the leaves of these elements, which are scattered in memory: first the leaf
     /// headers, then their bytes.
     pub(super) fn prefetch<'n>(&self, names: impl Iterator<Item = &'n [u8]>) -> BatchVec<LeafHint> {
-        if self.kind == ValueKind::List || !self.is_large() {
+        if self.kind.is_ordered_by_name() || !self.is_large() {
             return BatchVec::new();
         }
         let hashes: BatchVec<u64> = names.map(|name| self.seed.hash_key(name)).collect();
@@ -548,7 +549,7 @@ impl Collection {
             None => self.chunks.run(self.chunks.first()).origin(),
         };
         out.put_u64(origin.hlc);
-        if self.kind == ValueKind::List {
+        if self.kind.is_ordered_by_name() {
             out.put_u64(origin.lower);
         }
         out.put_varint(self.len() as u64);
@@ -589,7 +590,7 @@ impl Collection {
             collection.actors.push(Actor(cursor.u32()?));
         }
         let hlc = cursor.u64()?;
-        let lower = if kind == ValueKind::List { cursor.u64()? } else { 0 };
+        let lower = if kind.is_ordered_by_name() { cursor.u64()? } else { 0 };
         let count = u32::try_from(cursor.varint()?).map_err(|_| WireError::Malformed("count"))?;
         let bytes = cursor.bytes()?.to_vec();
         if count == 0 {
@@ -631,7 +632,7 @@ impl Collection {
         let mut last: Option<ElementName<'_>> = None;
         let is_valid = self.items().all(|item| {
             let rises = last.is_none_or(|last| last.bytes() < item.name.bytes());
-            if self.kind == ValueKind::List {
+            if self.kind.is_ordered_by_name() {
                 last = Some(item.name);
             }
             rises
@@ -648,7 +649,7 @@ impl Collection {
     fn has_unique_names(&self) -> bool {
         let mut names: Vec<(u64, &[u8])> = Vec::new();
         // A list's names were already checked to be ascending.
-        self.kind == ValueKind::List
+        self.kind.is_ordered_by_name()
             || self.len() == 1
             || self.chunks.iter().all(|leaf| {
                 names.clear();

@@ -8,7 +8,6 @@ use crate::base::time::Dot;
 use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::value::compressed::PackedBytes;
 use crate::value::paging::{PAGED_SIZE_MIN, PageSweep};
-use crate::value::view::ValueKind;
 
 use super::Collection;
 use super::cell::for_each_cell_dot;
@@ -60,7 +59,8 @@ impl Collection {
     /// Advances the CLOCK hand. Returns whether it has passed all chunks.
     pub(in crate::value) fn page_out(&mut self, sweep: &mut PageSweep<'_>) -> bool {
         let context = LeafContext { kind: self.kind, actors: &self.actors };
-        let head = |leaf: &Leaf| (context.kind == ValueKind::List).then(|| head_of(leaf, context));
+        let head =
+            |leaf: &Leaf| (context.kind.is_ordered_by_name()).then(|| head_of(leaf, context));
         self.chunks.page_out(sweep, head)
             && self.score_index.as_mut().is_none_or(|index| index.page_out(sweep))
     }

@@ -38,7 +38,7 @@ impl Collection {
     /// An element's order key.
     fn order_key(&self, name: &[u8]) -> u64 {
         match self.kind {
-            ValueKind::List => position_in_steps(name),
+            ValueKind::List | ValueKind::Stream => position_in_steps(name),
             _ => self.seed.hash_key(name),
         }
     }
@@ -46,10 +46,10 @@ impl Collection {
     /// The lowest order key that a leaf may contain.
     fn leaf_lower_bound(&self, leaf: &Leaf) -> u64 {
         match self.kind {
-            ValueKind::List if leaf.count > 0 => {
+            ValueKind::List | ValueKind::Stream if leaf.count > 0 => {
                 position_in_steps(leaf.item(self.leaf_context(), 0).name.bytes())
             }
-            ValueKind::List => 0,
+            ValueKind::List | ValueKind::Stream => 0,
             _ => leaf.lower,
         }
     }
@@ -58,7 +58,7 @@ impl Collection {
     fn starts_before(&self, leaf: &Leaf, from: u64) -> bool {
         match self.kind {
             // Several leaves may start with the same key.
-            ValueKind::List => self.leaf_lower_bound(leaf) < from,
+            ValueKind::List | ValueKind::Stream => self.leaf_lower_bound(leaf) < from,
             _ => leaf.lower <= from,
         }
     }
@@ -75,7 +75,9 @@ impl Collection {
         let context = LeafContext { kind: self.kind, actors: &self.actors };
         let (is_small, from) = (self.only_leaf().is_some(), *range.start());
         let chunk = match self.kind {
-            ValueKind::List => self.chunks.chunk_where(|leaf| self.starts_before(leaf, from)),
+            ValueKind::List | ValueKind::Stream => {
+                self.chunks.chunk_where(|leaf| self.starts_before(leaf, from))
+            }
             _ => self.chunks.chunk_of(from),
         };
         let (mut weight, mut last) = (0, None);

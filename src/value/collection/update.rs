@@ -5,7 +5,6 @@ use crate::base::hash::Digest;
 use crate::base::id::Actor;
 use crate::base::time::{Dot, UnixMs};
 use crate::value::element::{NameTooLong, OwnedName, list_name, name_between, position_in_steps};
-use crate::value::view::ValueKind;
 
 use super::cell::{
     decode_score, digest_of, digest_of_register, expiry_of, for_each_cell_dot, score_of,
@@ -52,7 +51,7 @@ impl Collection {
             new => new,
         };
         // Pushes arrive at a replica by name.
-        if self.kind == ValueKind::List && old.is_none() {
+        if self.kind.is_ordered_by_name() && old.is_none() {
             let is_first = position == self.chunks.first() && start == 0;
             let is_last =
                 position == self.chunks.last() && start == self.chunks.run(position).bytes.len();
@@ -212,13 +211,13 @@ impl Collection {
         let end = old.map_or(start, |old| old.end);
         let (bytes, capacity) = (&mut self.used_bytes, &mut self.capacity_bytes);
         let was_empty = self.chunks.len() == 0;
-        let is_list = self.kind == ValueKind::List;
+        let is_ordered_by_name = self.kind.is_ordered_by_name();
         self.chunks.update(position, |leaf| {
             if was_empty {
                 // Use the first dot and position as the origin, so that later ones encode as small
                 // deltas.
                 leaf.hlc = new.hlc().map_or(leaf.hlc, |hlc| hlc.0);
-                if is_list {
+                if is_ordered_by_name {
                     leaf.lower = position_in_steps(name);
                 }
             }

@@ -12,6 +12,7 @@ pub(crate) mod pipelines;
 pub(crate) mod pubsub;
 pub(crate) mod same_key_pipeline;
 pub(crate) mod scripts;
-pub(crate) mod tracking;
+pub(crate) mod streams;
+mod tracking;
 pub(crate) mod transactions;
 pub(crate) mod transcripts;

@@ -7,6 +7,7 @@ use crate::support::client::Value;
 use crate::support::divergence::{pairs, text};
 use crate::support::linearizable::{Event, RegisterOp, is_linearizable};
 
+use super::consumers::entries_in;
 use super::ledger::{
     COUNTER_DIGITS, Call, Entries, Item, Kind, Ledger, Outcome, RegisterRecord, Write,
 };
@@ -120,6 +121,7 @@ fn read_all(
         Kind::Hash => format!("HKEYS {key}"),
         Kind::SortedSet => format!("ZRANGEBYSCORE {key} 0 +inf"),
         Kind::List => format!("LRANGE {key} 0 -1"),
+        Kind::Stream => format!("XRANGE {key} - +"),
         Kind::Key | Kind::Counter => format!("GET {key}"),
     };
     let mut commands = vec!["READONLY".to_owned()];
@@ -149,6 +151,9 @@ fn elements(kind: Kind, reply: &Value) -> BTreeMap<String, u64> {
     let mut counts = BTreeMap::new();
     let mut count = |name: String, times: u64| *counts.entry(name).or_default() += times;
     match reply {
+        _ if kind == Kind::Stream => {
+            entries_in(reply).into_iter().for_each(|(_, value)| count(value, 1));
+        }
         Value::Array(names) => names.iter().for_each(|name| count(text(name), 1)),
         _ if reply.is_nil() => {}
         _ => match text(reply).parse::<u64>() {

@@ -4,6 +4,8 @@
 //! shows whether each write was applied, and how often. That includes increments: each adds a
 //! different power of four to its counter.
 
+use std::collections::BTreeSet;
+use std::env;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Instant;
 
@@ -34,6 +36,7 @@ pub(super) enum Kind {
     Hash,
     SortedSet,
     List,
+    Stream,
     /// A string key of its own, which DEL removes.
     Key,
     Counter,
@@ -87,6 +90,8 @@ pub(super) struct Counts {
 pub(super) struct Entries {
     pub(super) writes: Vec<Write>,
     pub(super) registers: Vec<RegisterRecord>,
+    /// The values of the stream entries that a consumer has received.
+    pub(super) delivered: BTreeSet<String>,
     /// Replies that were wrong regardless of the history.
     pub(super) violations: Vec<String>,
     pub(super) counts: Counts,
@@ -99,6 +104,8 @@ pub(super) struct Entries {
 pub(super) struct Ledger {
     pub(super) setup: Setup,
     pub(super) loses_a_disk: bool,
+    /// Not during an upgrade from a release without them.
+    pub(super) has_streams: bool,
     round: usize,
     start: Instant,
     entries: Mutex<Entries>,
@@ -106,7 +113,15 @@ pub(super) struct Ledger {
 
 impl Ledger {
     pub(super) fn new(setup: Setup, round: usize, loses_a_disk: bool) -> Ledger {
-        Ledger { setup, loses_a_disk, round, start: Instant::now(), entries: Mutex::default() }
+        let has_streams = env::var_os("FAULT_UPGRADE_FROM").is_none();
+        Ledger {
+            setup,
+            loses_a_disk,
+            has_streams,
+            round,
+            start: Instant::now(),
+            entries: Mutex::default(),
+        }
     }
 
     pub(super) fn entries(&self) -> MutexGuard<'_, Entries> {
@@ -145,6 +160,7 @@ impl Ledger {
             Kind::Hash => ("hash".to_owned(), id.to_string()),
             Kind::SortedSet => ("zset".to_owned(), id.to_string()),
             Kind::List => ("list".to_owned(), id.to_string()),
+            Kind::Stream => ("stream".to_owned(), id.to_string()),
             Kind::Key => (format!("key:{id}"), id.to_string()),
             Kind::Counter => {
                 let open = id as usize % OPEN_COUNTERS;

@@ -15,6 +15,7 @@
 //! `linear` to its stronger promise, with the same nodes and schedule.
 
 mod check;
+mod consumers;
 mod ledger;
 mod linear;
 mod nodes;
@@ -201,6 +202,9 @@ fn run_round(setup: Setup, nodes: &mut Nodes, round: &Round) -> Result<Ledger, S
     nodes.await_convergence()?;
     check::replies(&ledger)?;
     check::final_state(nodes, &ledger)?;
+    if ledger.has_streams {
+        consumers::check_delivery(nodes, &ledger)?;
+    }
     Ok(ledger)
 }
 

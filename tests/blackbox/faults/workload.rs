@@ -11,6 +11,7 @@ use fastrand::Rng;
 use crate::support::client::{Client, Value, encode};
 use crate::support::divergence::text;
 
+use super::consumers::consume;
 use super::ledger::{Call, GROUPS, Item, Kind, Ledger, Outcome, RegisterRecord, Write};
 
 /// Longer than any fault lasts.
@@ -43,6 +44,7 @@ fn add(Item { kind, key, name }: &Item) -> Command {
         Kind::Hash => command(&["HSET", key, name, "1"]),
         Kind::SortedSet => command(&["ZADD", key, name, name]),
         Kind::List => command(&["RPUSH", key, name]),
+        Kind::Stream => command(&["XADD", key, "*", "f", name]),
         Kind::Key => command(&["SET", key, name]),
         Kind::Counter => command(&["INCRBY", key, name]),
     }
@@ -56,7 +58,7 @@ fn remove(Item { kind, key, name }: &Item) -> Option<Command> {
         Kind::SortedSet => command(&["ZREM", key, name]),
         Kind::List => command(&["LREM", key, "0", name]),
         Kind::Key => command(&["DEL", key]),
-        Kind::Counter => return None,
+        Kind::Stream | Kind::Counter => return None,
     })
 }
 
@@ -67,7 +69,7 @@ fn probe(Item { kind, key, name }: &Item) -> Option<Command> {
         Kind::Hash => command(&["HEXISTS", key, name]),
         Kind::SortedSet => command(&["ZSCORE", key, name]),
         Kind::Key => command(&["EXISTS", key]),
-        Kind::List | Kind::Counter => return None,
+        Kind::List | Kind::Stream | Kind::Counter => return None,
     })
 }
 
@@ -110,6 +112,9 @@ impl<'a> Worker<'a> {
                     0 => self.transaction(&mut client),
                     1 => self.pipeline(&mut client, 6),
                     2 if self.rng.u8(..4) == 0 => self.fill_and_trim(&mut client),
+                    3 if self.ledger.has_streams => {
+                        consume(self.ledger, &mut client, self.node, self.rng.usize(..GROUPS))
+                    }
                     _ => self.pipeline(&mut client, 1),
                 };
                 step.ok().map(|()| client)
@@ -150,6 +155,10 @@ impl<'a> Worker<'a> {
             }
             7..10 => self.about_recent_write(true),
             10..12 => self.about_recent_write(false),
+            12..14 if self.ledger.has_streams => {
+                let item = self.ledger.new_item(Kind::Stream, group);
+                Some((add(&item), Purpose::Add(vec![item])))
+            }
             _ => None,
         };
         request.unwrap_or_else(|| {

@@ -7,7 +7,6 @@ use crate::base::id::MemberIndex;
 use crate::base::id::{NodeId, VnodeId};
 use crate::base::time::MonotonicMs;
 use crate::command::spec::ExecKind;
-use crate::command::spec::flags::Flag;
 use crate::coordinator::blocked_queue::{UnblockReason, WaiterId};
 use crate::linear::replica::GroupRoute;
 use crate::node::common::batch::{Batch, ReplyTo};
@@ -84,9 +83,7 @@ impl Executor {
             return outcome;
         }
         let (reply_to, since) = (take(), group.inbox.now());
-        if let Some(replies) =
-            session_of(&reply_to).filter(|_| request.spec.flags.has(Flag::Blocking))
-        {
+        if let Some(replies) = session_of(&reply_to).filter(|_| request.can_block()) {
             // A timeout is remembered, and takes effect after the first look at the keys.
             replies.block_at(BlockedAt::Queued);
         }
@@ -115,12 +112,13 @@ impl Executor {
                 let peer = self.cluster.routes.index(leader)?;
                 self.replication.outbox(peer).filter(|link| !link.is_closed())?;
                 let reply_to = take();
-                if reply_to.peer().is_some() && request.spec.flags.has(Flag::Blocking) {
+                if reply_to.peer().is_some() && request.can_block() {
                     // The client's node owns the timeout, so it must know where the request waits.
                     batch.complete(reply_to, FwdStatus::Unserved, ReplyBytes::new());
                     return Some(RequestOutcome::Pending);
                 }
-                let read = (!request.writes()).then(|| Box::new(OwnedRequest::of(request)));
+                let can_retry = !request.writes() && !request.can_block();
+                let read = can_retry.then(|| Box::new(OwnedRequest::of(request)));
                 let since = since.unwrap_or_else(|| group.inbox.now());
                 let forward = LeaderForward { queue: group.queue.clone(), since, read };
                 Some(self.forward_to_leader(

@@ -12,7 +12,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::base::id::{MemberIndex, VnodeId};
-use crate::command::spec::flags::Flag;
 use crate::coordinator::quorum::QuorumOverride;
 use crate::node::common::batch::{Batch, ReplyTo};
 use crate::node::common::forwarded_request::{ForwardedRequest, ReadRetry};
@@ -67,7 +66,7 @@ impl Executor {
         vnode: VnodeId,
         mode: ForwardMode,
     ) -> Option<ReadRetry> {
-        let is_read = !request.writes() && !request.spec.flags.has(Flag::Blocking);
+        let is_read = !request.writes() && !request.can_block();
         if !is_read || request.quorum_override != QuorumOverride::default() {
             return None;
         }

@@ -185,7 +185,7 @@ impl Executor {
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
     ) -> RequestOutcome {
-        if request.spec.flags.has(Flag::Blocking) {
+        if request.can_block() {
             let vnodes = self.vnodes_of(request);
             if let Err(why) = self.check_together(&vnodes) {
                 return reply_error(out, why);

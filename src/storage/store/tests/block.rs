@@ -9,8 +9,9 @@ use crate::storage::log::position::LogPosition;
 use crate::value::compressed::PackedBytes;
 use crate::value::plain_string::PlainString;
 
-use crate::storage::store::block::{Block, ColdEntry, ColdPlain, Encoding, KINDS};
+use crate::storage::store::block::{Block, ColdEntry, ColdPlain, Encoding};
 use crate::storage::store::footprint::{Footprint, size_class};
+use crate::value::view::ValueKind;
 
 fn plain_of<'a>(
     hlc: u64,
@@ -136,7 +137,7 @@ proptest! {
             digest: Digest(u128::from(hlc) << 64 | 5),
             state_digest: Digest(u128::from(hash)),
             hlc_max: Hlc(hlc),
-            kind: KINDS[kind],
+            kind: ValueKind::ALL[kind],
             visible,
             alive,
             raw_len: n,

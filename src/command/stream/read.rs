@@ -1,0 +1,256 @@
+//! XREAD and XREADGROUP.
+//!
+//! Each makes one attempt, and replies null if there is nothing to read. With BLOCK, the node then
+//! [blocks](crate::command::args::blocking) the request.
+
+use std::collections::BTreeSet;
+
+use crate::command::args::blocking::parse_timeout_ms;
+use crate::command::spec::error::CommandError;
+use crate::command::spec::parse::{is_keyword, parse_i64};
+use crate::command::spec::stream_layout::StreamReadLayout;
+use crate::command::spec::{CommandContext, Spec};
+use crate::resp::reply::Protocol;
+use crate::ring::database::name_of;
+use crate::value::stream::delivery::GroupProgress;
+use crate::value::stream::edits::StreamEdits;
+use crate::value::stream::id::StreamId;
+use crate::value::stream::record::PendingDelivery;
+use crate::value::stream::{ScanOrder, StreamView};
+use crate::value::view::KeyReader;
+
+use super::args::{no_key_or_group, parse_id};
+use super::entry_reply::{ArrayBuilder, reply_entry, reply_id};
+use super::group::Consumer;
+use super::lag::StreamCounts;
+use super::{StreamKey, StreamResult, commit, run};
+
+const GROUP_IN_XREAD: &str =
+    "ERR The GROUP option is only supported by XREADGROUP. You called XREAD instead.";
+const NOACK_IN_XREAD: &str =
+    "ERR The NOACK option is only supported by XREADGROUP. You called XREAD instead.";
+const UNBALANCED: &str = "ERR Unbalanced 'xread' list of streams: for each stream key an ID, '+', \
+                          or '$' must be specified.";
+const UNBALANCED_IN_GROUP: &str = "ERR Unbalanced 'xreadgroup' list of streams: for each stream \
+                                   key an ID or '>' must be specified.";
+const NEW_IN_XREAD: &str = "ERR The > ID can be specified only when calling XREADGROUP using the \
+                            GROUP <group> <consumer> option.";
+const END_IN_GROUP: &str = "ERR The $ ID is meaningless in the context of XREADGROUP: you want to \
+                            read the history of this consumer by specifying a proper ID, or use \
+                            the > ID to get new messages. The $ ID would just return an empty \
+                            result set.";
+const LAST_IN_GROUP: &str = "ERR The + ID is meaningless in the context of XREADGROUP: you want to \
+                             read the history of this consumer by specifying a proper ID, or use \
+                             the > ID to get new messages. The + ID would just return an empty \
+                             result set.";
+
+/// The arguments of both commands.
+#[derive(Default)]
+struct ReadArgs<'a> {
+    count: usize,
+    /// The group and the consumer.
+    reader: Option<(&'a [u8], &'a [u8])>,
+    skips_ack: bool,
+    keys: &'a [&'a [u8]],
+    ids: &'a [&'a [u8]],
+}
+
+impl<'a> ReadArgs<'a> {
+    fn parse(call: &CommandContext<'a, '_>, is_group: bool) -> StreamResult<ReadArgs<'a>> {
+        let (mut args, mut words) =
+            (ReadArgs { count: usize::MAX, ..ReadArgs::default() }, &call.args[1..]);
+        while args.keys.is_empty() {
+            words = match words {
+                [word, ms, rest @ ..] if is_keyword(word, "BLOCK") => {
+                    parse_timeout_ms(ms, call.now)?;
+                    rest
+                }
+                [word, count, rest @ ..] if is_keyword(word, "COUNT") => {
+                    let count = usize::try_from(parse_i64(count)?).ok();
+                    args.count = count.filter(|count| *count > 0).unwrap_or(usize::MAX);
+                    rest
+                }
+                [word, rest @ ..] if is_keyword(word, "STREAMS") && !rest.is_empty() => {
+                    if rest.len() % 2 == 1 {
+                        return Err(if is_group { UNBALANCED_IN_GROUP } else { UNBALANCED }.into());
+                    }
+                    (args.keys, args.ids) = rest.split_at(rest.len() / 2);
+                    &[]
+                }
+                [word, group, consumer, rest @ ..] if is_keyword(word, "GROUP") => {
+                    args.reader = Some((*group, *consumer));
+                    is_group.then_some(rest).ok_or(GROUP_IN_XREAD)?
+                }
+                [word, rest @ ..] if is_keyword(word, "NOACK") => {
+                    args.skips_ack = true;
+                    is_group.then_some(rest).ok_or(NOACK_IN_XREAD)?
+                }
+                _ => return Err(CommandError::Syntax.into()),
+            };
+        }
+        Ok(args)
+    }
+}
+
+/// Replies with the entries that were read from each key, or null if no key is listed.
+fn reply_streams(call: &mut CommandContext<'_, '_>, streams: Vec<(&[u8], ArrayBuilder)>) {
+    let is_map = call.reply.protocol == Protocol::Resp3;
+    match streams.len() {
+        0 => call.reply.null_array(),
+        count if is_map => call.reply.map(count),
+        count => call.reply.array(count),
+    }
+    for (key, entries) in streams {
+        if !is_map {
+            call.reply.array(2);
+        }
+        call.reply.bulk(name_of(key));
+        entries.finish(call.reply);
+    }
+}
+
+/// The id after which XREAD reads, given the argument `text`.
+fn read_after(stream: StreamView<'_>, text: &[u8]) -> StreamResult<StreamId> {
+    let before_last = || stream.last_entry()?.0.predecessor();
+    match text {
+        b"$" => Ok(stream.header().last_id),
+        b"+" => Ok(before_last().unwrap_or_else(|| stream.header().last_id)),
+        b">" => Err(NEW_IN_XREAD.into()),
+        _ => parse_id(text),
+    }
+}
+
+/// The keys of an XREAD whose ids are `$` or `+`, each with the position of that id.
+pub(crate) fn relative_ids<'a>(spec: &Spec, args: &[&'a [u8]]) -> Vec<(&'a [u8], usize)> {
+    let layout = (spec.name == "xread").then(|| StreamReadLayout::of(args)).flatten();
+    let keys = layout.map_or(0..0, |layout| layout.keys);
+    let pairs = keys.clone().map(|at| (args[at], at + keys.len()));
+    pairs.filter(|(_, at)| matches!(args[*at], b"$" | b"+")).collect()
+}
+
+/// What such an id means now; `None` if the key has another type.
+pub(crate) fn pinned_id(views: &dyn KeyReader, key: &[u8], text: &[u8]) -> Option<StreamId> {
+    read_after(StreamKey::open(views, key).ok()?.stream(), text).ok()
+}
+
+/// `XREAD [COUNT count] [BLOCK milliseconds] STREAMS key [key …] id [id …]`.
+pub fn xread(call: &mut CommandContext<'_, '_>) {
+    run(call, |call| {
+        let (args, mut streams) = (ReadArgs::parse(call, false)?, Vec::new());
+        for (&name, text) in args.keys.iter().zip(args.ids) {
+            let key = StreamKey::open(call.views, name)?;
+            let Some(start) = read_after(key.stream(), text)?.successor() else { continue };
+            let mut entries = ArrayBuilder::for_reply(call.reply);
+            entries.add_range(
+                key.stream(),
+                (start..=StreamId::MAX, ScanOrder::Ascending),
+                args.count,
+            );
+            streams.extend((entries.len > 0).then_some((name, entries)));
+        }
+        reply_streams(call, streams);
+        Ok(())
+    });
+}
+
+/// One consumer's read of one stream.
+struct GroupRead<'v> {
+    stream: StreamView<'v>,
+    consumer: Consumer<'v>,
+    edits: StreamEdits<'v>,
+    entries: ArrayBuilder,
+}
+
+impl GroupRead<'_> {
+    /// Delivers entries that the group has not passed.
+    fn read_new(
+        &mut self,
+        call: &CommandContext<'_, '_>,
+        (key, progress): (&[u8], &GroupProgress),
+        args: &ReadArgs<'_>,
+    ) {
+        let GroupRead { stream, consumer, edits, entries } = self;
+        let (vector, mut counts) = (call.views.version_vector(key), None);
+        let (mut at, mut read) = (progress.last_delivered_id(), progress.entries_read());
+        let delivery =
+            PendingDelivery { delivered_at: call.now, count: 1, consumer: consumer.name.into() };
+        let passed = progress.deliver(*stream, &vector, args.count, |entry| {
+            reply_entry(&entry, entries.item());
+            if !args.skips_ack {
+                edits.set_pending(consumer.group, entry.id, &delivery);
+            }
+            let counts = counts.get_or_insert_with(|| StreamCounts::of(*stream));
+            (read, at) = (counts.after_reading((at, read), entry.id), at.max(entry.id));
+        });
+        if let Some(id) = passed {
+            progress.advance(edits, (id, read), &vector);
+        }
+    }
+
+    /// Delivers the consumer's pending entries after an id again.
+    fn read_history(&mut self, call: &CommandContext<'_, '_>, after: StreamId, count: usize) {
+        let GroupRead { stream, consumer, edits, entries } = self;
+        let Some(start) = after.successor() else { return };
+        stream.scan_pending(consumer.group, start, |id, delivery| {
+            if *delivery.consumer != *consumer.name {
+                return true;
+            }
+            if stream.for_each_with_id(id, |entry| reply_entry(&entry, entries.item())) > 0 {
+                let count = delivery.count.saturating_add(1);
+                let delivery = PendingDelivery { delivered_at: call.now, count, ..delivery };
+                edits.set_pending(consumer.group, id, &delivery);
+            } else {
+                let item = entries.item();
+                item.array(2);
+                reply_id(id, item);
+                item.null_array();
+            }
+            entries.len < count
+        });
+    }
+}
+
+/// `XREADGROUP GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key [key …]
+/// id [id …]`. A key that is named twice is read once.
+pub fn xreadgroup(call: &mut CommandContext<'_, '_>) {
+    run(call, |call| {
+        let args = ReadArgs::parse(call, true)?;
+        let (group, consumer) = args.reader.ok_or("ERR Missing GROUP option for XREADGROUP")?;
+        let mut requests = Vec::with_capacity(args.keys.len());
+        for (&name, &text) in args.keys.iter().zip(args.ids) {
+            let key = StreamKey::read(call, name)?;
+            let missing = || no_key_or_group(name, group, " in XREADGROUP with GROUP option");
+            let progress = key.stream().group(group).ok_or_else(missing)?;
+            let after = match text {
+                b"$" => return Err(END_IN_GROUP.into()),
+                b"+" => return Err(LAST_IN_GROUP.into()),
+                b">" => None,
+                _ => Some(parse_id(text)?),
+            };
+            requests.push((name, key, progress, after));
+        }
+        let (mut streams, mut named) = (Vec::new(), BTreeSet::new());
+        for (name, key, progress, after) in &requests {
+            if requests.len() > 1 && !named.insert(name) {
+                continue;
+            }
+            let stream = key.stream();
+            let mut read = GroupRead {
+                stream,
+                consumer: Consumer::of(stream, group, consumer),
+                edits: StreamEdits::new(stream),
+                entries: ArrayBuilder::for_reply(call.reply),
+            };
+            match after {
+                Some(after) => read.read_history(call, *after, args.count),
+                None => read.read_new(call, (name, progress), &args),
+            }
+            let is_active = after.is_none() && read.entries.len > 0;
+            let events = read.consumer.touch(&mut read.edits, call.now, is_active);
+            commit(call, name, read.edits, events);
+            streams.extend((is_active || after.is_some()).then_some((*name, read.entries)));
+        }
+        reply_streams(call, streams);
+        Ok(())
+    });
+}

@@ -1,0 +1,366 @@
+//! A seeded simulation of one stream on three replicas, which all run the real commands. Records
+//! arrive late, twice and out of order; replicas restart, and their clocks differ.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use fastrand::Rng;
+
+use crate::base::hash::HashSeed;
+use crate::base::id::Actor;
+use crate::base::time::{Dot, Hlc, UnixMs};
+use crate::causality::tests::laws::scaled_case_count;
+use crate::command::spec::ExecKind;
+use crate::command::table;
+use crate::command::tests::model::invoke_with_random;
+use crate::resp::reply::Protocol;
+use crate::value::element::Element;
+use crate::value::entry::Entry;
+use crate::value::mutation::Mutation;
+use crate::value::record::{decode, encode_write};
+use crate::value::stream::StreamView;
+use crate::value::stream::export::is_valid_export;
+use crate::value::view::{KeyReader, KeyView, ValueKind};
+
+const KEY: &[u8] = b"s";
+
+struct Replica {
+    entry: Entry,
+    actor: Actor,
+    now: UnixMs,
+    clock: Hlc,
+    /// The records of its writes that it has not sent.
+    outbox: Vec<Vec<u8>>,
+}
+
+impl KeyReader for Replica {
+    fn view(&self, _: &[u8]) -> Option<KeyView<'_>> {
+        self.entry.view(self.now)
+    }
+
+    fn history(&self, _: &[u8]) -> Option<Entry> {
+        Some(self.entry.clone())
+    }
+
+    fn actor(&self) -> Actor {
+        self.actor
+    }
+}
+
+impl Replica {
+    fn new(number: u32) -> Replica {
+        let (entry, now) = (Entry::new(), UnixMs(1_000_000));
+        Replica { entry, actor: Actor(number), now, clock: Hlc::ZERO, outbox: Vec::new() }
+    }
+
+    /// Runs a command, and returns the lines of its reply.
+    fn run(&mut self, words: &str) -> Vec<String> {
+        let args: Vec<&[u8]> = words.split(' ').map(str::as_bytes).collect();
+        let Ok(ExecKind::Slot(handler)) = table::resolve(&args).map(|spec| spec.run) else {
+            panic!("{words} is not a keyed command");
+        };
+        let (reply, changes) =
+            invoke_with_random(self, self.now, 0, Protocol::Resp2, handler, &args);
+        for (_, change) in changes {
+            let dot = Dot::new(self.clock.max(self.entry.hlc_max()).next(self.now), self.actor);
+            let delta = self.entry.apply(&change, dot, self.now).expect("room");
+            self.clock = self.entry.hlc_max();
+            self.outbox.push(Vec::new());
+            encode_write(self.outbox.last_mut().expect("pushed"), KEY, &delta, &self.entry);
+        }
+        String::from_utf8_lossy(&reply).lines().map(str::to_owned).collect()
+    }
+
+    /// The ids and values of the entries in a command's reply. Each has the one field `f`.
+    fn entries(&mut self, words: &str) -> Vec<(String, String)> {
+        let lines = self.run(words);
+        let entries = lines.windows(6).filter(|lines| lines[3] == "f");
+        entries.map(|lines| (lines[0].clone(), lines[5].clone())).collect()
+    }
+
+    fn receive(&mut self, record: &[u8]) {
+        let (_, record) = decode(record).expect("what was encoded decodes");
+        assert!(record.verify());
+        record.merge_into(&mut self.entry);
+    }
+
+    fn merge_state(&mut self, state: &Entry) {
+        self.entry.merge(state);
+        self.entry.prune_losers();
+    }
+
+    /// Takes a new actor, and forgets what the entry's encoding does not have.
+    fn restart(&mut self, actor: Actor) {
+        let mut bytes = Vec::new();
+        self.entry.encode(&mut bytes);
+        (self.entry, self.actor) = (Entry::decode(&bytes).expect("valid"), actor);
+    }
+}
+
+/// How one run behaves.
+#[derive(Clone, Copy)]
+struct Plan {
+    /// Whether every write reaches all replicas before the next.
+    is_healthy: bool,
+    /// Whether clients choose the ids, so that replicas choose the same.
+    has_explicit_ids: bool,
+}
+
+struct Simulation {
+    rng: Rng,
+    plan: Plan,
+    replicas: [Replica; 3],
+    /// Records in transit, with their receivers.
+    network: Vec<(usize, Vec<u8>)>,
+    next_actor: u32,
+    added: Vec<String>,
+    /// The values in the order of their deliveries.
+    delivered: Vec<String>,
+    /// Deliveries of an entry whose id the group had passed.
+    late_count: usize,
+}
+
+fn id_of(text: &str) -> (u64, u64) {
+    let (ms, seq) = text.split_once('-').expect("an id");
+    (ms.parse().expect("a number"), seq.parse().expect("a number"))
+}
+
+impl Simulation {
+    fn new(seed: u64, plan: Plan) -> Simulation {
+        let mut simulation = Simulation {
+            rng: Rng::with_seed(seed),
+            plan,
+            replicas: [1, 2, 3].map(Replica::new),
+            network: Vec::new(),
+            next_actor: 4,
+            added: Vec::new(),
+            delivered: Vec::new(),
+            late_count: 0,
+        };
+        assert_eq!(simulation.replicas[0].run("XGROUP CREATE s g $ MKSTREAM"), ["+OK"]);
+        simulation.deliver_all();
+        simulation
+    }
+
+    fn send(&mut self) {
+        for (from, replica) in self.replicas.iter_mut().enumerate() {
+            for record in replica.outbox.drain(..) {
+                self.network.extend((0..3).filter(|to| *to != from).map(|to| (to, record.clone())));
+            }
+        }
+    }
+
+    fn deliver_all(&mut self) {
+        self.send();
+        for (to, record) in self.network.drain(..) {
+            self.replicas[to].receive(&record);
+        }
+    }
+
+    /// Delivers everything, and repairs what restarts have left out of order.
+    fn heal(&mut self) {
+        self.deliver_all();
+        for (from, to) in [(0, 1), (1, 2), (2, 0), (0, 1)] {
+            let state = self.replicas[from].entry.clone();
+            self.replicas[to].merge_state(&state);
+        }
+    }
+
+    /// Reads new entries as one consumer, and returns how many there were.
+    fn consume(&mut self, at: usize, count: usize) -> usize {
+        let replica = &mut self.replicas[at];
+        let info = replica.run("XINFO GROUPS s");
+        let passed = &info[info.iter().position(|line| line == "last-delivered-id").unwrap() + 2];
+        let entries =
+            replica.entries(&format!("XREADGROUP GROUP g c{at} COUNT {count} STREAMS s >"));
+        for (id, value) in &entries {
+            self.late_count += usize::from(id_of(id) <= id_of(passed));
+            self.delivered.push(value.clone());
+            // Neither may take an entry from the group before it was delivered.
+            match self.rng.u8(..4) {
+                0 => replica.run(&format!("XACK s g {id}")),
+                1 => replica.run(&format!("XACKDEL s g ACKED IDS 1 {id}")),
+                _ => Vec::new(),
+            };
+        }
+        entries.len()
+    }
+
+    fn step(&mut self) {
+        let (at, other) = (self.rng.usize(..3), self.rng.usize(..3));
+        self.replicas[at].now.0 += self.rng.u64(..3);
+        match self.rng.u8(..100) {
+            0..30 => {
+                let id = match self.plan.has_explicit_ids {
+                    true => format!("{}-*", self.added.len() / 8 + 1),
+                    false => "*".to_owned(),
+                };
+                // Some values are long, so that the stream gets several leaves.
+                let value = format!("{:0>1$}", self.added.len(), self.rng.usize(..4) * 60);
+                let reply = self.replicas[at].run(&format!("XADD s {id} f {value}"));
+                assert!(reply[0].starts_with('$'), "{reply:?}");
+                self.added.push(value);
+            }
+            30..50 => {
+                let count = self.rng.usize(1..4);
+                self.consume(at, count);
+            }
+            50..52 => _ = self.replicas[at].run("XTRIM s MAXLEN 5 ACKED"),
+            52..54 => _ = self.replicas[at].run("XAUTOCLAIM s g thief 0 0 COUNT 2"),
+            54..57 => {
+                self.replicas[at].restart(Actor(self.next_actor));
+                self.next_actor += 1;
+            }
+            57..59 => {
+                let state = self.replicas[other].entry.clone();
+                self.replicas[at].merge_state(&state);
+            }
+            59 => {
+                self.heal();
+                let watermark = self.replicas[0].entry.hlc_max();
+                for replica in &mut self.replicas {
+                    replica.entry.collect_below(watermark);
+                    replica.clock = watermark;
+                }
+            }
+            _ => {
+                self.send();
+                for _ in 0..self.rng.usize(..=self.network.len().min(4)) {
+                    let nth = self.rng.usize(..self.network.len());
+                    let (to, record) = self.network.swap_remove(nth);
+                    self.replicas[to].receive(&record);
+                    if self.rng.u8(..10) == 0 {
+                        self.network.push((to, record));
+                    }
+                }
+            }
+        }
+        if self.plan.is_healthy {
+            self.deliver_all();
+        }
+    }
+
+    fn run(seed: u64, plan: Plan) -> Simulation {
+        let mut simulation = Simulation::new(seed, plan);
+        (0..300).for_each(|_| simulation.step());
+        simulation
+    }
+
+    /// Lets one replica deliver what is left.
+    fn drain(&mut self, at: usize) {
+        while self.consume(at, 2) > 0 {}
+    }
+}
+
+/// Runs `check` on the end of each of several seeded runs, which have not healed.
+fn for_each_run(is_healthy: bool, mut check: impl FnMut(u64, Simulation)) {
+    for seed in 0..u64::from(scaled_case_count(256)) / 4 {
+        check(seed, Simulation::run(seed, Plan { is_healthy, has_explicit_ids: seed % 2 == 1 }));
+    }
+}
+
+#[test]
+fn group_delivers_every_entry_despite_concurrent_writers() {
+    let mut late_count = 0;
+    for_each_run(false, |seed, mut run| {
+        run.heal();
+        let ranges =
+            run.replicas.each_mut().map(|replica| replica.run("XINFO STREAM s FULL COUNT 0"));
+        assert!(ranges[0] == ranges[1] && ranges[1] == ranges[2], "seed {seed}");
+        run.drain(seed as usize % 3);
+        let delivered: BTreeSet<_> = run.delivered.iter().collect();
+        let lost: Vec<_> = run.added.iter().filter(|value| !delivered.contains(value)).collect();
+        assert!(lost.is_empty(), "seed {seed}: never delivered: {lost:?}");
+        late_count += run.late_count;
+    });
+    assert!(late_count > 100, "a single id would have skipped only {late_count} entries");
+}
+
+#[test]
+fn group_delivers_once_and_in_order_while_coordinators_take_turns() {
+    for_each_run(true, |seed, mut run| {
+        run.drain(0);
+        assert_eq!(run.delivered, run.added, "seed {seed}");
+    });
+}
+
+#[test]
+fn empty_poll_writes_nothing_after_the_first() {
+    for_each_run(false, |seed, mut run| {
+        run.heal();
+        run.drain(0);
+        run.deliver_all();
+        assert_eq!(run.consume(0, 1), 0, "seed {seed}");
+        assert!(run.replicas[0].outbox.is_empty(), "seed {seed}");
+    });
+}
+
+#[test]
+fn merge_of_streams_is_associative_commutative_and_idempotent() {
+    let merged = |a: &Entry, b: &Entry| {
+        let mut both = a.clone();
+        both.merge(b);
+        both
+    };
+    for_each_run(false, |seed, run| {
+        let [a, b, c] = run.replicas.map(|replica| replica.entry);
+        let all = merged(&merged(&a, &b), &c);
+        assert_eq!(all, merged(&a, &merged(&b, &c)), "seed {seed}");
+        assert_eq!(merged(&a, &b), merged(&b, &a), "seed {seed}");
+        assert_eq!(all, merged(&all, &b), "seed {seed}");
+        let mut stepwise = a.clone().merged_stepwise(b.clone(), (Hlc::ZERO, Hlc::ZERO), |_| {});
+        let mut at_once = merged(&a, &b);
+        at_once.prune_losers();
+        stepwise.prune_losers();
+        assert_eq!(stepwise.digest(HashSeed(1), 2), at_once.digest(HashSeed(1), 2), "seed {seed}");
+    });
+}
+
+fn export(replica: &Replica) -> Vec<Element<'static>> {
+    let view = replica.view(KEY).expect("the stream exists");
+    let elements = view.collection(ValueKind::Stream).expect("a stream");
+    StreamView::of(&elements).export(&replica.version_vector(KEY))
+}
+
+#[test]
+fn copy_keeps_entries_and_pending_deliveries_and_skips_no_late_entry() {
+    for_each_run(false, |seed, mut run| {
+        run.heal();
+        let before = ["XRANGE s - +", "XPENDING s g"].map(|words| run.replicas[0].run(words));
+        assert!(is_valid_export(&export(&run.replicas[0])), "seed {seed}");
+        let mut copy = Replica::new(999);
+        let elements = export(&run.replicas[0]);
+        let create = Mutation::create(ValueKind::Stream, None, elements);
+        copy.entry.apply(&create, Dot::new(Hlc(1), copy.actor), copy.now).expect("room");
+        assert_eq!(["XRANGE s - +", "XPENDING s g"].map(|words| copy.run(words)), before);
+        run.replicas[0] = copy;
+        run.drain(0);
+        assert!(run.added.iter().all(|value| run.delivered.contains(value)), "seed {seed}");
+    });
+}
+
+#[test]
+fn damaged_export_is_rejected_or_harmless() {
+    let mut rng = Rng::with_seed(1);
+    let run = Simulation::run(0, Plan { is_healthy: true, has_explicit_ids: false });
+    let mut outcomes = BTreeMap::new();
+    for _ in 0..300 {
+        let mut elements = export(&run.replicas[0]);
+        let nth = rng.usize(..elements.len());
+        let Element { name, value, .. } = &mut elements[nth];
+        let bytes = if rng.bool() { name.to_mut() } else { value.to_mut() };
+        match (rng.bool(), rng.usize(..bytes.len())) {
+            (true, at) => bytes[at] = rng.u8(..),
+            (false, at) => bytes.truncate(at),
+        }
+        let is_valid = is_valid_export(&elements);
+        *outcomes.entry(is_valid).or_insert(0) += 1;
+        if is_valid {
+            let mut copy = Replica::new(1);
+            let create = Mutation::create(ValueKind::Stream, None, elements);
+            copy.entry.apply(&create, Dot::new(Hlc(1), copy.actor), copy.now).expect("room");
+            assert!(copy.entry.verify());
+            assert!(copy.run("XINFO STREAM s FULL")[0].starts_with('*'));
+        }
+    }
+    assert!(outcomes[&true] > 20 && outcomes[&false] > 20, "{outcomes:?}");
+}

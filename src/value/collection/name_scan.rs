@@ -1,0 +1,61 @@
+//! Scans by name, of a collection that is [ordered by name](crate::value::view::ValueKind).
+//!
+//! The chunk in which a scan starts is loaded. Later ones that are paged out stay so.
+
+use smallvec::SmallVec;
+
+use super::Collection;
+use super::leaf::{Cell, ElementName, LeafItem};
+
+impl Collection {
+    /// Visits the elements from the name `from` on, while `visit` returns `true`.
+    pub(in crate::value) fn scan_from(
+        &self,
+        from: &[u8],
+        mut visit: impl FnMut(&[u8], &Cell<'_>) -> bool,
+    ) {
+        let (context, (position, found)) = (self.leaf_context(), self.find(from));
+        let (mut first, mut at) = (position.run(), found.unwrap_or_else(|at| at));
+        for leaves in self.chunks.peek_from(position.chunk()) {
+            for leaf in &leaves[std::mem::take(&mut first)..] {
+                while at < leaf.bytes.len() {
+                    let item = leaf.item(context, at);
+                    if !visit(item.name.bytes(), &item.cell) {
+                        return;
+                    }
+                    at = item.end;
+                }
+                at = 0;
+            }
+        }
+    }
+
+    /// Visits the elements before the name `end`, or all, in reverse order while `visit` returns
+    /// `true`.
+    pub(in crate::value) fn scan_before(
+        &self,
+        end: Option<&[u8]>,
+        mut visit: impl FnMut(&[u8], &Cell<'_>) -> bool,
+    ) {
+        let position = end.map_or_else(|| self.chunks.last(), |end| self.find_leaf(end));
+        let is_before = |item: &LeafItem<'_>| end.is_none_or(|end| item.name.bytes() < end);
+        for chunk in (0..=position.chunk()).rev() {
+            let leaves = self.chunks.peek(chunk);
+            let count = if chunk == position.chunk() { position.run() + 1 } else { leaves.len() };
+            for leaf in leaves[..count].iter().rev() {
+                let items = leaf.items(self.leaf_context()).map(|(_, item)| item);
+                let items: SmallVec<[_; 16]> = items.take_while(is_before).collect();
+                if !items.iter().rev().all(|item| visit(item.name.bytes(), &item.cell)) {
+                    return;
+                }
+            }
+        }
+    }
+
+    /// The name and cell of the last element.
+    pub(in crate::value) fn last_item(&self) -> Option<(ElementName<'_>, Cell<'_>)> {
+        let leaf = (!self.is_empty()).then(|| self.chunks.run(self.chunks.last()))?;
+        let item = leaf.item(self.leaf_context(), self.last_offset());
+        Some((item.name, item.cell))
+    }
+}

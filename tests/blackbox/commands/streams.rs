@@ -1,0 +1,160 @@
+//! Streams on real nodes: blocking reads at each level, partitions, restarts and paging.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::support::client::{Client, Value};
+use crate::support::cluster::{Cluster, Options};
+use crate::support::divergence::text;
+use crate::support::poll::until;
+
+const SOON: Duration = Duration::from_secs(30);
+
+fn run(client: &mut Client, words: &str) -> Value {
+    client.run(words).expect("an answer")
+}
+
+/// The values of the field `f` anywhere in a reply.
+fn values(reply: &Value) -> Vec<String> {
+    match reply {
+        Value::Array(items) if items.first() == Some(&Value::bulk("f")) => vec![text(&items[1])],
+        Value::Array(items) => items.iter().flat_map(values).collect(),
+        _ => Vec::new(),
+    }
+}
+
+fn run_until_accepted(client: &mut Client, words: &str) -> Value {
+    until("it is accepted", SOON, || match run(client, words) {
+        reply if reply.error_code().is_some() => Err(format!("{words}: {reply:?}")),
+        reply => Ok(reply),
+    })
+}
+
+/// Returns a client of `node` whose command waits at its coordinator.
+fn blocked(cluster: &Cluster, nodes: usize, node: usize, words: &str) -> Client {
+    let waits_at = |node| cluster.client(node).info("clients", "coordinated_waits").unwrap();
+    let waits = || (1..=nodes).map(|node| waits_at(node).parse::<usize>().unwrap()).sum::<usize>();
+    let (before, mut client) = (waits(), cluster.client(node));
+    client.send(&words.split(' ').collect::<Vec<_>>()).expect("open");
+    until("the request waits", SOON, || match waits() {
+        now if now > before => Ok(()),
+        now => Err(format!("{now} wait")),
+    });
+    client
+}
+
+fn check_blocking_reads(options: Options, nodes: usize) {
+    let cluster = Cluster::with(options.together());
+    let received = |client: &mut Client| client.receive().expect("an answer");
+    for node in 1..=nodes {
+        let mut writer = cluster.client(node % nodes + 1);
+        let blocked = |words: &str| blocked(&cluster, nodes, node, words);
+        run_until_accepted(&mut writer, "DEL s other");
+        run(&mut writer, "XADD s 1 f old");
+        run(&mut writer, "XGROUP CREATE s g $");
+        let mut far = blocked("XREAD BLOCK 0 STREAMS s 9");
+        let mut at_end = blocked("XREAD BLOCK 0 STREAMS other s $ $");
+        let mut consumers =
+            [1, 2, 3].map(|nth| blocked(&format!("XREADGROUP GROUP g c{nth} BLOCK 0 STREAMS s >")));
+
+        // A reader that stays blocked holds up no other.
+        run(&mut writer, "XADD s 2 f new");
+        assert_eq!(values(&received(&mut at_end)), ["new"]);
+        assert_eq!(values(&received(&mut consumers[0])), ["new"]);
+        writer.call(&["EVAL", "redis.call('XADD', 's', '10', 'f', 'last')", "0"]).unwrap();
+        assert_eq!(values(&received(&mut far)), ["last"]);
+        assert_eq!(values(&received(&mut consumers[1])), ["last"]);
+        assert!(run(&mut writer, "XINFO CONSUMERS s g").text().contains("c3"));
+        run(&mut writer, "XGROUP DESTROY s g");
+        assert_eq!(received(&mut consumers[2]).error_code(), Some("NOGROUP"));
+
+        // Without BLOCK, or in a transaction, nothing waits; with a timeout, not for ever.
+        assert_eq!(run(&mut far, "XREAD STREAMS s other $ $"), Value::NilArray);
+        assert_eq!(run(&mut far, "XREAD BLOCK 20 STREAMS s $"), Value::NilArray);
+        run(&mut far, "MULTI");
+        run(&mut far, "XREAD BLOCK 0 STREAMS s $");
+        assert_eq!(run(&mut far, "EXEC"), Value::Array(vec![Value::NilArray]));
+
+        run(&mut writer, "XGROUP CREATE s g $");
+        let mut consumer = blocked("XREADGROUP GROUP g c BLOCK 0 STREAMS s >");
+        run(&mut writer, "DEL s");
+        assert_eq!(received(&mut consumer).error_code(), Some("NOGROUP"));
+    }
+}
+
+#[test]
+fn blocking_reads_work_on_one_node() {
+    check_blocking_reads(Options::new(1, 1, 1, 1), 1);
+}
+
+#[test]
+fn blocking_reads_work_through_each_node_at_each_level() {
+    check_blocking_reads(Options::new(3, 3, 1, 2), 3);
+    check_blocking_reads(Options::new(3, 3, 2, 2), 3);
+    check_blocking_reads(Options::new(3, 3, 2, 2).args("--level linear"), 3);
+}
+
+#[test]
+fn group_delivers_the_entries_of_both_sides_after_a_partition() {
+    let cluster = Cluster::with(Options::new(3, 3, 1, 1).together().cuttable());
+    let (mut minority, mut majority) = (cluster.client(1), cluster.client(2));
+    run(&mut minority, "KV.QUORUM W 3");
+    assert_eq!(run_until_accepted(&mut minority, "XGROUP CREATE s g $ MKSTREAM"), Value::ok());
+    let mut minority = cluster.client(1);
+    cluster.partition(&[1], &[2, 3]);
+    run_until_accepted(&mut minority, "XADD s 5 f minority");
+    for words in ["XADD s 5 f twin", "XADD s 9 f majority"] {
+        run_until_accepted(&mut majority, words);
+    }
+    let read = "XREADGROUP GROUP g c NOACK STREAMS s >";
+    assert_eq!(values(&run(&mut majority, read)), ["twin", "majority"]);
+
+    cluster.heal();
+    let mut client = cluster.client(3);
+    until("both sides are merged", SOON, || match run(&mut client, "XLEN s") {
+        Value::Integer(3) => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    let late = until("the late entry is delivered", SOON, || {
+        Some(values(&run(&mut client, read))).filter(|all| !all.is_empty()).ok_or("none".to_owned())
+    });
+    assert_eq!(late, ["minority"]);
+    assert_eq!(run(&mut client, read), Value::NilArray);
+    let twins: BTreeSet<_> = values(&run(&mut client, "XRANGE s 5 5")).into_iter().collect();
+    assert_eq!(twins, ["minority", "twin"].map(str::to_owned).into());
+}
+
+#[test]
+fn stream_larger_than_memory_survives_rewrite_restart_and_trim() {
+    const COUNT: usize = 24_000;
+    let mut cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--maxmemory 8mb"));
+    let (mut client, mut rng) = (cluster.client(1), fastrand::Rng::with_seed(1));
+    let noise: String = (0..500).map(|_| rng.alphanumeric()).collect();
+    let value = |nth: usize| format!("{nth}:{noise}");
+    for first in (1..=COUNT).step_by(1_000) {
+        let add = |nth: usize| ["XADD", "s", &nth.to_string(), "f", &value(nth)].map(str::to_owned);
+        let replies = client.pipeline((first..first + 1_000).map(|nth| add(nth).to_vec())).unwrap();
+        assert!(replies.iter().all(|reply| reply.error_code().is_none()), "{:?}", replies.last());
+    }
+    run(&mut client, "XGROUP CREATE s g 100");
+    assert_eq!(values(&run(&mut client, "XREADGROUP GROUP g c COUNT 1 STREAMS s >")), [value(101)]);
+    run(&mut client, "BGREWRITEAOF");
+    until("the log is rewritten, and chunks are on disk", SOON, || {
+        let [busy, paged] = ["aof_rewrite_in_progress", "paged_bytes"]
+            .map(|name| client.info("all", name).unwrap());
+        if busy == "0" && paged != "0" { Ok(()) } else { Err(format!("{busy}, {paged}")) }
+    });
+    cluster.kill(1);
+    cluster.restart(1);
+
+    let mut client = cluster.client(1);
+    assert_eq!(values(&run(&mut client, "XREADGROUP GROUP g c STREAMS s 0")), [value(101)]);
+    assert_eq!(values(&run(&mut client, "XREADGROUP GROUP g c COUNT 1 STREAMS s >")), [value(102)]);
+    let backwards: Vec<_> = (8_001..=9_000).rev().map(value).collect();
+    assert_eq!(values(&run(&mut client, "XREVRANGE s 9000 - COUNT 1000")), backwards);
+    assert_eq!(run(&mut client, "XTRIM s MINID 20001"), Value::Integer(20_000));
+    cluster.kill(1);
+    cluster.restart(1);
+    let rest: Vec<_> = (20_001..=COUNT).map(value).collect();
+    assert_eq!(values(&run(&mut cluster.client(1), "XRANGE s - +")), rest);
+}
