@@ -20,8 +20,8 @@ from dataclasses import dataclass
 import bench
 from chaos.resp import encode
 from jobs.leadership import await_leader, await_stable
-from jobs.servers import ask
-from traffic import large, patterns, recording, sweep, tail
+from jobs.servers import ask, info_number
+from traffic import cache, large, patterns, recording, sweep, tail
 from traffic.load import VALUE, Load, Operation
 
 # Operations of the run that sizes the first round.
@@ -277,6 +277,82 @@ def large_collections(options: argparse.Namespace, out: list[str]) -> None:
         bench.table(out, large.HEADS, rows)
 
 
+def resident_megabytes(contestant: Contestant) -> int:
+    """The resident memory of the largest server."""
+    return max(info_number(port, "used_memory_rss") for port in contestant.servers.ports) >> 20
+
+
+def long_stream(options: argparse.Namespace, out: list[str]) -> None:
+    count = 1_000_000 if options.quick else 10_000_000
+    out.append(f"## A stream of {count:,} entries of three short fields\n")
+    fields: list[str | bytes] = ["sensor", "1234", "temperature", "19.8", "state", "running"]
+    add = Load("XADD", [[["XADD", "stream", "*", *fields]]])
+    rows, limit = [], 0
+    for start in (start_valkey, start_kvorum, start_kvorum):
+        contestant = start(options, 1)
+        ask(contestant.port, "CONFIG", "SET", "maxmemory", str(limit if len(rows) == 2 else 0))
+        first_ms = int(time.time() * 1_000)
+        added = contestant.play(add, add.operations, count) / count
+        starts = range(first_ms, int(time.time() * 1_000) - 100, 3)
+        read = Load("XRANGE", [[["XRANGE", "stream", str(ms), "+", "COUNT", "10"]] for ms in starts])
+        ranged = contestant.play(read, read.operations, len(starts)) / len(starts)
+        used = info_number(contestant.port, "used_memory")
+        name = contestant.servers.name + f", `maxmemory {limit >> 20}mb`" * (len(rows) == 2)
+        sizes = (str(used >> 20), str(resident_megabytes(contestant)))
+        rows.append([name, *sizes, f"{added * 1e6:.1f}", f"{ranged * 1e6:.1f}"])
+        bench.progress(rows[-1])
+        limit = limit or used // 10
+        bench.stop_all()
+    bench.table(out, ["server", "used, MB", "RSS, MB", "XADD, µs", "XRANGE of 10, µs"], rows)
+
+
+def hit_rates(options: argparse.Namespace, out: list[str]) -> None:
+    keys = 200_000 if options.quick else 1_000_000
+    out.append(f"## Hit rates in percent, Zipf over {keys:,} keys\n")
+    load, rows = cache.ZipfLoad(keys, 3 * keys), []
+    for policy in ("allkeys-lru", "allkeys-lfu"):
+        row, count = [policy], keys // 10
+        for start in (start_kvorum, start_valkey):
+            port = start(options, 1).port
+            ask(port, "CONFIG", "SET", "maxmemory-policy", policy)
+            cache.limit_to_keys(port, count)
+            row.append(f"{load.hit_percent(port):.1f}")
+            count = cache.key_count(port)
+            row.append(str(count))
+            bench.stop_all()
+        bench.progress(row)
+        rows.append(row)
+    bench.table(out, ["policy", "Kvorum", "its keys", "Valkey", "its keys"], rows)
+
+
+def steady_eviction(options: argparse.Namespace, out: list[str]) -> None:
+    """Kvorum alone. An error reply ends the run."""
+    period, jobs = 6 if options.quick else 60, 10_000
+    out.append("## New keys at full speed, three nodes, `maxmemory 64mb`, `allkeys-lru`\n")
+    contestant = start_kvorum(options, 3)
+    port, ports = contestant.port, contestant.servers.ports
+    for node in ports:
+        ask(node, "CONFIG", "SET", "maxmemory", "64mb", "maxmemory-policy", "allkeys-lru")
+    ask(port, "KV.KEYSPACE", "CREATE", "job:", "POLICY", "noeviction")
+    names = [f"job:{number}" for number in range(jobs)]
+    large.Client(port).call([["SET", name, VALUE] for name in names])
+    load = Load("SET", [[["SET", patterns.KEY, VALUE]]], keys=1_000_000_000)
+    rows, began = [], time.monotonic()
+    for seconds in range(period, 11 * period, period):
+        while time.monotonic() - began < seconds:
+            contestant.play(load, load.operations, 10_000 * period)
+        files = (path for path in contestant.servers.dir.rglob("*") if path.is_file())
+        disk = sum(path.stat().st_blocks for path in files) // 2_048 // len(ports)
+        evicted = sum(info_number(node, "evicted_keys") for node in ports)
+        figures = (seconds, evicted, cache.key_count(port), resident_megabytes(contestant), disk)
+        rows.append(list(map(str, figures)))
+        bench.progress(rows[-1])
+    left = ask(port, "EXISTS", *names).lstrip(":")
+    bench.stop_all()
+    bench.table(out, ["seconds", "evicted", "keys", "RSS, MB", "disk per node, MB"], rows)
+    out.append(f"{left} of the {jobs} keys of a `noeviction` keyspace are left.\n")
+
+
 PARTS = {
     "patterns": common_patterns,
     "mixes": mixes,
@@ -285,6 +361,9 @@ PARTS = {
     "sweep": all_commands,
     "tail": tail_latency,
     "large": large_collections,
+    "stream": long_stream,
+    "hits": hit_rates,
+    "eviction": steady_eviction,
 }
 
 

@@ -2,6 +2,7 @@
 //! keyed hashes and random numbers. Sans-I/O.
 
 pub(crate) mod events;
+pub(crate) mod eviction_policy;
 pub(crate) mod fsync;
 pub(crate) mod hash;
 pub mod id;

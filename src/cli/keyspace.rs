@@ -21,17 +21,22 @@ const AFTER_HELP: &str = "Use LEVEL quorum for keys that must never be read stal
      it is acknowledged. FSYNC everysec is faster, but the keyspace stops if a majority loses \
      power together (see kvorum cluster recover). Example:\n\n  \
      kvorum keyspace create lock: LEVEL linear N 3 FSYNC always\n\n\
+     POLICY takes the values of --maxmemory-policy. With POLICY noeviction for a job queue, or \
+     POLICY allkeys-lru for a cache, both can share a cluster.\n\n\
      The client password is read from KVORUM_REQUIREPASS.";
 
 /// The command-line definition of `kvorum keyspace`.
 pub(crate) fn keyspace_command() -> Command {
     let word = |name, value, help| Arg::new(name).value_name(value).required(true).help(help);
     let prefix = || word("prefix", "PREFIX", "The key prefix");
-    let options =
-        word("option", "OPTION", "LEVEL, N, R, W, LAYOUT or FSYNC, each with a value; see below")
-            .num_args(1..);
+    let options = word(
+        "option",
+        "OPTION",
+        "LEVEL, N, R, W, LAYOUT, FSYNC or POLICY, each with a value; see below",
+    )
+    .num_args(1..);
     Command::new("keyspace")
-        .about("Give a key prefix its own consistency level, N, R, W or layout")
+        .about("Give a key prefix its own consistency level, N, R, W, layout or eviction policy")
         .after_help(AFTER_HELP)
         .subcommand_required(true)
         .arg_required_else_help(true)
@@ -41,6 +46,13 @@ pub(crate) fn keyspace_command() -> Command {
                 .about("Create a keyspace")
                 .args([prefix(), options])
                 .after_help(AFTER_HELP),
+        )
+        .subcommand(
+            Command::new("alter").about("Set the eviction policy of a keyspace").args([
+                prefix(),
+                word("option", "OPTION", "POLICY, and a value of --maxmemory-policy or inherit")
+                    .num_args(2),
+            ]),
         )
         .subcommand(
             Command::new("drop")
@@ -99,7 +111,9 @@ fn format_reply(reply: &RespValue) -> String {
             // Older builds send no layout.
             let layout = rest.first().map_or("", String::as_str);
             let shown = if prefix.is_empty() { "all other keys" } else { prefix };
-            let _ = writeln!(out, "{shown:<24} {level:<8} N={n} R={r} W={w}  {layout:<8}  {state}");
+            let policy = rest.get(1).map_or(String::new(), |policy| format!("  {policy}"));
+            let contract = format!("{level:<8} N={n} R={r} W={w}");
+            let _ = writeln!(out, "{shown:<24} {contract}  {layout:<8}  {state}{policy}");
         }
     }
     out.trim_end().to_owned()

@@ -4,6 +4,7 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 
 use crate::base::events::EventClassSet;
+use crate::base::eviction_policy::EvictionPolicy;
 use crate::base::fsync::FsyncPolicy;
 use crate::base::limits::VNODES_MAX;
 use crate::ring::contract::ConsistencyLevel;
@@ -107,26 +108,9 @@ pub(super) fn only_yes(text: &str) -> Result<(), InvalidValue> {
     }
 }
 
-/// Redis's eviction policies. Kvorum supports only the last.
-const POLICIES: [&str; 8] = [
-    "volatile-lru",
-    "volatile-lfu",
-    "volatile-random",
-    "volatile-ttl",
-    "allkeys-lru",
-    "allkeys-lfu",
-    "allkeys-random",
-    "noeviction",
-];
-
-/// Accepts `noeviction`, the only value of `maxmemory-policy`.
-pub(super) fn only_noeviction(text: &str) -> Result<(), InvalidValue> {
-    let known = POLICIES.iter().find(|policy| policy.eq_ignore_ascii_case(text));
-    let in_redis = match known {
-        Some(&"noeviction") => return Ok(()),
-        Some(_) => "Kvorum evicts nothing: what was not used for long stays on disk".to_owned(),
-        None => one_of(&POLICIES),
-    };
-    let at_start = "must be noeviction: Kvorum deletes no keys to save memory";
-    Err(InvalidValue::new(at_start, in_redis))
+pub(super) fn eviction_policy(text: &str) -> Result<EvictionPolicy, InvalidValue> {
+    let names = EvictionPolicy::ALL.map(EvictionPolicy::name);
+    EvictionPolicy::from_name(text.as_bytes()).ok_or_else(|| {
+        InvalidValue::new(format!("must be one of {}", names.join(", ")), one_of(&names))
+    })
 }

@@ -12,6 +12,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::base::events::EventClassSet;
+use crate::base::eviction_policy::EvictionPolicy;
 use crate::base::fsync::FsyncPolicy;
 use crate::base::id::NodeId;
 use crate::base::limits::{
@@ -24,8 +25,8 @@ use crate::ring::member::{Address, Member};
 use super::descriptor::SettingDefault::{Described, Value};
 use super::descriptor::SettingDescriptor;
 use super::keywords::{
-    LogFormat, event_classes, fsync, layout, level, linear_fsync, log_filter, log_format,
-    only_noeviction, only_yes, vnode_count,
+    LogFormat, event_classes, eviction_policy, fsync, layout, level, linear_fsync, log_filter,
+    log_format, only_yes, vnode_count,
 };
 use super::members::{join, member_text, members};
 use super::output_limit::OutputLimits;
@@ -100,6 +101,10 @@ pub struct Settings {
     pub remove_lost_after: Duration,
     /// Memory limit for keys, values and tables, in bytes; 0 means no limit.
     pub maxmemory: u64,
+    /// Which keys of the default keyspace may be evicted.
+    pub maxmemory_policy: EvictionPolicy,
+    /// The limit of disk space, in bytes; 0: none.
+    pub maxdisk: u64,
     /// When the write-ahead log is synced to disk.
     pub fsync: FsyncPolicy,
     /// Size at which a log segment is sealed, in bytes.
@@ -393,13 +398,22 @@ pub static SETTINGS: &[SettingDescriptor] = &[
 
     SettingDescriptor { name: "maxmemory", value: "SIZE", default: Value("0"), is_mutable: true,
         help: "Memory limit for keys, values and their tables. Beyond it, values that were not \
-             used recently are kept on disk only; nothing is deleted. 0 means no limit",
+             used recently are kept on disk only, or keys are evicted by --maxmemory-policy. 0 \
+             means no limit",
         read: |to, text| set(&mut to.maxmemory, size(text, 0..=MEMORY_MAX)),
         print: |of| of.maxmemory.to_string(), ..STORAGE },
     SettingDescriptor { name: "maxmemory-policy", value: "POLICY", default: Value("noeviction"), is_mutable: true,
-        help: "Only noeviction: when the keys alone exceed the limit, writes fail with -OOM",
-        read: |_, text| only_noeviction(text),
-        print: |_| "noeviction".to_owned(), ..STORAGE },
+        help: "Which keys are deleted to stay within --maxmemory, or within --maxdisk if that is \
+             set: noeviction, allkeys-lru, allkeys-lfu, allkeys-random, volatile-lru, \
+             volatile-lfu, volatile-random or volatile-ttl",
+        read: |to, text| set(&mut to.maxmemory_policy, eviction_policy(text)),
+        print: |of| of.maxmemory_policy.name().to_owned(), ..STORAGE },
+    SettingDescriptor { name: "maxdisk", value: "SIZE", default: Value("0"), is_mutable: true,
+        help: "Disk space for the write-ahead log, of which the data may fill a third. Beyond \
+             that, keys are evicted by --maxmemory-policy, or writes fail with -OOM. 0 means no \
+             limit",
+        read: |to, text| set(&mut to.maxdisk, size(text, 0..=MEMORY_MAX)),
+        print: |of| of.maxdisk.to_string(), ..STORAGE },
     SettingDescriptor { name: "appendonly", value: "yes", default: Value("yes"), is_mutable: true,
         help: "Only yes: the write-ahead log is the data store",
         read: |_, text| only_yes(text),

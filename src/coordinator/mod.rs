@@ -6,6 +6,7 @@ mod append_only_table;
 pub mod blocked_queue;
 pub mod context_check;
 pub mod contract_table;
+pub mod data_limits;
 pub mod handover;
 pub mod hedge_delay;
 pub mod member_index;

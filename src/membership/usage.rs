@@ -17,7 +17,7 @@ pub struct MemberUsage {
     /// Its keys' usage of `maxmemory`; without that limit, its process's usage of the memory
     /// available to it.
     pub memory: ResourceUsage,
-    /// The usage of the disk that holds its WAL, by all programs.
+    /// Its data's usage of `maxdisk`; without that limit, the usage of its disk by all programs.
     pub disk: ResourceUsage,
 }
 

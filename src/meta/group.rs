@@ -706,6 +706,9 @@ impl MetaGroup {
                 possible(self.base_document().with_keyspace(prefix, *contract, *layout))
             }
             MetaRequest::Drop(prefix) => possible(self.base_document().without_keyspace(prefix)),
+            MetaRequest::SetPolicy(prefix, policy) => {
+                possible(self.base_document().with_policy(prefix, *policy))
+            }
         };
         match next {
             Ok(next) => self.propose(&self.layout.align(next), Some(requester), now, out),

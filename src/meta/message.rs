@@ -7,6 +7,7 @@
 //!          │ 3 request: number u64 │ 1 commit: count v × operation   or   2 abort
 //!          │                       │ 3 create: prefix s, contract   or   4 drop: prefix s
 //!          │                       │ 5, 6 create in a spread, together keyspace ring: as 3
+//!          │                       │ 7 set a policy: prefix s, policy u8
 //!          │ 4 response: number u64 │ 0, epoch v   or   1, reason s
 //!          │ 7 recovery: amnesia u8 │ term v │ last: term v, index v │ epoch v
 //!          │ 8 log copy: the log, as on disk      (5 and 6: obsolete, from older builds)
@@ -15,12 +16,13 @@
 
 use std::collections::BTreeSet;
 
+use crate::base::eviction_policy::EvictionPolicy;
 use crate::base::id::VnodeId;
 use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::raft::log::{LogId, LogIndex, RaftLog, Term};
 use crate::raft::message::{Message, decode_number};
 use crate::ring::contract::Contract;
-use crate::ring::keyspaces::{decode_contract, put_contract};
+use crate::ring::keyspaces::{decode_contract, decode_policy, encode_policy, put_contract};
 use crate::ring::layout::Layout;
 use crate::ring::topology::Epoch;
 
@@ -48,6 +50,8 @@ pub enum MetaRequest {
     Create(Vec<u8>, Contract, Option<Layout>),
     /// Drops the keyspace of this prefix.
     Drop(Vec<u8>),
+    /// Sets or clears the eviction policy of the keyspace of this prefix.
+    SetPolicy(Vec<u8>, Option<EvictionPolicy>),
 }
 
 /// The epoch at which a request took effect, or the reason why it failed.
@@ -95,6 +99,11 @@ impl MetaRequest {
                 out.put_u8(4);
                 out.put_bytes(prefix);
             }
+            MetaRequest::SetPolicy(prefix, policy) => {
+                out.put_u8(7);
+                out.put_bytes(prefix);
+                out.put_u8(encode_policy(*policy));
+            }
         }
     }
 
@@ -122,6 +131,7 @@ impl MetaRequest {
                 decode_contract(at)?,
                 Some(Layout::Together),
             )),
+            7 => Ok(MetaRequest::SetPolicy(at.bytes()?.to_vec(), decode_policy(at.u8()?)?)),
             _ => Err(WireError::Malformed("metadata request")),
         }
     }
@@ -284,6 +294,10 @@ mod tests {
                 MetaRequest::Create(b"q:".to_vec(), Contract::default(), Some(Layout::Together)),
             ),
             MetaMessage::Request(10, MetaRequest::Drop(b"q:".to_vec())),
+            MetaMessage::Request(
+                11,
+                MetaRequest::SetPolicy(b"q:".to_vec(), Some(EvictionPolicy::VolatileLru)),
+            ),
             MetaMessage::Response(7, Ok(Epoch(400))),
             MetaMessage::Response(8, Err("nothing is under way".to_owned())),
             MetaMessage::Recovery(RecoveryStatus {

@@ -4,6 +4,7 @@
 //! Invariant: a prefix move advances only on checks that every member made after the current phase
 //! fenced it. Meanwhile no vnode moves and no other keyspace changes.
 
+use crate::base::eviction_policy::EvictionPolicy;
 use crate::base::id::NodeId;
 use crate::ring::contract::Contract;
 use crate::ring::keyspace_ring::Ring;
@@ -59,6 +60,20 @@ impl TopologyDocument {
             )),
             false => self.start_move(prefix, None, enclosing),
         }
+    }
+
+    /// The next version, in which a keyspace has this eviction policy.
+    ///
+    /// # Errors
+    /// The keyspace does not exist, or a prefix move is running.
+    pub(super) fn with_policy(
+        &self,
+        prefix: &[u8],
+        policy: Option<EvictionPolicy>,
+    ) -> Result<TopologyDocument, KeyspaceError> {
+        let keyspaces = self.idle_keyspaces()?.with_policy(prefix, policy)?;
+        Ok(self
+            .with_topology(self.topology.next_with_contracts(self.topology.contract(), keyspaces)))
     }
 
     fn active_move(&self) -> Option<&PrefixMove> {

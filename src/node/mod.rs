@@ -26,6 +26,7 @@
 
 pub(crate) mod cluster;
 pub(crate) mod common;
+mod data_limits;
 pub(crate) mod engine;
 mod gossip;
 mod gossip_hello;
@@ -268,6 +269,7 @@ impl Node {
             self.repair.poll_absent_peers();
             self.repair.poll_recovery();
             self.engine.poll_memory();
+            self.poll_data_limits();
             if tick.is_multiple_of(STATS_EVERY_TICKS) {
                 self.engine.update_maintenance_metrics();
                 self.engine.measure_usage();

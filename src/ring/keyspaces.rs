@@ -18,6 +18,7 @@
 
 use std::fmt;
 
+use crate::base::eviction_policy::EvictionPolicy;
 use crate::base::wire::{Cursor, WireError, WireWrite};
 
 use super::contract::Contract;
@@ -47,6 +48,8 @@ pub struct Keyspace {
     pub since: u64,
     /// The ring that holds its keys.
     pub ring: Ring,
+    /// Its eviction policy; `None` if it follows the enclosing keyspace.
+    pub policy: Option<EvictionPolicy>,
 }
 
 /// All keyspaces of a cluster, sorted by prefix.
@@ -113,6 +116,43 @@ impl Keyspaces {
     /// The ring of a key.
     pub fn ring_of(&self, key: &[u8]) -> Ring {
         self.of(key)?.ring
+    }
+
+    /// The eviction policy of a key; `None` if it is that of the default keyspace.
+    pub fn policy_of(&self, key: &[u8]) -> Option<EvictionPolicy> {
+        self.0.iter().rev().find_map(|one| one.policy.filter(|_| key.starts_with(&one.prefix)))
+    }
+
+    /// Sets or clears the eviction policy of a keyspace.
+    ///
+    /// # Errors
+    /// It does not exist.
+    pub fn with_policy(
+        &self,
+        prefix: &[u8],
+        policy: Option<EvictionPolicy>,
+    ) -> Result<Keyspaces, KeyspaceError> {
+        let index = self.position(prefix).ok().filter(|&index| self.0[index].contract.is_some());
+        let mut all = self.clone();
+        all.0[index.ok_or(KeyspaceError::NotFound)?].policy = policy;
+        Ok(all)
+    }
+
+    /// The policies of all keyspaces, encoded; `None` if none has its own.
+    pub(super) fn encoded_policies(&self) -> Option<Vec<u8>> {
+        let has_any = self.0.iter().any(|one| one.policy.is_some());
+        has_any.then(|| self.0.iter().map(|one| encode_policy(one.policy)).collect())
+    }
+
+    /// The inverse of [`Keyspaces::encoded_policies`].
+    pub(super) fn decode_policies(&mut self, bytes: &[u8]) -> Result<(), WireError> {
+        for (one, &byte) in self.0.iter_mut().zip(bytes) {
+            one.policy = decode_policy(byte)?;
+        }
+        match self.encoded_policies().as_deref() == Some(bytes) {
+            true => Ok(()),
+            false => Err(WireError::Malformed("eviction policies")),
+        }
     }
 
     /// Whether any keyspace uses this ring.
@@ -185,7 +225,14 @@ impl Keyspaces {
         let previous = distinct_except(previous, &[contract])?;
         all.0.insert(
             index,
-            Keyspace { prefix: prefix.to_vec(), contract: Some(contract), previous, since, ring },
+            Keyspace {
+                prefix: prefix.to_vec(),
+                contract: Some(contract),
+                previous,
+                since,
+                ring,
+                policy: None,
+            },
         );
         Ok(all)
     }
@@ -214,7 +261,7 @@ impl Keyspaces {
         all.0.retain(|one| one.prefix != *prefix);
         if let (Some(_), Err(index)) = (contract, all.position(prefix)) {
             let (prefix, previous) = (prefix.clone(), Vec::new());
-            all.0.insert(index, Keyspace { prefix, contract, previous, since, ring });
+            all.0.insert(index, Keyspace { prefix, contract, previous, since, ring, policy: None });
         }
         all
     }
@@ -240,7 +287,7 @@ impl Keyspaces {
             all.0.remove(index);
         } else {
             let one = &mut all.0[index];
-            (one.contract, one.previous, one.since) = (None, before, since);
+            (one.contract, one.policy, one.previous, one.since) = (None, None, before, since);
         }
         Ok(all)
     }
@@ -325,9 +372,23 @@ fn decode_keyspace(cursor: &mut Cursor<'_>) -> Result<Keyspace, WireError> {
         && prefix.len() <= PREFIX_SIZE_MAX
         && (contract.is_some() || !previous.is_empty());
     match is_valid {
-        true => Ok(Keyspace { prefix, contract, previous, since, ring: None }),
+        true => Ok(Keyspace { prefix, contract, previous, since, ring: None, policy: None }),
         false => Err(WireError::Malformed("keyspace")),
     }
+}
+
+/// A keyspace's eviction policy as one byte: its number plus one, or zero.
+pub fn encode_policy(policy: Option<EvictionPolicy>) -> u8 {
+    policy.map_or(0, |policy| policy as u8 + 1)
+}
+
+/// The inverse of [`encode_policy`].
+///
+/// # Errors
+/// There is no such policy.
+pub fn decode_policy(byte: u8) -> Result<Option<EvictionPolicy>, WireError> {
+    let decode = |number| EvictionPolicy::from_number(number).ok_or(WireError::Malformed("policy"));
+    byte.checked_sub(1).map(decode).transpose()
 }
 
 /// Appends a contract.

@@ -8,6 +8,7 @@
 //! Encoding (little-endian, `v` = varint, `s` = varint length and UTF-8):
 //!
 //! ```text
+//!  5, policies s  │ only if a keyspace has an eviction policy: one byte per keyspace
 //!  4, layout u8   │ only if a layout is recorded
 //!  format u8      │ cluster s │ id u64 │ epoch u64 │ n u8 r u8 w u8
 //!  members v      │ each: node u16, name s, host s, client u16, peer u16, zone s, weight u32
@@ -56,6 +57,9 @@ const FORMAT_WITH_RINGS: u8 = 3;
 
 /// A recorded layout, followed by a document in one of the other formats.
 const FORMAT_WITH_LAYOUT: u8 = 4;
+
+/// The keyspaces' eviction policies, followed by a document in one of the other formats.
+const FORMAT_WITH_POLICIES: u8 = 5;
 
 /// The placement of a vnode that exists only in a later version.
 static NO_PLACEMENT: Placement = Placement {
@@ -416,6 +420,10 @@ impl Topology {
 
     /// Appends the document; equal documents have equal bytes.
     pub fn encode(&self, out: &mut impl WireWrite) {
+        if let Some(policies) = self.keyspaces.encoded_policies() {
+            out.put_u8(FORMAT_WITH_POLICIES);
+            out.put_bytes(&policies);
+        }
         if self.layout.is_some() {
             out.put_u8(FORMAT_WITH_LAYOUT);
             encode_layout(self.layout, out);
@@ -444,7 +452,11 @@ impl Topology {
 
     /// Decodes a topology and validates this module's invariants.
     pub fn decode(cursor: &mut Cursor<'_>) -> Result<Topology, WireError> {
-        let (layout, format) = match cursor.u8()? {
+        let (policies, format) = match cursor.u8()? {
+            FORMAT_WITH_POLICIES => (Some(cursor.bytes()?), cursor.u8()?),
+            format => (None, format),
+        };
+        let (layout, format) = match format {
             FORMAT_WITH_LAYOUT => {
                 let layout = decode_layout(cursor)?.ok_or(WireError::Malformed("layout"))?;
                 (Some(layout), cursor.u8()?)
@@ -493,6 +505,9 @@ impl Topology {
         };
         if format == FORMAT_WITH_RINGS {
             topology.decode_rings(cursor)?;
+        }
+        if let Some(policies) = policies {
+            topology.keyspaces.decode_policies(policies)?;
         }
         Ok(topology)
     }

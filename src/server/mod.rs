@@ -36,6 +36,7 @@ use stats::slowlog::Slowlog;
 /// Passes the runtime settings to the node.
 fn apply_settings(node: &Node, settings: &Settings) {
     node.engine.set_maxmemory(settings.maxmemory);
+    node.set_data_limits(settings.maxdisk, settings.maxmemory_policy);
     node.engine.set_fsync(settings.fsync);
     node.pubsub.set_push_limit(settings.client_output_buffer_limit.pubsub.hard);
     node.pubsub.set_slowlog_threshold(settings.slowlog_log_slower_than);

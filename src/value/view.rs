@@ -79,18 +79,15 @@ pub struct KeyView<'a> {
     pub value: ViewValue<'a>,
 }
 
-/// Access information for a visible key. There is no per-key access time: one bit records whether
-/// the key was used since the CLOCK hand that spills values to disk last passed.
+/// Access information for a visible key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AccessInfo {
     /// Accesses are not tracked, because there is no memory limit.
     Untracked,
     /// A memory limit is set.
     Tracked {
-        /// The value is in memory and was used since the CLOCK hand last passed.
-        recently_used: bool,
-        /// When it was last written.
-        written_at: UnixMs,
+        /// When it was last read or written, to the second.
+        used_at: UnixMs,
         /// Approximate recent access frequency, on Redis's LFU scale.
         frequency: u8,
     },

@@ -129,15 +129,13 @@ fn with_usage<'a, 'r>(
     });
 }
 
-/// `OBJECT IDLETIME key`: seconds since the last known access. CLOCK eviction keeps a reference
-/// bit, not a timestamp. A key accessed since the clock hand last passed counts as just accessed,
-/// however long ago that was. Any other key counts as idle since its last write.
+/// `OBJECT IDLETIME key`: seconds since the last known access.
 pub fn object_idletime(call: &mut CommandContext<'_, '_>) {
     with_usage(call, |call, usage| {
         Ok(match usage {
-            AccessInfo::Untracked | AccessInfo::Tracked { recently_used: true, .. } => 0,
-            AccessInfo::Tracked { written_at, .. } => {
-                (call.now.0.saturating_sub(written_at.0) / 1_000) as i64
+            AccessInfo::Untracked => 0,
+            AccessInfo::Tracked { used_at, .. } => {
+                (call.now.0 / 1_000).saturating_sub(used_at.0 / 1_000) as i64
             }
         })
     });
@@ -295,10 +293,10 @@ mod tests {
 
     #[test]
     fn idletime_and_freq_report_tracked_usage() {
-        let written_at = UnixMs(60_000);
+        let used_at = UnixMs(60_000);
         for (usage, idle, freq) in [
-            (AccessInfo::Tracked { recently_used: true, written_at, frequency: 7 }, ":0", ":7"),
-            (AccessInfo::Tracked { recently_used: false, written_at, frequency: 0 }, ":30", ":0"),
+            (AccessInfo::Tracked { used_at: UnixMs(90_999), frequency: 7 }, ":0", ":7"),
+            (AccessInfo::Tracked { used_at, frequency: 0 }, ":30", ":0"),
             (AccessInfo::Untracked, ":0", "-ERR An LFU maxmemory policy is not selected"),
         ] {
             assert_eq!(invoke(object_idletime, usage, b"k"), idle, "{usage:?}");
@@ -310,8 +308,7 @@ mod tests {
 
     #[test]
     fn describing_cold_value_does_not_load_it() {
-        let cold =
-            AccessInfo::Tracked { recently_used: false, written_at: UnixMs(0), frequency: 0 };
+        let cold = AccessInfo::Tracked { used_at: UnixMs(0), frequency: 0 };
         assert_eq!(invoke(memory_usage, cold, b"k"), ":48");
         assert_eq!(invoke(object_encoding, cold, b"k"), "$3\r\nraw");
     }

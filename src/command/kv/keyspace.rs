@@ -1,7 +1,8 @@
-//! `KV.KEYSPACE`: its command specs, and the parser for the options of `CREATE`.
+//! `KV.KEYSPACE`: its command specs, and the parser for the options of `CREATE` and `ALTER`.
 
 use std::fmt;
 
+use crate::base::eviction_policy::EvictionPolicy;
 use crate::base::fsync::FsyncPolicy;
 use crate::command::spec::common_args::{BY_SUBCOMMAND, CONSTANT};
 use crate::command::spec::docs::{Arg, CommandGroup};
@@ -15,6 +16,7 @@ use crate::ring::layout::Layout;
 use Flag::{Admin, Loading, Noscript, Readonly, Stale};
 
 const PREFIX: Arg = Arg::string("prefix");
+const POLICY: Arg = Arg::string("policy").token("POLICY");
 
 const fn keyspace_spec(
     name: &'static str,
@@ -36,6 +38,13 @@ pub const SPEC: Spec = Spec::new("kv.keyspace", -2, ExecKind::Session(SessionCom
         "Gives the keys of a prefix an N, R, W or layout of their own",
     )
     .subcommands(&[
+        keyspace_spec(
+            "kv.keyspace|alter",
+            5,
+            &[Readonly, Admin, Noscript, Stale],
+            "Sets a keyspace's eviction policy; `inherit` follows the enclosing keyspace",
+        )
+        .args(&[PREFIX, POLICY]),
         keyspace_spec(
             "kv.keyspace|create",
             -3,
@@ -70,6 +79,7 @@ pub const SPEC: Spec = Spec::new("kv.keyspace", -2, ExecKind::Session(SessionCom
             )
             .token("FSYNC")
             .optional(),
+            POLICY.optional(),
         ]),
         keyspace_spec(
             "kv.keyspace|drop",
@@ -108,6 +118,8 @@ pub enum KeyspaceOptionError {
     LevelMismatch(Contract),
     /// Unknown layout.
     UnknownLayout,
+    /// Unknown eviction policy.
+    UnknownPolicy,
     /// FSYNC is neither `always` nor `everysec`, or the level is not `linear`.
     InvalidFsync,
     /// This option does not apply at level `linear`.
@@ -137,6 +149,10 @@ impl fmt::Display for KeyspaceOptionError {
                 "LEVEL linear takes no {option}: it has one leader, and uses majorities of N"
             ),
             KeyspaceOptionError::UnknownLayout => f.write_str("LAYOUT must be together or spread"),
+            KeyspaceOptionError::UnknownPolicy => {
+                let names = EvictionPolicy::ALL.map(EvictionPolicy::name);
+                write!(f, "POLICY must be {} or inherit", names.join(", "))
+            }
         }
     }
 }
@@ -144,6 +160,19 @@ impl fmt::Display for KeyspaceOptionError {
 fn parse_count(value: &[u8], name: &'static str) -> Result<usize, KeyspaceOptionError> {
     let count = parse_i64(value).ok().and_then(|count| usize::try_from(count).ok());
     count.ok_or(KeyspaceOptionError::NotANumber(name))
+}
+
+/// The eviction policy among the options after the prefix; `None` if it is inherited.
+///
+/// # Errors
+/// The policy is unknown.
+pub fn parse_policy(options: &[&[u8]]) -> Result<Option<EvictionPolicy>, KeyspaceOptionError> {
+    match options.chunks_exact(2).rfind(|option| is_keyword(option[0], "policy")) {
+        Some(&[_, name]) if !is_keyword(name, "inherit") => {
+            EvictionPolicy::from_name(name).map(Some).ok_or(KeyspaceOptionError::UnknownPolicy)
+        }
+        _ => Ok(None),
+    }
 }
 
 /// Parses the options after the prefix into a contract and an optional layout. `current` is the
@@ -156,7 +185,7 @@ pub fn parse_contract(
     current: Contract,
 ) -> Result<(Contract, Option<Layout>), KeyspaceOptionError> {
     let (mut level, mut n, mut r, mut w, mut layout) = (None, current.n(), None, None, None);
-    let mut fsync = None;
+    let (mut fsync, mut has_policy) = (None, false);
     for option in options.chunks(2) {
         let [name, value] = *option else { return Err(KeyspaceOptionError::Syntax) };
         match name {
@@ -175,6 +204,7 @@ pub fn parse_contract(
                 fsync = Some(FsyncPolicy::Everysec)
             }
             _ if is_keyword(name, "fsync") => return Err(KeyspaceOptionError::InvalidFsync),
+            _ if is_keyword(name, "policy") => has_policy = true,
             _ if is_keyword(name, "layout") => {
                 let named = std::str::from_utf8(value).ok().and_then(Layout::from_name);
                 layout = Some(named.ok_or(KeyspaceOptionError::UnknownLayout)?);
@@ -202,7 +232,7 @@ pub fn parse_contract(
         if n != current.n() {
             // A single replica is never stale.
             level = Some(if n == 1 { ConsistencyLevel::Quorum } else { current.level() });
-        } else if layout.is_some() {
+        } else if layout.is_some() || has_policy {
             return Ok((current, layout));
         }
     }

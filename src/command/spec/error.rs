@@ -335,3 +335,20 @@ pub fn reply_or_error<'a, 'r>(
         call.reply.error(error.line());
     }
 }
+
+/// Maximum number of bytes quoted from a name, and from all arguments together.
+pub const QUOTED_SIZE_MAX: usize = 128;
+
+/// The error for a subcommand whose arguments are invalid in a way that its arity cannot express.
+pub fn subcommand_syntax_error(args: &[&[u8]], container: &str) -> Vec<u8> {
+    let what = quoted(args.get(1).copied().unwrap_or_default());
+    let text = b"ERR unknown subcommand or wrong number of arguments for '";
+    [&text[..], what, b"'. Try ", container.as_bytes(), b" HELP."].concat()
+}
+
+/// The part of `arg` that an error quotes. Redis prints it as a C string, up to the first zero
+/// byte.
+pub fn quoted(arg: &[u8]) -> &[u8] {
+    let end = memchr::memchr(0, arg).unwrap_or(arg.len());
+    &arg[..end.min(QUOTED_SIZE_MAX)]
+}

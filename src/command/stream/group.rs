@@ -2,9 +2,9 @@
 
 use crate::base::time::UnixMs;
 use crate::command::spec::CommandContext;
+use crate::command::spec::error::subcommand_syntax_error;
 use crate::command::spec::event::KeyEvents;
 use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::command::table::error::subcommand_syntax_error;
 use crate::value::stream::StreamView;
 use crate::value::stream::edits::StreamEdits;
 use crate::value::stream::id::StreamId;

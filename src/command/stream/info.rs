@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use crate::command::spec::CommandContext;
 use crate::command::spec::error::CommandError;
+use crate::command::spec::error::subcommand_syntax_error;
 use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::command::table::error::subcommand_syntax_error;
 use crate::resp::reply::Reply;
 use crate::value::stream::delivery::GroupProgress;
 use crate::value::stream::id::StreamId;

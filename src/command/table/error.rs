@@ -2,10 +2,8 @@
 //! clients match on them.
 
 use crate::command::spec::Spec;
+use crate::command::spec::error::{QUOTED_SIZE_MAX, quoted};
 use crate::resp::reply::Reply;
-
-/// Maximum number of bytes quoted from a name, and from all arguments together.
-const QUOTED_SIZE_MAX: usize = 128;
 
 /// Why a request was rejected before execution. Nothing was changed.
 #[derive(Clone, Copy, Debug)]
@@ -63,13 +61,6 @@ pub fn write_arity_error(spec: &Spec, reply: &mut Reply) {
     reply.error(format!("ERR wrong number of arguments for '{}' command", spec.name));
 }
 
-/// The error for a subcommand whose arguments are invalid in a way that its arity cannot express.
-pub fn subcommand_syntax_error(args: &[&[u8]], container: &str) -> Vec<u8> {
-    let what = quoted(args.get(1).copied().unwrap_or_default());
-    let text = b"ERR unknown subcommand or wrong number of arguments for '";
-    [&text[..], what, b"'. Try ", container.as_bytes(), b" HELP."].concat()
-}
-
 fn unknown_command(args: &[&[u8]]) -> Vec<u8> {
     let mut text = b"ERR unknown command '".to_vec();
     text.extend_from_slice(quoted(args.first().copied().unwrap_or_default()));
@@ -84,13 +75,6 @@ fn unknown_command(args: &[&[u8]]) -> Vec<u8> {
         text.extend_from_slice(b"' ");
     }
     text
-}
-
-/// The part of `arg` that an error quotes. Redis prints it as a C string, up to the first zero
-/// byte.
-fn quoted(arg: &[u8]) -> &[u8] {
-    let end = memchr::memchr(0, arg).unwrap_or(arg.len());
-    &arg[..end.min(QUOTED_SIZE_MAX)]
 }
 
 #[cfg(test)]

@@ -311,7 +311,9 @@ mod tests {
                 entry.name
             );
             assert_eq!(entry.accepts_arg_count(min_args + 1), entry.arity < 0, "{}", entry.name);
-            assert_eq!(entry.keys.is_empty(), entry.key_specs.is_empty(), "{}", entry.name);
+            // The keys of a stream read follow a keyword, so it has no fixed positions.
+            let has_keys = !entry.keys.is_empty() || entry.is_stream_read();
+            assert_eq!(has_keys, !entry.key_specs.is_empty(), "{}", entry.name);
             match entry.keys.positions(&vec![&b"1"[..]; min_args]) {
                 Ok(positions) => assert!(positions.len() > 0, "{}", entry.name),
                 Err(_) if entry.flags.has(Flag::NoMandatoryKeys) => {}
@@ -338,7 +340,7 @@ mod tests {
                 ExecKind::Atomic(_) => {}
                 ExecKind::Peer(_) => panic!("clients must not be able to send {}", entry.name),
                 ExecKind::Slot(_) => {
-                    assert!(!entry.keys.is_empty() && (writes || reads), "{}", entry.name)
+                    assert!(!entry.key_specs.is_empty() && (writes || reads), "{}", entry.name)
                 }
                 ExecKind::PerKey { stride, .. } => {
                     assert_eq!(entry.keys.first, 1, "{}", entry.name);

@@ -152,7 +152,7 @@ fn errors_name_setting_value_and_origin() {
         (&["--threads", "0"], "must be a whole number from 1 to 1024"),
         (&["--proto-max-bulk-len", "1gb"], "from 1mb to 512mb"),
         (&["--maxmemory", "many"], "must be a size such as 64mb"),
-        (&["--maxmemory-policy", "allkeys-lru"], "must be noeviction: Kvorum deletes no keys"),
+        (&["--maxmemory-policy", "lru"], "must be one of volatile-lru, "),
         (&["--appendonly", "no"], "must be yes: the log is where the data is"),
         (&["--appendfsync", "often"], "must be one of everysec, always, no"),
         (&["--segment-size", "2gb"], "from 1mb to 1gb"),

@@ -120,6 +120,12 @@ impl KeyspaceEvents {
         self.emit(EventClass::Expired, "expired", key);
     }
 
+    /// Records the eviction of a key.
+    pub(in crate::node) fn on_evicted(&mut self, key: &[u8]) {
+        self.invalidate(key);
+        self.emit(EventClass::Evicted, "evicted", key);
+    }
+
     /// Records the expiry of hash fields; `is_gone` if they were the last.
     pub(in crate::node) fn on_fields_expired(&mut self, key: &[u8], is_gone: bool) {
         self.invalidate(key);

@@ -21,6 +21,7 @@ impl Engine {
     /// Adds the engine of a group, before it is loaded.
     pub(in crate::node) fn attach(&self, group: &Arc<Engine>) {
         group.set_maxmemory(self.budget.load(Ordering::Relaxed));
+        group.set_data_limits(self.data_limits().disk, self.eviction_policy());
         self.attached.write().push(group.clone());
         self.share_memory();
     }

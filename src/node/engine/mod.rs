@@ -16,15 +16,17 @@ mod usage;
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use crate::base::eviction_policy::EvictionPolicy;
 use crate::base::fsync::FsyncPolicy;
 use crate::base::id::{Actor, Boot, VnodeId};
 use crate::base::time::UnixMs;
 use crate::command::spec::flags::{CommandFlags, Flag};
+use crate::coordinator::data_limits::DataLimits;
 use crate::membership::usage::MemberUsage;
 use crate::metrics::counters::Metrics;
 use crate::node::common::clock::now;
@@ -114,6 +116,8 @@ pub struct PersistenceStats {
 pub enum WriteError {
     /// Memory is full, and nothing can be spilled to disk.
     Oom,
+    /// The data has reached `maxdisk`, and nothing can be evicted.
+    DiskLimit,
     /// The WAL is not writable, with the reason.
     Misconf(String),
 }
@@ -123,6 +127,9 @@ impl fmt::Display for WriteError {
         match self {
             WriteError::Oom => {
                 f.write_str("OOM command not allowed when used memory > 'maxmemory'.")
+            }
+            WriteError::DiskLimit => {
+                f.write_str("OOM command not allowed when used disk space > 'maxdisk'.")
             }
             WriteError::Misconf(why) => write!(f, "MISCONF Errors writing to the AOF file: {why}"),
         }
@@ -150,6 +157,9 @@ pub struct Engine {
     pub(super) snapshot: Arc<BackgroundJob>,
     pub(super) rewrite: Arc<BackgroundJob>,
     budget: AtomicU64,
+    maxdisk: AtomicU64,
+    /// The number of the default keyspace's eviction policy.
+    eviction_policy: AtomicU8,
     progress: RecoveryProgress,
     pub(super) loading: AtomicBool,
     maintenance: Maintenance,
@@ -184,6 +194,8 @@ impl Engine {
             snapshot: Arc::default(),
             rewrite: Arc::default(),
             budget: AtomicU64::new(0),
+            maxdisk: AtomicU64::new(0),
+            eviction_policy: AtomicU8::new(EvictionPolicy::default() as u8),
             progress: RecoveryProgress::default(),
             maintenance: Maintenance::default(),
             attached: Default::default(),
@@ -307,6 +319,25 @@ impl Engine {
         }
     }
 
+    /// Sets `maxdisk` and `maxmemory-policy`.
+    pub(super) fn set_data_limits(&self, maxdisk: u64, policy: EvictionPolicy) {
+        self.maxdisk.store(maxdisk, Ordering::Relaxed);
+        self.eviction_policy.store(policy as u8, Ordering::Relaxed);
+        self.attached().iter().for_each(|group| group.set_data_limits(maxdisk, policy));
+    }
+
+    /// `maxmemory` and `maxdisk`.
+    pub fn data_limits(&self) -> DataLimits {
+        let [memory, disk] = [&self.budget, &self.maxdisk].map(|one| one.load(Ordering::Relaxed));
+        DataLimits { memory, disk }
+    }
+
+    /// The eviction policy of the default keyspace.
+    pub fn eviction_policy(&self) -> EvictionPolicy {
+        EvictionPolicy::from_number(self.eviction_policy.load(Ordering::Relaxed))
+            .unwrap_or_default()
+    }
+
     /// Memory that a script or transaction may use beyond what `maxmemory` counts: a quarter of
     /// that limit, and at most `max`.
     pub(super) fn script_memory_limit(&self, max: usize) -> usize {
@@ -339,18 +370,29 @@ impl Engine {
     /// Counts a rejected write.
     pub(super) fn count_write_error(&self, error: &WriteError) {
         match error {
-            WriteError::Oom => self.metrics.oom.bump(),
+            WriteError::Oom | WriteError::DiskLimit => self.metrics.oom.bump(),
             WriteError::Misconf(_) => self.metrics.misconf.bump(),
         }
     }
 
     /// The same check, without counting.
     pub(super) fn peek_write_error(&self, flags: CommandFlags, now: UnixMs) -> Option<WriteError> {
-        if flags.has(Flag::Denyoom) && !self.store.has_capacity(now) {
-            return Some(WriteError::Oom);
+        if flags.has(Flag::Denyoom)
+            && let Some(error) = self.capacity_error(now)
+        {
+            return Some(error);
         }
         let why = self.log_error().filter(|_| flags.has(Flag::Write))?;
         Some(WriteError::Misconf(why))
+    }
+
+    /// Why the data may not grow, if it may not.
+    #[inline]
+    pub(super) fn capacity_error(&self, now: UnixMs) -> Option<WriteError> {
+        match self.store.has_capacity(now) {
+            true => self.store.is_disk_limit_reached().then_some(WriteError::DiskLimit),
+            false => Some(WriteError::Oom),
+        }
     }
 
     /// Why the WAL is not writable, if it is not.

@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 
 use rustix::fs::statvfs;
 
+use crate::coordinator::data_limits::disk_claim;
 use crate::membership::usage::{MemberUsage, ResourceUsage};
 
 use super::Engine;
@@ -62,6 +63,13 @@ impl Engine {
         *self.usage.lock()
     }
 
+    /// The bytes that count against `maxdisk`, in all stores.
+    pub fn disk_claim(&self) -> u64 {
+        let groups = self.attached();
+        let stores = groups.iter().map(|group| &group.store).chain([&self.store]);
+        stores.map(|store| disk_claim(store.stored(|_| true), store.page_stats().0)).sum()
+    }
+
     /// Measures memory and disk usage. Call periodically.
     pub(in crate::node) fn measure_usage(&self) {
         let memory = match self.budget.load(Ordering::Relaxed) {
@@ -69,6 +77,12 @@ impl Engine {
             limit => ResourceUsage { used: self.total_used(), limit },
         };
         let disk = self.log.as_ref().map_or(ResourceUsage::default(), |log| disk_usage(log.dir()));
+        let maxdisk = self.data_limits().disk;
+        let disk = match maxdisk > 0 && disk.used < disk.limit {
+            // To the other members, a disk at its limit is one that cannot be written.
+            true => ResourceUsage { used: self.disk_claim().min(maxdisk - 1), limit: maxdisk },
+            false => disk,
+        };
         *self.usage.lock() = MemberUsage { memory, disk };
     }
 }

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use crate::command::args::glob;
+use crate::command::spec::error::subcommand_syntax_error;
 use crate::command::spec::handler::Pubsub;
-use crate::command::table::error::subcommand_syntax_error;
 use crate::node::common::publish_batch::ChannelKind;
 use crate::resp::reply::Reply;
 use crate::ring::layout::Layout;

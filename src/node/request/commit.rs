@@ -2,8 +2,8 @@
 //! is in the WAL.
 //!
 //! ```text
-//!  run … run ──► spill ──► wait for WAL ─┬─ ok ─────► flush: frames to peers, replies
-//!                                        └─ failed ─► abandon: no result is sent
+//!  run … run ──► evict ──► spill ──► wait for WAL ─┬─ ok ─────► flush: frames to peers, replies
+//!                                                  └─ failed ─► abandon: no result is sent
 //! ```
 //!
 //! Reads wait too: what they saw may not be in a file yet, and a value returned to a client must
@@ -25,8 +25,7 @@ impl Executor {
     /// The writes are not in the WAL. They MAY still survive; no result was sent, and the waiting
     /// connections should be closed.
     pub async fn commit_batch(&self, batch: &mut Batch) -> Result<(), LogError> {
-        self.serve_blocked_clients(batch);
-        batch.submit_held();
+        self.finish_commands(batch);
         if let Some(log) = self.engine.log.as_ref().filter(|_| self.scope.is_none()) {
             self.engine.store.spill_if_needed(batch.now);
             if !log.is_committed(&batch.commit)
@@ -42,8 +41,7 @@ impl Executor {
 
     /// The same on a blocking thread.
     pub(super) fn commit_batch_blocking(&self, batch: &mut Batch) -> Result<(), LogError> {
-        self.serve_blocked_clients(batch);
-        batch.submit_held();
+        self.finish_commands(batch);
         if let Some(log) = self.engine.log.as_ref().filter(|_| self.scope.is_none()) {
             self.engine.store.spill_if_needed(batch.now);
             if let Err(why) = log.wait_committed_blocking(&batch.commit) {
@@ -53,6 +51,17 @@ impl Executor {
         }
         self.flush(batch);
         Ok(())
+    }
+
+    /// Does what the batch's commands have made necessary.
+    #[inline]
+    fn finish_commands(&self, batch: &mut Batch) {
+        // A group evicts behind its gate.
+        if self.scope.is_none() {
+            self.evict_if_needed(batch);
+        }
+        self.serve_blocked_clients(batch);
+        batch.submit_held();
     }
 
     fn on_commit_failed(&self, batch: &mut Batch, why: LogError) -> LogError {

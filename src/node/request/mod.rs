@@ -3,6 +3,7 @@
 pub(crate) mod admission;
 mod blocking;
 mod commit;
+mod eviction;
 mod execute;
 pub(crate) mod explain;
 pub(crate) mod fan_out;
@@ -39,6 +40,7 @@ use crate::command::spec::handler::AdminCommand;
 use crate::metrics::counters::Metrics;
 use crate::resp::reply::{Protocol, Reply};
 use crate::ring::slot::slot_of;
+use crate::storage::store::eviction::Victim;
 
 use super::cluster::Cluster;
 use super::common::batch::{Batch, ReplyTo};
@@ -87,6 +89,8 @@ pub(crate) struct Executor {
     pub scripting: Scripting,
     /// Held by a transaction that may touch any key.
     exclusive_txn: Mutex<()>,
+    /// The keys to evict next.
+    victims: Mutex<Vec<Victim>>,
     /// The setting `scan-own-slots`.
     scans_own_slots: AtomicBool,
     /// Tracks which expiries have been announced.
@@ -146,6 +150,7 @@ impl Executor {
             key_queues: KeyQueues::default(),
             hedge: HedgeTimers::new(request_timeout_ms),
             handover: HandoverQueue::default(),
+            victims: Mutex::default(),
             scripting: Scripting::new(engine, cluster, request_timeout_ms),
             exclusive_txn: Mutex::default(),
             scans_own_slots: AtomicBool::new(false),

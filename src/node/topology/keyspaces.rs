@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::anti_entropy::pending_sync::PendingSync;
-use crate::command::kv::keyspace::{KeyspaceOptionError, parse_contract};
+use crate::base::eviction_policy::EvictionPolicy;
+use crate::command::kv::keyspace::{KeyspaceOptionError, parse_contract, parse_policy};
 use crate::command::spec::parse::is_keyword;
 use crate::coordinator::quorum::Quorum;
 use crate::meta::contract_change::ContractReport;
@@ -36,6 +37,8 @@ pub struct KeyspaceInfo {
     pub is_linear: bool,
     /// How its coordinators are assigned.
     pub layout: Layout,
+    /// Its own eviction policy, if it has one.
+    pub policy: Option<EvictionPolicy>,
     /// `holds`; `settling` while an earlier contract also applies; `ending`; or `shifting` while
     /// its keys move to another N or layout.
     pub state: &'static str,
@@ -81,6 +84,7 @@ impl Node {
             quorum: self.cluster.quorum_of(prefix),
             is_linear: topology.is_linear(keyspaces.ring_of(prefix)),
             layout: self.layout_of(keyspaces.ring_of(prefix)),
+            policy: keyspaces.of(prefix).and_then(|one| one.policy),
             state,
         };
         states.into_iter().map(info).collect()
@@ -97,12 +101,29 @@ impl Node {
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
     ) -> RequestOutcome {
+        let policy = match parse_policy(request.args.get(3..).unwrap_or_default()) {
+            Ok(policy) => policy,
+            Err(why) => return reply_error(out, format!("ERR {why}")),
+        };
+        // An older release could not read the topology.
+        if policy.is_some()
+            && let Some(node) = self.replication.member_without_linear()
+        {
+            let why = format!("{node} runs an older release or has not been reached yet");
+            return reply_error(out, format!("TRYAGAIN no POLICY can be set while {why}"));
+        }
         let proposal = match request.args {
             [_, what] if is_keyword(what, "list") => {
                 self.list_keyspaces(out);
                 return DONE;
             }
             [_, what, prefix] if is_keyword(what, "drop") => MetaRequest::Drop(prefix.to_vec()),
+            [_, what, prefix, option, _] if is_keyword(what, "alter") => {
+                if !is_keyword(option, "policy") {
+                    return reply_error(out, "ERR only the POLICY of a keyspace can be altered");
+                }
+                MetaRequest::SetPolicy(prefix.to_vec(), policy)
+            }
             [_, _, prefix, options @ ..] => {
                 let Some(view) = self.topology_view() else {
                     return reply_error(
@@ -121,7 +142,18 @@ impl Node {
         let prefix = request.args[2].to_vec();
         tokio::spawn(async move {
             let mut reply = Reply::new(protocol);
+            let is_created = matches!(proposal, MetaRequest::Create(..));
             match node.change_keyspace(&prefix, proposal).await {
+                Ok(()) if is_created && policy.is_some() => {
+                    let set_policy = MetaRequest::SetPolicy(prefix.clone(), policy);
+                    match node.change_keyspace(&prefix, set_policy).await {
+                        Ok(()) => reply.ok(),
+                        Err(why) => reply.error(format!(
+                            "ERR the keyspace was created, but may lack its POLICY; set it by \
+                             KV.KEYSPACE ALTER: {why}"
+                        )),
+                    }
+                }
                 Ok(()) => reply.ok(),
                 Err(why) => reply.error(with_error_code(&why)),
             }
@@ -160,7 +192,7 @@ impl Node {
         ))
     }
 
-    /// Creates or drops a keyspace. On success the change is in effect on this node.
+    /// Creates, alters or drops a keyspace. On success the change is in effect on this node.
     async fn change_keyspace(&self, prefix: &[u8], proposal: MetaRequest) -> Result<(), String> {
         let contract = match proposal {
             MetaRequest::Create(_, contract, _) => Some(contract),
@@ -175,6 +207,7 @@ impl Node {
         let topology = self.wait_for_topology(epoch).await;
         let topology = topology
             .ok_or("UNCERTAIN the change is committed, but this node has not applied it yet")?;
+        self.poll_data_limits();
         let is_prefix_move = topology.prefix_move().is_some_and(|shift| shift.since >= epoch.0);
         if is_prefix_move { self.wait_for_prefix_move(prefix, contract).await } else { Ok(()) }
     }
@@ -183,7 +216,7 @@ impl Node {
         let all = self.keyspaces();
         out.array(all.len());
         for one in all {
-            out.map(7);
+            out.map(7 + usize::from(one.policy.is_some()));
             out.bulk(b"prefix");
             out.bulk(&one.prefix);
             out.bulk(b"level");
@@ -197,6 +230,10 @@ impl Node {
             out.bulk(one.state.as_bytes());
             out.bulk(b"layout");
             out.bulk(one.layout.name().as_bytes());
+            if let Some(policy) = one.policy {
+                out.bulk(b"policy");
+                out.bulk(policy.name().as_bytes());
+            }
         }
     }
 }

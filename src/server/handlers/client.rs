@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use crate::command::spec::Spec;
 use crate::command::spec::error::CommandError;
+use crate::command::spec::error::subcommand_syntax_error;
 use crate::command::spec::handler;
 use crate::command::spec::parse::is_keyword;
-use crate::command::table::error::subcommand_syntax_error;
 use crate::coordinator::blocked_queue::UnblockReason;
 use crate::resp::reply::Reply;
 use crate::value::number::parse_strict_integer;

@@ -381,11 +381,6 @@ mod tests {
             ),
             (&["maxmemory", "-1"], "maxmemory", "argument must be a memory value"),
             (
-                &["maxmemory-policy", "allkeys-LRU"],
-                "maxmemory-policy",
-                "Kvorum evicts nothing: what was not used for long stays on disk",
-            ),
-            (
                 &["maxmemory-policy", "x"],
                 "maxmemory-policy",
                 "argument(s) must be one of the following: volatile-lru, volatile-lfu, \

@@ -340,7 +340,7 @@ fn write_memory(server: &Server, text: &mut InfoWriter) {
     text.field("used_memory_dataset_perc", percent(memory.blocks, memory.used));
     text.size("total_system_memory", process::machine_memory());
     text.size("maxmemory", memory.budget);
-    text.field("maxmemory_policy", "noeviction");
+    text.field("maxmemory_policy", server.node.engine.eviction_policy().name());
     text.field("mem_fragmentation_ratio", ratio(resident, memory.used));
     text.field("mem_fragmentation_bytes", resident as i64 - memory.used as i64);
     text.field("mem_aof_buffer", server.node.engine.persistence().pending_bytes);

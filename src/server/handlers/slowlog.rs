@@ -1,8 +1,8 @@
 //! SLOWLOG GET, LEN and RESET.
 
+use crate::command::spec::error::subcommand_syntax_error;
 use crate::command::spec::handler;
 use crate::command::spec::parse::parse_i64;
-use crate::command::table::error::subcommand_syntax_error;
 use crate::resp::reply::Reply;
 
 use crate::server::Server;

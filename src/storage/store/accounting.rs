@@ -102,6 +102,11 @@ impl BlockStats {
         earliest(self.expire_at, self.field_expiry)
     }
 
+    /// Whether there is a block, but no value.
+    pub(super) fn is_tombstone(&self) -> bool {
+        !self.live && self.stored > 0
+    }
+
     /// The statistics of a missing key.
     pub(super) const NONE: BlockStats = BlockStats {
         digest: Digest::NONE,

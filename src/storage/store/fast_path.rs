@@ -50,7 +50,7 @@ impl VnodeWrite<'_> {
         let (new, after) = entry.measure(seed, hash);
         if self.tracks_access {
             (0..applied).for_each(|_| block.visit());
-            record_ends.iter().for_each(|_| self.store.sweep.lfu.record(hash));
+            record_ends.iter().for_each(|_| self.store.sweep.accesses.record(hash, self.now));
         }
         if record_ends.is_empty() {
             return (applied, record_ends);

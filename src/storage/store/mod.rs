@@ -19,7 +19,8 @@
 //! resize              table sizing
 //! fast_path           fast paths for common writes
 //! counter             increments on a single node
-//! spill               evicting values to the log when memory is short
+//! eviction            deleting keys when the store holds too much
+//! spill               leaving values only in the log when memory is short
 //! cold_read           loading them again
 //! page_file           where the chunks of large collections go instead
 //! ```
@@ -33,11 +34,13 @@
 //!   only if that State is its newest frame and is at that position;
 //! * a cold block's position is that of its newest frame, which is a State.
 
+mod access_table;
 pub(super) mod accounting;
 pub(super) mod block;
 pub mod cold_read;
 mod concurrent_rewrite;
 pub mod dependent_write;
+pub mod eviction;
 pub mod expire;
 pub(super) mod expiry_index;
 mod fast_path;
@@ -45,7 +48,6 @@ pub mod flush_marker;
 pub(super) mod footprint;
 pub mod gc_watermark;
 mod lazy_free;
-mod lfu_sketch;
 pub mod lock_wait;
 pub mod merge;
 pub mod merkle_scan;
@@ -98,6 +100,7 @@ use super::log::position::LogPosition;
 use accounting::BlockStats;
 use block::{Block, Generation};
 use concurrent_rewrite::ConcurrentRewrite;
+use eviction::EvictionState;
 use expiry_index::ExpiryIndex;
 use flush_marker::{FlushMarkers, FlushSummary};
 use footprint::Footprint;
@@ -157,6 +160,7 @@ pub struct Store {
     /// Whether the replayed log has missing frames.
     lacks_frames: AtomicBool,
     pub(super) sweep: SpillState,
+    eviction: EvictionState,
     blocks: CacheAligned<BlockTotals>,
     table_bytes: AtomicUsize,
     lazy_free: LazyFreeQueue,
@@ -447,6 +451,7 @@ impl Store {
             replaying: AtomicBool::new(false),
             lacks_frames: AtomicBool::new(false),
             sweep: SpillState::default(),
+            eviction: EvictionState::default(),
             blocks: CacheAligned::default(),
             table_bytes: AtomicUsize::new(0),
             lazy_free: LazyFreeQueue::default(),
@@ -579,7 +584,7 @@ impl Store {
             token_signer: &self.token_signer,
             now,
             tracks_access,
-            lfu: &self.sweep.lfu,
+            accesses: &self.sweep.accesses,
             missing: &missing,
         })
     }

@@ -1,4 +1,4 @@
-//! Spilling: when memory is short, evicts values that are not in use, leaving them only in the log.
+//! Spilling: when memory is short, leaves values that are not in use only in the log.
 //!
 //! A hand sweeps the buckets of every vnode's table, as in CLOCK (Corbató, 1968). A block that was
 //! accessed since the hand last passed gets a second chance. New blocks start as not accessed, so a
@@ -27,10 +27,10 @@ use crate::value::entry::Entry;
 use crate::value::paging::PageSweep;
 use crate::value::view::ValueKind;
 
+use super::access_table::AccessTable;
 use super::accounting::{BlockStats, decoded};
 use super::block::{Block, ColdEntry, Encoding};
 use super::footprint::Footprint;
-use super::lfu_sketch::LfuSketch;
 use super::vnode_read::{fits_frame, record_of};
 use super::vnode_write::VnodeWrite;
 use super::{Store, VnodeLog};
@@ -87,6 +87,8 @@ const INITIAL_RESERVE_DIVISOR: usize = 8;
 const RESERVE_RISE_DIVISOR: usize = 4;
 const RESERVE_FALL_DIVISOR: usize = 64;
 
+const BUDGET_UNREACHABLE: usize = usize::MAX / 2;
+
 /// The memory budget and the state of the CLOCK sweep.
 #[derive(Debug, Default)]
 pub(in crate::storage) struct SpillState {
@@ -104,7 +106,7 @@ pub(in crate::storage) struct SpillState {
     /// The largest value that recently got a second chance. It must not be spilled and reloaded on
     /// every use.
     largest: AtomicUsize,
-    pub(super) lfu: LfuSketch,
+    pub(super) accesses: AccessTable,
     /// Buckets visited so far.
     #[cfg(test)]
     pub(in crate::storage) scanned: AtomicUsize,
@@ -131,6 +133,22 @@ impl SpillState {
 }
 
 impl Store {
+    /// The memory above which values are spilled; 0 if unlimited. Where eviction keeps the budget,
+    /// that is only for what it has not removed yet.
+    fn spill_limit(&self) -> usize {
+        match self.eviction.replaces_spilling() {
+            true => self.sweep.budget().saturating_add(self.sweep.budget() / OVERHEAD_DIVISOR),
+            false => self.sweep.limit(),
+        }
+    }
+
+    /// Sets whether a store that has no budget records accesses as if it had one.
+    pub fn track_accesses_without_budget(&self, is_enabled: bool) {
+        if [0, BUDGET_UNREACHABLE].contains(&self.sweep.budget()) {
+            self.resize_budget(if is_enabled { BUDGET_UNREACHABLE } else { 0 });
+        }
+    }
+
     /// Sets the memory budget for blocks and tables, in bytes; 0 means unlimited.
     pub fn set_budget(&self, bytes: u64) {
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
@@ -187,7 +205,6 @@ impl Store {
     /// time. Values spilled only then would leave partly free pages that the system does not get
     /// back. So a table is accounted as if it grew key by key.
     pub fn update_growth_reserve(&self, now: UnixMs) {
-        self.sweep.lfu.decay(now);
         // Values that were in use or unwritten may have become spillable.
         self.sweep.backoff_until.store(0, Ordering::Relaxed);
         self.sweep.largest.store(0, Ordering::Relaxed);
@@ -210,20 +227,20 @@ impl Store {
         budget > 0 && self.used() > budget && self.spill_lower_bound() > budget
     }
 
-    /// Whether memory may grow: it is within the budget, or spilling can make space.
+    /// Whether memory may grow: it is within the budget, or spilling or eviction can make space.
     pub fn has_capacity(&self, now: UnixMs) -> bool {
-        let limit = self.sweep.limit();
+        let limit = self.spill_limit();
         if limit == 0 || self.used() <= limit {
             return true;
         }
         self.spill_if_needed(now);
-        !self.is_full()
+        !self.is_full() || self.eviction.is_active()
     }
 
     /// Spills some values if memory is over budget, the more the larger the excess. Call after
     /// anything that grows memory. The cost follows what it finds to spill, not the number of keys.
     pub fn spill_if_needed(&self, now: UnixMs) {
-        let (limit, used) = (self.sweep.limit(), self.used());
+        let (limit, used) = (self.spill_limit(), self.used());
         if limit == 0 || used <= limit.max(self.sweep.backoff_until.load(Ordering::Relaxed)) {
             return;
         }
@@ -279,19 +296,21 @@ impl Store {
         let budget = self.sweep.budget();
         let slack = (budget / SLACK_DIVISOR).min(SLACK_MAX);
         let least = self.spill_lower_bound() + self.sweep.largest.load(Ordering::Relaxed);
-        (self.sweep.limit().saturating_sub(slack).max(least), slack)
+        (self.spill_limit().saturating_sub(slack).max(least), slack)
     }
 
     /// Whether the value of `key` fits in memory together with all keys. If not, every change would
     /// load and spill all of it.
     pub fn can_hold(&self, vnode: VnodeId, key: &[u8], now: UnixMs) -> bool {
-        let limit = self.sweep.limit();
+        let limit = self.spill_limit();
         if limit == 0 || self.used() <= limit && self.spilled_count() == 0 {
             return true;
         }
         let hash = self.seed().hash_key(key);
         let size = self.read(vnode, now, |keys| keys.find(hash, key).map_or(0, size_of_value));
-        self.min_memory() + size <= self.sweep.budget().max(self.spill_lower_bound())
+        // Eviction can free the memory of the other keys.
+        let keys = if self.eviction.is_active() { 0 } else { self.min_memory() };
+        keys + size <= self.sweep.budget().max(self.spill_lower_bound())
     }
 
     /// Average spillable bytes per bucket.

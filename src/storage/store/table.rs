@@ -328,6 +328,17 @@ impl<S: Deref<Target = Shard>> VnodeTable<S> {
 }
 
 impl<'a> TableRef<'a> {
+    /// The block in the bucket `at`, if there is one.
+    pub(super) fn block_in(self, at: usize) -> Option<&'a Block> {
+        let (shard, at) = match at.checked_sub(buckets_of(self.0[0])) {
+            None => (self.0[0], at),
+            Some(at) => (self.0[1], at),
+        };
+        assert!(at < buckets_of(shard), "the bucket index is within the table");
+        // SAFETY: the bucket is within the shard and occupied, and is borrowed with the shard.
+        unsafe { shard.is_bucket_full(at).then(|| &shard.bucket(at).as_ref().0) }
+    }
+
     /// The block of `key`, whose hash is `hash`.
     #[inline]
     pub(in crate::storage) fn find(self, hash: u64, key: &[u8]) -> Option<&'a Block> {

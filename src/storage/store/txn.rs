@@ -245,7 +245,7 @@ impl TxnGuard<'_> {
             token_signer: self.store.token_signer(),
             now: locked.now,
             tracks_access: self.tracks_access,
-            lfu: &self.store.sweep.lfu,
+            accesses: &self.store.sweep.accesses,
             missing: &self.missing,
         })
     }

@@ -23,10 +23,10 @@ use crate::value::entry::Entry;
 use crate::value::record::{encode_entry, encode_entry_bytes, encode_plain};
 use crate::value::view::{AccessInfo, ColdMisses, KeyReader, KeyView, ViewValue};
 
+use super::access_table::AccessTable;
 use super::accounting::{BlockStats, decoded, earliest};
 use super::block::{Block, Encoding};
 use super::cold_read::{ColdRecord, Tier};
-use super::lfu_sketch::LfuSketch;
 use super::table::TableRef;
 
 /// Read access to one vnode, under its lock.
@@ -37,7 +37,7 @@ pub struct VnodeRead<'a> {
     pub(super) now: UnixMs,
     /// Whether accesses are recorded for the CLOCK sweep in `cooling`.
     pub(super) tracks_access: bool,
-    pub(super) lfu: &'a LfuSketch,
+    pub(super) accesses: &'a AccessTable,
     pub(super) missing: &'a ColdMisses,
 }
 
@@ -59,10 +59,10 @@ impl KeyReader for VnodeRead<'_> {
         if !self.tracks_access {
             return Some(AccessInfo::Untracked);
         }
+        let used = self.accesses.use_of(hash, self.now);
         Some(AccessInfo::Tracked {
-            recently_used: !block.is_cold() && block.is_visited(),
-            written_at: last_written(block).ms(),
-            frequency: self.lfu.count(hash),
+            used_at: used.last.max(last_written(block).ms()),
+            frequency: used.frequency,
         })
     }
 
@@ -70,7 +70,7 @@ impl KeyReader for VnodeRead<'_> {
         let hash = self.seed.hash_key(key);
         if let Some(block) = self.find(hash, key).filter(|_| self.tracks_access) {
             block.visit();
-            self.lfu.record(hash);
+            self.accesses.record(hash, self.now);
         }
         self.entry(key)
     }
@@ -117,7 +117,7 @@ impl<'a> VnodeRead<'a> {
         let block = self.find(hash, key)?;
         if self.tracks_access {
             block.visit();
-            self.lfu.record(hash);
+            self.accesses.record(hash, self.now);
         }
         self.checked_view_of(block)
     }

@@ -148,7 +148,7 @@ impl VnodeWrite<'_> {
             token_signer: self.store.token_signer(),
             now: self.now,
             tracks_access: self.tracks_access,
-            lfu: &self.store.sweep.lfu,
+            accesses: &self.store.sweep.accesses,
             missing: self.missing,
         }
     }
@@ -238,7 +238,7 @@ impl VnodeWrite<'_> {
             return Err(ApplyError::StreamsUnsupported);
         }
         if self.tracks_access {
-            self.store.sweep.lfu.record(self.seed().hash_key(key));
+            self.store.sweep.accesses.record(self.seed().hash_key(key), self.now);
         }
         let after = match change {
             // The client may have seen writes that this node has not received.
@@ -801,6 +801,9 @@ impl VnodeWrite<'_> {
     pub(super) fn reaccount(&mut self, hash: u64, old: &BlockStats, new: &BlockStats) {
         self.vnode.reaccount(hash, old, new, self.now);
         self.resize_blocks(old.size, new.size);
+        if old.is_tombstone() != new.is_tombstone() {
+            self.store.eviction.count_tombstone(new.is_tombstone());
+        }
     }
 
     /// Records that a block's footprint has changed from `old` to `new`.

@@ -116,6 +116,8 @@ impl Executor {
         batch.holding = Some(at);
         let done = act(batch);
         batch.held[at].1.is_writing = true;
+        let has_evicted = self.evict_if_needed(batch);
+        batch.held[at].1.has_writes |= has_evicted;
         self.serve_blocked_clients(batch);
         batch.holding = None;
         let output = &mut batch.held[at].1;

@@ -42,6 +42,7 @@ use crate::node::common::hit_stats::{CountingViews, HitStats};
 use crate::node::common::publish_batch::PendingMessage;
 use crate::node::common::scatter_gather::{MergeRule, ScatterGather};
 use crate::node::common::{ColdKeys, Request, RequestOutcome, VnodeRequest, keys_of, reply_error};
+use crate::node::engine::WriteError;
 use crate::peer::message::{ForwardMode, FwdStatus};
 use crate::resp::reply::Reply;
 use crate::ring::keyspace_ring::Ring;
@@ -78,8 +79,8 @@ pub(super) struct TxnExecutor<'r, 'u> {
     pub(super) owns_ring: bool,
     /// The quorum with which it was admitted.
     quorum: Quorum,
-    /// Whether memory was full at the start; spilling now would take locks of its own.
-    pub(super) is_full: bool,
+    /// Why the data could not grow at the start; spilling now would take locks of its own.
+    pub(super) capacity_error: Option<WriteError>,
     pub(super) txn: &'r mut TxnGuard<'u>,
     pub(super) publishes: &'r mut Vec<PendingMessage>,
     pub(super) write: WriteContext<'r>,
@@ -256,7 +257,7 @@ impl Executor {
             (self.cluster.key_placement().ring_at(home), self.cluster.is_together_at(home));
         let is_script =
             !matches!(what, AtomicCommand::Exec | AtomicCommand::One | AtomicCommand::Watch);
-        let is_full = is_script && !store.has_capacity(now);
+        let capacity_error = is_script.then(|| self.engine.capacity_error(now)).flatten();
         let is_exec = what == AtomicCommand::Exec;
         // A keyspace ring with one coordinator is a single vnode, whose lock is enough.
         let _one = (owns_ring && ring.is_none()).then(|| self.lock_exclusive_txn());
@@ -287,7 +288,7 @@ impl Executor {
                 ring,
                 owns_ring,
                 quorum: self.cluster.quorum_for(request),
-                is_full,
+                capacity_error,
                 txn,
                 write: self.write_context(&vnodes, &mut batch.records, &mut batch.events),
                 publishes: &mut batch.txn_messages,

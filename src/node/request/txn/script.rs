@@ -29,7 +29,7 @@ use crate::node::common::batch::Batch;
 use crate::node::common::function_cache::FunctionCache;
 use crate::node::common::reply_queue::ReplyQueue;
 use crate::node::common::script_cache::{PeerLookup, ScriptCache, ScriptDuration};
-use crate::node::engine::{self, Engine};
+use crate::node::engine::Engine;
 use crate::resp::reply::Reply;
 use crate::ring::database::{Database, name_of};
 use crate::script::engine::{Options, ScriptEngine, ScriptRequest};
@@ -274,8 +274,11 @@ impl TxnExecutor<'_, '_> {
         let _holding = requests.engine.store.enter_script();
         let number =
             |text: &[u8]| parse_strict_integer(text).and_then(|number| u16::try_from(number).ok());
-        let now =
-            RunConditions { is_read_only, is_cluster: !self.owns_ring, is_full: self.is_full };
+        let now = RunConditions {
+            is_read_only,
+            is_cluster: !self.owns_ring,
+            is_full: self.capacity_error.is_some(),
+        };
         let random = self.random.u64(..);
         let keys: SmallVec<[&[u8]; 8]> = parts.keys.iter().map(|key| name_of(key)).collect();
         let [database, databases] = parts.databases.map(number);
@@ -438,10 +441,10 @@ impl LuaHost for ScriptHost<'_, '_, '_> {
         if (publishes || spec.flags.has(Flag::Write)) && access == ScriptAccess::ReadOnly {
             return CallOutcome::Refused(ScriptCallError::Writes);
         }
-        if spec.flags.has(Flag::Denyoom) && self.txn.is_full {
-            return CallOutcome::Refused(ScriptCallError::Other(
-                engine::WriteError::Oom.to_string().into(),
-            ));
+        if spec.flags.has(Flag::Denyoom)
+            && let Some(error) = &self.txn.capacity_error
+        {
+            return CallOutcome::Refused(ScriptCallError::Other(error.to_string().into()));
         }
         let called = self.run(spec, args, reply);
         let is_hidden = spec.flags.has(Flag::Admin) || spec.flags.has(Flag::SkipMonitor);

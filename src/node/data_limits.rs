@@ -1,0 +1,96 @@
+//! Applies `maxmemory`, `maxdisk` and the eviction policies: measures the node's stores, and gives
+//! each the limit above which its executor [evicts](super::request::eviction).
+
+use std::sync::Arc;
+
+use crate::base::eviction_policy::{EvictionOrder, EvictionPolicy};
+use crate::base::id::VnodeId;
+use crate::coordinator::data_limits::{DataLimits, head_start};
+use crate::ring::topology::Topology;
+use crate::storage::store::Store;
+use crate::storage::store::eviction::{EvictionLimit, StoreSize};
+
+use super::Node;
+
+/// While tombstones wait for an absent member, they may take this part of the memory limit. Then
+/// eviction stops: it would only replace the remaining keys by tombstones.
+const TOMBSTONES_DIVISOR: u64 = 4;
+
+impl Node {
+    /// Sets `maxdisk` and the eviction policy of the default keyspace.
+    pub(crate) fn set_data_limits(&self, maxdisk: u64, policy: EvictionPolicy) {
+        self.engine.set_data_limits(maxdisk, policy);
+        self.poll_data_limits();
+    }
+
+    /// Measures the data and updates the stores' limits. Call periodically.
+    pub(in crate::node) fn poll_data_limits(&self) {
+        if self.engine.is_loading() {
+            return;
+        }
+        let (own, topology) = (self.engine.data_limits(), self.cluster.topology());
+        let groups = self.engine.attached();
+        let engines = groups.iter().chain([&self.engine]);
+        let stores: Vec<&Arc<Store>> = engines.map(|engine| engine.store()).collect();
+        let of_keyspaces = topology.keyspaces().all().iter().filter_map(|one| one.policy);
+        let policies: Vec<_> = of_keyspaces.chain([self.engine.eviction_policy()]).collect();
+        let evicts = own != DataLimits::default() && policies.iter().any(|one| one.evicts());
+        if own.memory == 0 {
+            stores.iter().for_each(|store| store.track_accesses_without_budget(evicts));
+        }
+        if !evicts && own.disk == 0 {
+            for store in stores {
+                store.set_eviction_limit(None);
+                store.set_over_disk_limit(false);
+                store.track_accesses(0, true);
+            }
+            return;
+        }
+
+        let limits = self.cluster_limits(own, &topology);
+        let spills = limits.spills();
+        let sizes: Vec<StoreSize> = stores.iter().map(|store| store.measure(spills)).collect();
+        let total = |part: fn(&StoreSize) -> usize| sizes.iter().map(part).sum::<usize>() as u64;
+        let (memory, log) = (total(|size| size.memory), total(|size| size.log));
+        let paged = stores.iter().map(|store| store.page_stats().0).sum();
+        let (memory_max, log_max) = limits.eviction_thresholds(paged, self.head_start(&topology));
+        let is_stalled = limits.memory > 0
+            && total(|size| size.tombstones) > limits.memory / TOMBSTONES_DIVISOR
+            && self.repair.tombstone_backlog().is_some();
+        let has_order = |order| policies.iter().any(|policy| policy.order(true) == Some(order));
+        let (has_lru, has_lfu) = (has_order(EvictionOrder::Lru), has_order(EvictionOrder::Lfu));
+        for (store, size) in stores.iter().zip(&sizes) {
+            let of_others = memory - size.memory as u64;
+            let limit = EvictionLimit {
+                memory: memory_max.saturating_sub(of_others) as usize,
+                spills,
+                log_excess: log.saturating_sub(log_max) as usize,
+            };
+            store.set_eviction_limit((evicts && !is_stalled).then_some(limit));
+            store.set_over_disk_limit(limits.exceeds_disk(log, paged));
+            store.track_accesses(
+                if has_lru || has_lfu { size.keys } else { 0 },
+                !has_lru || has_lfu,
+            );
+        }
+    }
+
+    /// This node's limits, lowered to what the other members can hold.
+    fn cluster_limits(&self, own: DataLimits, topology: &Topology) -> DataLimits {
+        let vnodes_of = |node| topology.vnodes_of(node).count();
+        let (me, own_vnodes) = (self.cluster.id(), vnodes_of(self.cluster.id()));
+        let peers = self.member_statuses().into_iter().filter(|member| member.node != me);
+        peers.fold(own, |limits, member| {
+            let usage = member.report.and_then(|report| report.fullness).unwrap_or_default();
+            let its = DataLimits { memory: usage.memory.limit, disk: usage.disk.limit };
+            limits.within(own_vnodes, its, vnodes_of(member.node))
+        })
+    }
+
+    fn head_start(&self, topology: &Topology) -> f64 {
+        let is_main = |vnode: &VnodeId| vnode.0 < topology.main_vnodes();
+        let stored = topology.vnodes_of(self.cluster.id()).filter(is_main);
+        let of = |vnode| (self.engine.store.counts(vnode).stored, self.executor.evicts_from(vnode));
+        head_start(&stored.map(of).collect::<Vec<_>>())
+    }
+}

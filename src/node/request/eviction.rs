@@ -1,0 +1,98 @@
+//! Eviction by the coordinator: an evicted key is deleted by an ordinary, replicated write.
+//!
+//! A replica must not drop keys by itself: anti-entropy would restore them, or delete them
+//! everywhere. Each batch evicts before it commits, so the clients that add data pay for it.
+
+use crate::base::eviction_policy::EvictionPolicy;
+use crate::base::id::VnodeId;
+use crate::node::common::batch::Batch;
+use crate::ring::database::name_of;
+use crate::storage::store::eviction::{EvictOutcome, PolicyLookup, Victim};
+
+use super::Executor;
+
+/// Victims per batch: a few milliseconds of work. Later batches and the node's timer do the rest.
+const VICTIMS_MAX: usize = 4_096;
+
+impl Executor {
+    /// Evicts keys while the store holds too much. Returns whether it evicted any.
+    #[inline]
+    pub(in crate::node) fn evict_if_needed(&self, batch: &mut Batch) -> bool {
+        self.engine.store.needs_eviction() && self.evict(batch)
+    }
+
+    fn evict(&self, batch: &mut Batch) -> bool {
+        let (store, topology) = (&self.engine.store, self.cluster.topology());
+        if self.engine.is_loading() || self.engine.log_error().is_some() {
+            return false;
+        }
+        let default = self.engine.eviction_policy();
+        let policy_of = |key: &[u8]| -> EvictionPolicy {
+            topology.keyspaces().policy_of(name_of(key)).unwrap_or(default)
+        };
+        batch.grace_guard.enter();
+        // An eviction is not a write of the batch's client.
+        let writer = (batch.events.forwarded.take(), batch.events.session.take());
+        let mut evicted = 0;
+        for _ in 0..VICTIMS_MAX {
+            if !store.exceeds_eviction_limit() {
+                break;
+            }
+            let Some(victim) = self.next_victim(batch, &policy_of) else {
+                break;
+            };
+            evicted += u64::from(self.evict_victim(batch, victim, &policy_of));
+        }
+        (batch.events.forwarded, batch.events.session) = writer;
+        self.metrics.evicted_keys.add(evicted);
+        evicted > 0
+    }
+
+    /// Whether this node decides which keys of `vnode` are evicted.
+    pub(in crate::node) fn evicts_from(&self, vnode: VnodeId) -> bool {
+        let routes = &self.cluster.routes;
+        routes.route(vnode).coordinator == Some(routes.me())
+            && routes.is_serving(vnode, routes.me())
+    }
+
+    fn next_victim(&self, batch: &mut Batch, policy_of: PolicyLookup<'_>) -> Option<Victim> {
+        if let Some(victim) = self.victims.lock().pop() {
+            return Some(victim);
+        }
+        let vnodes = self.cluster.vnodes().filter(|&vnode| self.evicts_from(vnode));
+        let mut chosen =
+            self.engine.store.choose_victims(vnodes, batch.now, policy_of, &mut batch.random);
+        let first = chosen.pop();
+        self.engine.store.record_eviction_attempt(first.is_some());
+        self.victims.lock().extend(chosen);
+        first
+    }
+
+    /// Deletes a victim and replicates the delete. Returns `false` if it was spared.
+    fn evict_victim(&self, batch: &mut Batch, victim: Victim, policy_of: PolicyLookup<'_>) -> bool {
+        let (store, vnode) = (&self.engine.store, victim.vnode);
+        if !self.evicts_from(vnode) || store.is_held_by_script(vnode) {
+            return false;
+        }
+        let attempt = |batch: &mut Batch| {
+            batch.records.clear();
+            let out = &mut batch.records.bytes;
+            store.write(vnode, batch.now, |keys| keys.evict(victim, policy_of, store.actor(), out))
+        };
+        let outcome = match attempt(batch) {
+            EvictOutcome::Cold(key) => {
+                self.load_for_delete(batch, vnode, &[key]);
+                attempt(batch)
+            }
+            outcome => outcome,
+        };
+        let EvictOutcome::Evicted(key) = outcome else { return false };
+        batch.records.end_record();
+        batch.events.on_evicted(&key);
+        self.engine.require_commit(batch, vnode);
+        self.replicate(batch, vnode, &[], None, 1);
+        // A client that is blocked on a stream's group gets an error when the stream is gone.
+        self.blocked.signal_changed_keys(batch, [&key[..]]);
+        true
+    }
+}

@@ -1,0 +1,342 @@
+//! Eviction in the store: whether it holds too much, and which keys go first.
+//!
+//! As in Redis, victims come from random samples: the worst eighth of each is evicted. Keys whose
+//! policies rank them differently are not compared; each order loses the same share.
+//!
+//! Tombstones do not count as data. They take about as much as a small key until they are purged
+//! some seconds later, so counting them would empty the store in the meantime.
+//!
+//! Eviction need not keep up with a burst, or even succeed: whatever exceeds the budget is
+//! [spilled](super::spill), as without a policy.
+
+use std::sync::atomic::{AtomicBool, AtomicIsize, AtomicUsize, Ordering::Relaxed};
+
+use bytes::BytesMut;
+use fastrand::Rng;
+
+use crate::base::eviction_policy::{EvictionOrder, EvictionPolicy};
+use crate::base::id::{Actor, VnodeId};
+use crate::base::time::UnixMs;
+use crate::ring::database::{Database, flush_marker_scope};
+use crate::value::mutation::Mutation;
+
+use super::Store;
+use super::block::Block;
+use super::no_touch::TouchGuard;
+use super::vnode_read::{VnodeRead, last_written};
+use super::vnode_write::VnodeWrite;
+
+/// Evictable keys per sample.
+const SAMPLE_SIZE: usize = 256;
+
+/// One in this many keys of a sample is evicted.
+const CANDIDATES_PER_VICTIM: usize = 8;
+
+/// Adjacent buckets that are read under one lock, and how often that is done for a sample at most.
+const BUCKETS_PER_DRAW: usize = 16;
+const DRAWS_MAX: usize = 256;
+
+/// The eviction policy of a key, by its stored name.
+pub type PolicyLookup<'a> = &'a dyn Fn(&[u8]) -> EvictionPolicy;
+
+/// A key that was chosen for eviction.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Victim {
+    order: EvictionOrder,
+    /// Lower ranks are evicted first.
+    rank: u64,
+    hash: u64,
+    /// The key's vnode.
+    pub vnode: VnodeId,
+}
+
+/// The result of evicting a victim.
+#[derive(Debug)]
+pub enum EvictOutcome {
+    /// This key was deleted.
+    Evicted(Vec<u8>),
+    /// This key must be loaded first.
+    Cold(Vec<u8>),
+    /// The key is gone, was used meanwhile, or is no longer evictable.
+    Spared,
+}
+
+/// How much a store may hold before keys are evicted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct EvictionLimit {
+    /// Bytes of [data in memory](StoreSize::memory).
+    pub memory: usize,
+    /// Whether values are meant to spill, so that only keys count as memory.
+    pub spills: bool,
+    /// By how many bytes the live part of the log must shrink.
+    pub log_excess: usize,
+}
+
+/// A measurement of a store's data, without its tombstones.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct StoreSize {
+    /// Bytes in memory; where values are meant to spill, only those that cannot.
+    pub memory: usize,
+    /// Live bytes of the log.
+    pub log: usize,
+    /// Bytes of the tombstones.
+    pub tombstones: usize,
+    /// Number of keys.
+    pub keys: usize,
+}
+
+/// The limits of a store's data.
+#[derive(Debug, Default)]
+pub(super) struct EvictionState {
+    has_limit: AtomicBool,
+    /// Whether the last sample had no evictable key.
+    has_failed: AtomicBool,
+    /// Whether there is a limit, and no sample has failed since it was set.
+    may_sample: AtomicBool,
+    memory_limit: AtomicUsize,
+    spills: AtomicBool,
+    log_excess: AtomicIsize,
+    /// The number of tombstones, and the approximate size of each. Every measurement corrects them.
+    tombstones: AtomicIsize,
+    tombstone_size: AtomicUsize,
+    access_table_bytes: AtomicUsize,
+    is_over_disk_limit: AtomicBool,
+}
+
+impl EvictionState {
+    /// Whether eviction makes room for writes.
+    pub(super) fn is_active(&self) -> bool {
+        self.has_limit.load(Relaxed) && !self.has_failed.load(Relaxed)
+    }
+
+    /// Whether eviction, not spilling, is meant to keep memory within the budget.
+    pub(super) fn replaces_spilling(&self) -> bool {
+        self.is_active() && !self.spills.load(Relaxed)
+    }
+
+    /// Records that a key has become a tombstone, or is none any more.
+    pub(super) fn count_tombstone(&self, is_added: bool) {
+        self.tombstones.fetch_add(if is_added { 1 } else { -1 }, Relaxed);
+    }
+
+    fn tombstone_bytes(&self) -> usize {
+        self.tombstones.load(Relaxed).max(0) as usize * self.tombstone_size.load(Relaxed)
+    }
+}
+
+impl Store {
+    /// Measures the data. `spills` is as in [`EvictionLimit`].
+    pub fn measure(&self, spills: bool) -> StoreSize {
+        let (mut keys, mut blocks, mut log) = (0, 0, 0);
+        for counts in (0..self.vnode_count()).map(|vnode| self.counts(VnodeId(vnode))) {
+            (keys, blocks, log) =
+                (keys + counts.live, blocks + counts.key_count, log + counts.stored);
+        }
+        // A tombstone is about as large as the stub of a cold key.
+        let stubs = self.min_memory().saturating_sub(self.table_memory());
+        self.eviction.tombstone_size.store(stubs / blocks.max(1), Relaxed);
+        self.eviction.tombstones.store((blocks - keys) as isize, Relaxed);
+        let tombstones = self.eviction.tombstone_bytes();
+        let log = log.saturating_sub(tombstones);
+        StoreSize { memory: self.data_memory(spills), log, tombstones, keys }
+    }
+
+    fn data_memory(&self, spills: bool) -> usize {
+        let all = if spills { self.min_memory() } else { self.used() };
+        all.saturating_sub(self.eviction.tombstone_bytes())
+    }
+
+    /// Sets the limit, or stops eviction.
+    pub fn set_eviction_limit(&self, limit: Option<EvictionLimit>) {
+        let state = &self.eviction;
+        if let Some(EvictionLimit { memory, spills, log_excess }) = limit {
+            state.memory_limit.store(memory, Relaxed);
+            state.spills.store(spills, Relaxed);
+            state.log_excess.store(log_excess as isize, Relaxed);
+        }
+        state.has_limit.store(limit.is_some(), Relaxed);
+        state.has_failed.fetch_and(self.exceeds_eviction_limit(), Relaxed);
+        state.may_sample.store(limit.is_some(), Relaxed);
+    }
+
+    /// Records whether a sample had a victim. If not, the store behaves as without a policy, and no
+    /// other sample is taken until the limit is set again.
+    pub fn record_eviction_attempt(&self, has_victim: bool) {
+        self.eviction.has_failed.store(!has_victim, Relaxed);
+        self.eviction.may_sample.fetch_and(has_victim, Relaxed);
+    }
+
+    /// Keeps the access statistics of about `keys` keys from now on.
+    pub fn track_accesses(&self, keys: usize, prefers_frequent: bool) {
+        let bytes = self.sweep.accesses.fit(keys, prefers_frequent);
+        self.resize_tables(self.eviction.access_table_bytes.swap(bytes, Relaxed), bytes);
+    }
+
+    /// Records whether the node's data exceeds `maxdisk`.
+    pub fn set_over_disk_limit(&self, is_over: bool) {
+        self.eviction.is_over_disk_limit.store(is_over, Relaxed);
+    }
+
+    /// Whether the node's data exceeds `maxdisk`, and eviction does not help.
+    pub fn is_disk_limit_reached(&self) -> bool {
+        self.eviction.is_over_disk_limit.load(Relaxed) && !self.eviction.is_active()
+    }
+
+    /// Whether keys should be evicted now.
+    #[inline]
+    pub fn needs_eviction(&self) -> bool {
+        self.eviction.may_sample.load(Relaxed) && self.exceeds_eviction_limit()
+    }
+
+    /// Whether the data exceeds the limit that was last set.
+    pub fn exceeds_eviction_limit(&self) -> bool {
+        let state = &self.eviction;
+        state.log_excess.load(Relaxed) > 0
+            || self.data_memory(state.spills.load(Relaxed)) > state.memory_limit.load(Relaxed)
+    }
+
+    /// Whether a script holds the lock of `vnode`, perhaps for long.
+    pub fn is_held_by_script(&self, vnode: VnodeId) -> bool {
+        self.is_script_running() && self.is_write_locked(vnode)
+    }
+
+    /// Samples the keys of `vnodes`, each with the same probability, and returns those to evict.
+    /// There are some unless the sample has no evictable key.
+    pub fn choose_victims(
+        &self,
+        vnodes: impl Iterator<Item = VnodeId>,
+        now: UnixMs,
+        policy_of: PolicyLookup<'_>,
+        random: &mut Rng,
+    ) -> Vec<Victim> {
+        let mut total = 0;
+        let mut running_total = |vnode| {
+            total += self.counts(vnode).live;
+            (vnode, total)
+        };
+        let ends: Vec<(VnodeId, usize)> = vnodes.map(&mut running_total).collect();
+        let mut sample = Vec::with_capacity(SAMPLE_SIZE + BUCKETS_PER_DRAW);
+        for _ in 0..DRAWS_MAX {
+            if total == 0 || sample.len() >= SAMPLE_SIZE {
+                break;
+            }
+            let nth = random.usize(..total);
+            let (vnode, _) = ends[ends.partition_point(|&(_, end)| end <= nth)];
+            if !self.is_held_by_script(vnode) {
+                self.read(vnode, now, |keys| keys.draw(vnode, policy_of, random, &mut sample));
+            }
+        }
+        worst_share(sample, random)
+    }
+}
+
+/// The lowest ranks of each order in `sample`, the very lowest last.
+fn worst_share(mut sample: Vec<Victim>, random: &mut Rng) -> Vec<Victim> {
+    sample.sort_unstable();
+    sample.dedup();
+    let mut victims = Vec::new();
+    for ranked in sample.chunk_by(|one, next| one.order == next.order) {
+        // Rounded at random, so that a small keyspace loses its share and no more.
+        let count = (ranked.len() + random.usize(..CANDIDATES_PER_VICTIM)) / CANDIDATES_PER_VICTIM;
+        victims.extend(&ranked[..count]);
+    }
+    if victims.is_empty() {
+        victims.extend(sample.first());
+    }
+    victims.reverse();
+    victims
+}
+
+impl<'a> VnodeRead<'a> {
+    /// Adds the evictable keys of some adjacent buckets to `sample`.
+    fn draw(
+        &self,
+        vnode: VnodeId,
+        policy_of: PolicyLookup<'_>,
+        random: &mut Rng,
+        sample: &mut Vec<Victim>,
+    ) {
+        let buckets = self.table.buckets();
+        let (first, salt) = (random.usize(..buckets.max(1)), random.u64(..));
+        let blocks = || {
+            let drawn = first..first + BUCKETS_PER_DRAW.min(buckets);
+            drawn.filter_map(|at| self.table.block_in(at % buckets))
+        };
+        blocks().for_each(super::table::prefetch_start);
+        for block in blocks() {
+            let hash = self.seed.hash_key(block.key());
+            if let Some((order, rank)) = self.rank(block, hash, policy_of) {
+                let shuffled = Rng::with_seed(hash ^ salt).u64(..);
+                let rank = if order == EvictionOrder::Random { shuffled } else { rank };
+                sample.push(Victim { order, rank, hash, vnode });
+            }
+        }
+    }
+
+    /// The order and the rank of a key, if it is evictable.
+    fn rank(
+        &self,
+        block: &'a Block,
+        hash: u64,
+        policy_of: PolicyLookup<'_>,
+    ) -> Option<(EvictionOrder, u64)> {
+        let key = block.key();
+        let policy = policy_of(key);
+        let is_internal = Database::of(key) == Database::INTERNAL;
+        if !policy.evicts() || is_internal || flush_marker_scope(key).is_some() {
+            return None;
+        }
+        let expire_at = self.view_of(block)?.expire_at;
+        let order = policy.order(expire_at.is_some())?;
+        let rank = match order {
+            EvictionOrder::Random => 0,
+            EvictionOrder::Ttl => expire_at?.0,
+            EvictionOrder::Lru | EvictionOrder::Lfu => {
+                let (used, written) = (self.accesses.use_of(hash, self.now), last_written(block));
+                // Accesses are known to the second. Within one, a key that was only written goes
+                // first, and the time of the write decides among those.
+                let is_only_written =
+                    used.last.0 / 1_000 <= written.ms().0 / 1_000 && !used.is_repeated();
+                let last = if is_only_written { written.ms() } else { used.last.max(written.ms()) };
+                let frequency = if order == EvictionOrder::Lfu { used.frequency } else { 0 };
+                u64::from(frequency) << 48 | last.0
+            }
+        };
+        Some((order, rank))
+    }
+}
+
+impl VnodeWrite<'_> {
+    /// Deletes a victim as a write of `actor`, and appends the delete's record.
+    pub fn evict(
+        &mut self,
+        victim: Victim,
+        policy_of: PolicyLookup<'_>,
+        actor: Actor,
+        out: &mut BytesMut,
+    ) -> EvictOutcome {
+        let (Victim { order, rank, hash, .. }, reading) = (victim, self.read());
+        let found = reading.table.get(hash, |(block, _)| block.has_hash(reading.seed, hash));
+        let is_due = |block| {
+            reading.rank(block, hash, policy_of).is_some_and(|now| now.0 == order && now.1 <= rank)
+        };
+        let Some((block, _)) = found.filter(|(block, _)| is_due(block)) else {
+            return EvictOutcome::Spared;
+        };
+        let key = block.key().to_vec();
+        if self.needs_load(&key, &Mutation::Delete) {
+            return EvictOutcome::Cold(key);
+        }
+        let (stored, _no_touch) = (self.vnode.stored, TouchGuard::set(false));
+        if self.apply(&key, &Mutation::Delete, actor, out).is_err() {
+            return EvictOutcome::Spared;
+        }
+        let state = &self.store.eviction;
+        let uncounted =
+            usize::from(!self.vnode.is_only_replica) * state.tombstone_size.load(Relaxed);
+        let freed = (stored + uncounted).saturating_sub(self.vnode.stored);
+        state.log_excess.fetch_sub(freed.max(key.len()) as isize, Relaxed);
+        self.store.sweep.accesses.forget(hash);
+        EvictOutcome::Evicted(key)
+    }
+}

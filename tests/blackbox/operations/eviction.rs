@@ -1,0 +1,271 @@
+//! Eviction and `maxdisk` on real nodes.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use crate::support::client::{Client, Value};
+use crate::support::cluster::{Cluster, Options};
+use crate::support::poll::until;
+
+const SOON: Duration = Duration::from_secs(60);
+const LRU: &str = "--maxmemory 4mb --maxmemory-policy allkeys-lru";
+const LIMIT: usize = 4 << 20;
+const VALUE_SIZE: usize = 2_000;
+
+fn run(client: &mut Client, words: &str) -> Value {
+    until("it is not postponed", SOON, || match client.run(words).expect("an answer") {
+        reply if matches!(reply.error_code(), Some("TRYAGAIN" | "NOQUORUM")) => {
+            Err(format!("{words}: {reply:?}"))
+        }
+        reply => Ok(reply),
+    })
+}
+
+fn number(client: &mut Client, words: &str) -> usize {
+    match run(client, words) {
+        Value::Integer(number) => number as usize,
+        other => panic!("{words}: {other:?}"),
+    }
+}
+
+fn info(client: &mut Client, section: &str, field: &str) -> usize {
+    client.info(section, field).expect("INFO").parse().expect("a number")
+}
+
+/// Sets `prefix0`, `prefix1` … to incompressible values, and returns the error replies.
+fn try_fill(
+    client: &mut Client,
+    (prefix, numbers): (&str, Range<usize>),
+    size: usize,
+    options: &[&str],
+) -> Vec<Value> {
+    let set = |number| {
+        let mut words = vec![b"SET".to_vec(), format!("{prefix}{number}").into_bytes()];
+        words.push((0..size).map(|_| fastrand::u8(..)).collect());
+        words.extend(options.iter().map(|word| word.as_bytes().to_vec()));
+        words
+    };
+    let commands: Vec<_> = numbers.map(set).collect();
+    let replies =
+        commands.chunks(100).flat_map(|some| client.pipeline(some.to_vec()).expect("answers"));
+    replies.filter(|reply| *reply != Value::ok()).collect()
+}
+
+fn fill(client: &mut Client, prefix: &str, numbers: Range<usize>) {
+    assert_eq!(try_fill(client, (prefix, numbers), VALUE_SIZE, &[]), []);
+}
+
+fn existing(client: &mut Client, prefix: &str, numbers: Range<usize>) -> usize {
+    let names: Vec<String> = numbers.map(|number| format!("{prefix}{number}")).collect();
+    number(client, &format!("EXISTS {}", names.join(" ")))
+}
+
+/// Waits until each node holds between half of the limit and all of it.
+fn await_bounded(cluster: &Cluster, nodes: Range<usize>) {
+    for node in nodes {
+        let mut client = cluster.client(node);
+        until("the data is within the limit", SOON, || {
+            let keys =
+                info(&mut client, "memory", "hot_keys") + info(&mut client, "memory", "cold_keys");
+            let is_bounded = (LIMIT / 2..=LIMIT).contains(&(keys * VALUE_SIZE));
+            if is_bounded { Ok(()) } else { Err(format!("node {node} has {keys} keys")) }
+        });
+    }
+}
+
+fn check_cache_keeps_used_keys(options: Options, nodes: usize, policy: &str) {
+    let cluster =
+        Cluster::with(options.args(&format!("--maxmemory 4mb --maxmemory-policy {policy}")));
+    let (mut client, mut listener) = (cluster.client(nodes), cluster.client(1));
+    for node in 1..=nodes {
+        run(&mut cluster.client(node), "CONFIG SET notify-keyspace-events Ee");
+    }
+    run(&mut listener, "SUBSCRIBE __keyevent@0__:evicted");
+    run(&mut client, "SET ready 1");
+    fill(&mut client, "used", 0..20);
+    for first in (0..6_000).step_by(200) {
+        (0..20).for_each(|nth| {
+            assert_eq!(number(&mut client, &format!("STRLEN used{nth}")), VALUE_SIZE)
+        });
+        fill(&mut client, "page", first..first + 200);
+    }
+    await_bounded(&cluster, 1..nodes + 1);
+    assert_eq!(existing(&mut client, "used", 0..20), 20);
+    let (old, new) =
+        (existing(&mut client, "page", 0..500), existing(&mut client, "page", 5_500..6_000));
+    assert!(old < 25 && new > 475, "{old} of the oldest and {new} of the newest keys are left");
+    assert!(listener.receive().expect("an event").text().contains("evicted"));
+    until("each eviction is counted once", SOON, || {
+        let of = |node| info(&mut cluster.client(node), "stats", "evicted_keys");
+        match ((1..=nodes).map(of).sum::<usize>(), number(&mut client, "DBSIZE")) {
+            (evicted, left) if evicted + left == 6_021 => Ok(()),
+            counts => Err(format!("{counts:?}")),
+        }
+    });
+}
+
+#[test]
+fn lru_cache_on_one_node_keeps_used_keys() {
+    check_cache_keeps_used_keys(Options::new(1, 1, 1, 1), 1, "allkeys-lru");
+}
+
+#[test]
+fn lfu_cache_with_spread_coordinators_keeps_used_keys() {
+    check_cache_keeps_used_keys(Options::new(3, 3, 1, 2), 3, "allkeys-lfu");
+}
+
+#[test]
+fn lru_cache_at_level_quorum_keeps_used_keys() {
+    check_cache_keeps_used_keys(Options::new(3, 3, 2, 2).together(), 3, "allkeys-lru");
+}
+
+#[test]
+fn linear_cache_is_bounded_on_every_replica() {
+    let cluster = Cluster::with(Options::new(3, 3, 1, 2).args("--maxmemory 4mb"));
+    let mut client = cluster.client(2);
+    let create = "KV.KEYSPACE CREATE page LEVEL linear FSYNC everysec POLICY allkeys-random";
+    assert_eq!(run(&mut client, create), Value::ok());
+    run(&mut client, "SET page 1");
+    fill(&mut client, "page", 0..5_000);
+    await_bounded(&cluster, 1..4);
+}
+
+#[test]
+fn small_keys_are_accepted_faster_than_tombstones_are_purged() {
+    let options = Options::new(3, 3, 1, 2).together();
+    let cluster = Cluster::with(options.args("--maxmemory 1mb --maxmemory-policy allkeys-lru"));
+    let mut client = cluster.client(1);
+    assert_eq!(try_fill(&mut client, ("k", 0..60_000), 8, &[]), []);
+    until("the cache is neither emptied nor too large", SOON, || {
+        match number(&mut client, "DBSIZE") {
+            4_000..22_000 => Ok(()),
+            keys => Err(format!("{keys} keys")),
+        }
+    });
+}
+
+#[test]
+fn volatile_policies_evict_only_keys_with_a_ttl() {
+    for policy in ["volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl"] {
+        let args = format!("--maxmemory 4mb --maxmemory-policy {policy}");
+        let cluster = Cluster::with(Options::new(1, 1, 1, 1).args(&args));
+        let mut client = cluster.client(1);
+        fill(&mut client, "kept", 0..500);
+        assert_eq!(try_fill(&mut client, ("long", 0..200), VALUE_SIZE, &["EX", "90000"]), []);
+        assert_eq!(try_fill(&mut client, ("short", 0..4_000), VALUE_SIZE, &["EX", "900"]), []);
+        await_bounded(&cluster, 1..2);
+        assert_eq!(existing(&mut client, "kept", 0..500), 500, "{policy}");
+        assert_eq!(
+            existing(&mut client, "long", 0..200) > 190,
+            policy == "volatile-ttl",
+            "{policy}"
+        );
+
+        // With nothing left to evict, values spill until the keys alone fill the memory.
+        let errors = try_fill(&mut client, ("small", 0..90_000), 8, &[]);
+        assert!(errors.len() > 1_000 && errors.iter().all(|one| one.error_code() == Some("OOM")));
+        assert_eq!(existing(&mut client, "kept", 0..500), 500, "{policy}");
+    }
+}
+
+#[test]
+fn keyspace_policy_protects_a_queue_through_failover_and_restart() {
+    let mut cluster = Cluster::with(Options::new(3, 3, 1, 2).together().args(LRU));
+    let mut client = cluster.client(2);
+    assert!(run(&mut client, "KV.KEYSPACE CREATE job: POLICY lru").text().contains("POLICY must"));
+    assert!(
+        run(&mut client, "KV.KEYSPACE ALTER job: POLICY inherit").text().contains("no keyspace")
+    );
+    assert_eq!(run(&mut client, "KV.KEYSPACE CREATE job: POLICY noeviction"), Value::ok());
+    assert_eq!(run(&mut client, "KV.KEYSPACE CREATE job:urgent: LEVEL quorum"), Value::ok());
+    fill(&mut client, "job:", 0..200);
+    fill(&mut client, "job:urgent:", 0..50);
+    fill(&mut client, "page", 0..4_000);
+    await_bounded(&cluster, 1..4);
+
+    cluster.kill(1);
+    until("another node coordinates", SOON, || match run(&mut client, "SET ready 1") {
+        reply if reply == Value::ok() => Ok(()),
+        reply => Err(format!("{reply:?}")),
+    });
+    fill(&mut client, "page", 4_000..8_000);
+    cluster.restart(1);
+    await_bounded(&cluster, 1..4);
+    let mut client = cluster.client(1);
+    assert!(run(&mut client, "KV.KEYSPACE LIST").text().contains("noeviction"));
+    assert_eq!(existing(&mut client, "job:", 0..200), 200);
+    assert_eq!(existing(&mut client, "job:urgent:", 0..50), 50);
+    assert!(existing(&mut client, "page", 0..4_000) < 200);
+
+    let (status, printed) = cluster.tool(1, &["keyspace", "alter", "job:", "POLICY", "inherit"]);
+    assert!(status.success(), "{printed}");
+    fill(&mut client, "page", 8_000..14_000);
+    assert!(existing(&mut client, "job:", 0..200) < 100);
+}
+
+#[test]
+fn cache_with_maxdisk_spills_first_and_evicts_cold_collections_too() {
+    let options = Options::new(3, 3, 1, 2).together();
+    let cluster = Cluster::with(options.args(&format!("{LRU} --maxdisk 48mb")));
+    let mut client = cluster.client(1);
+    let noise: String = (0..VALUE_SIZE).map(|_| fastrand::alphanumeric()).collect();
+    (0..100).for_each(|nth| assert_eq!(number(&mut client, &format!("HSET h{nth} f {noise}")), 1));
+    fill(&mut client, "page", 0..6_000);
+    assert_eq!(number(&mut client, "DBSIZE"), 6_100);
+    fill(&mut client, "page", 6_000..20_000);
+    until("a third of maxdisk is live", SOON, || match number(&mut client, "DBSIZE") {
+        7_000..8_400 => Ok(()),
+        keys => Err(format!("{keys} keys")),
+    });
+    assert!(existing(&mut client, "h", 0..100) < 10);
+    assert!(info(&mut client, "memory", "used_memory") < 2 * LIMIT);
+}
+
+#[test]
+fn maxdisk_without_a_policy_rejects_writes_until_keys_are_deleted() {
+    let cluster = Cluster::with(Options::new(1, 1, 1, 1));
+    let mut client = cluster.client(1);
+    fill(&mut client, "k", 0..1_000);
+    assert_eq!(run(&mut client, "CONFIG SET maxdisk 3mb"), Value::ok());
+    for words in ["SET a b", "MSET a b c d", "EVAL return(redis.call('SET','a','b')) 0"] {
+        let reply = run(&mut client, words);
+        assert!(reply.error_code() == Some("OOM") && reply.text().contains("maxdisk"), "{reply:?}");
+    }
+    assert_eq!(number(&mut client, "DBSIZE"), 1_000);
+    (0..600).for_each(|nth| assert_eq!(number(&mut client, &format!("DEL k{nth}")), 1));
+    until("writes are accepted again", SOON, || match run(&mut client, "SET a b") {
+        reply if reply == Value::ok() => Ok(()),
+        reply => Err(format!("{reply:?}")),
+    });
+
+    run(&mut client, "CONFIG SET maxmemory-policy allkeys-lfu");
+    (0..3).for_each(|_| assert_eq!(run(&mut client, "GET a"), Value::bulk("b")));
+    fill(&mut client, "k", 0..3_000);
+    until("keys are evicted", SOON, || match number(&mut client, "DBSIZE") {
+        400..530 => Ok(()),
+        keys => Err(format!("{keys} keys")),
+    });
+    assert_eq!(run(&mut client, "GET a"), Value::bulk("b"));
+}
+
+#[test]
+fn eviction_stops_while_tombstones_wait_for_an_absent_member() {
+    let options = Options::new(3, 3, 1, 2).together();
+    let mut cluster = Cluster::with(options.args("--maxmemory 1mb --maxmemory-policy allkeys-lru"));
+    let (mut client, mut next) = (cluster.client(1), 0);
+    cluster.kill(3);
+    let mut write_more = |client: &mut Client| {
+        next += 1_000;
+        try_fill(client, ("k", next..next + 1_000), 8, &[])
+    };
+    until("writes are rejected", SOON, || match write_more(&mut client).last() {
+        Some(error) if error.error_code() == Some("OOM") => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    assert!(number(&mut client, "DBSIZE") > 1_000);
+    cluster.restart(3);
+    until("writes are accepted again", SOON, || match write_more(&mut client).pop() {
+        None => Ok(()),
+        Some(error) => Err(format!("{error:?}")),
+    });
+}
