@@ -7,6 +7,7 @@ Valkey never rewrites its log, which is in its favour.
 
 import argparse
 import pathlib
+import random
 import re
 import shutil
 import signal
@@ -30,6 +31,9 @@ PROBE_COUNT = 16
 # A server that uses less than this share of a core has finished its deferred work.
 IDLE_SHARE = 0.2
 IDLE_POLL_SECONDS = 0.005
+
+# Kvorum compresses the old entries of a stream within this time.
+COMPRESSION_DELAY_SECONDS = 6
 
 
 class Contestant:
@@ -285,20 +289,29 @@ def resident_megabytes(contestant: Contestant) -> int:
 def long_stream(options: argparse.Namespace, out: list[str]) -> None:
     count = 1_000_000 if options.quick else 10_000_000
     out.append(f"## A stream of {count:,} entries of three short fields\n")
-    fields: list[str | bytes] = ["sensor", "1234", "temperature", "19.8", "state", "running"]
-    add = Load("XADD", [[["XADD", "stream", "*", *fields]]])
-    rows, limit = [], 0
+    rng = random.Random(1)
+
+    def reading() -> Operation:
+        sensor, celsius = str(rng.randrange(10_000)), f"{rng.uniform(-10, 40):.1f}"
+        state = rng.choice(["running", "idle", "stopped"])
+        return [["XADD", "stream", "*", "sensor", sensor, "temperature", celsius, "state", state]]
+
+    add = Load("XADD", [reading() for _ in range(100_000)])
+    rows: list[list[str]] = []
+    limit = 0
     for start in (start_valkey, start_kvorum, start_kvorum):
         contestant = start(options, 1)
         ask(contestant.port, "CONFIG", "SET", "maxmemory", str(limit if len(rows) == 2 else 0))
         first_ms = int(time.time() * 1_000)
         added = contestant.play(add, add.operations, count) / count
         starts = range(first_ms, int(time.time() * 1_000) - 100, 3)
-        read = Load("XRANGE", [[["XRANGE", "stream", str(ms), "+", "COUNT", "10"]] for ms in starts])
-        ranged = contestant.play(read, read.operations, len(starts)) / len(starts)
+        ranges = [[["XRANGE", "stream", str(ms), "+", "COUNT", "10"]] for ms in starts]
+        read = Load("XRANGE", ranges)
+        time.sleep(COMPRESSION_DELAY_SECONDS)
         used = info_number(contestant.port, "used_memory")
-        name = contestant.servers.name + f", `maxmemory {limit >> 20}mb`" * (len(rows) == 2)
         sizes = (str(used >> 20), str(resident_megabytes(contestant)))
+        ranged = contestant.play(read, read.operations, len(starts)) / len(starts)
+        name = contestant.servers.name + f", `maxmemory {limit >> 20}mb`" * (len(rows) == 2)
         rows.append([name, *sizes, f"{added * 1e6:.1f}", f"{ranged * 1e6:.1f}"])
         bench.progress(rows[-1])
         limit = limit or used // 10

@@ -61,7 +61,11 @@ def entry_command(rng: Random, ids: Ids, key: str) -> Command:
         case 3:
             named = ids.several()
             counted = ["IDS", str(len(named)), *named]
-            extended = ["XDELEX", key, *shuffled(rng, maybe(rng, 0.8, rng.choice(POLICIES)), counted)]
+            extended = [
+                "XDELEX",
+                key,
+                *shuffled(rng, maybe(rng, 0.8, rng.choice(POLICIES)), counted),
+            ]
             return rng.choice((["XDEL", key, *named], extended))
         case 4:
             return rng.choice((["XTRIM", key, *trim_options(rng, ids)], ["XLEN", key]))
@@ -98,11 +102,19 @@ def group_command(rng: Random, ids: Ids, key: str) -> Command:
             policy = maybe(rng, 0.8, rng.choice(POLICIES))
             return ["XACKDEL", key, group, *policy, "IDS", str(len(named)), *named]
         case 6:
-            span = [ids.bound("-"), ids.bound("+"), str(rng.randrange(5)), *maybe(rng, 0.4, consumer)]
+            span = [
+                ids.bound("-"),
+                ids.bound("+"),
+                str(rng.randrange(5)),
+                *maybe(rng, 0.4, consumer),
+            ]
             return ["XPENDING", key, group, *maybe(rng, 0.7, *maybe(rng, 0.3, "IDLE", idle), *span)]
         case 7:
             flags = (maybe(rng, 0.3, flag) for flag in ("FORCE", "JUSTID"))
-            last, retries = maybe(rng, 0.2, "LASTID", ids.near()), maybe(rng, 0.2, "RETRYCOUNT", "7")
+            last, retries = (
+                maybe(rng, 0.2, "LASTID", ids.near()),
+                maybe(rng, 0.2, "RETRYCOUNT", "7"),
+            )
             options = shuffled(rng, *flags, last, retries, maybe(rng, 0.2, "IDLE", "2000000"))
             return ["XCLAIM", key, group, consumer, idle, *ids.several(), *options]
         case 8:
@@ -135,8 +147,14 @@ def comparable_form(reply: Reply) -> object:
     if items and items[0].text in ("name", "length"):
         pairs = zip(items[::2], items[1::2], strict=True)
         kept = (pair for pair in pairs if pair[0].text not in IGNORED_FIELDS)
-        items = [item for pair in kept if not pair[0].text.startswith(IGNORED_PREFIXES) for item in pair]
-    return (reply.kind, reply.text if not reply.items else "", [comparable_form(item) for item in items])
+        items = [
+            item for pair in kept if not pair[0].text.startswith(IGNORED_PREFIXES) for item in pair
+        ]
+    return (
+        reply.kind,
+        reply.text if not reply.items else "",
+        [comparable_form(item) for item in items],
+    )
 
 
 def is_equivalent(command: Command, expected: Reply, actual: Reply) -> bool:
@@ -145,7 +163,9 @@ def is_equivalent(command: Command, expected: Reply, actual: Reply) -> bool:
         return comparable_form(expected) == comparable_form(actual)
     if name == "XPENDING" and len(command) > 3 and expected.kind == actual.kind == "*":
         # The third item of each row is an idle time.
-        rows = ([(*row.items[:2], *row.items[3:]) for row in one.items] for one in (expected, actual))
+        rows = (
+            [(*row.items[:2], *row.items[3:]) for row in one.items] for one in (expected, actual)
+        )
         return next(rows) == next(rows)
     return expected == actual
 

@@ -216,7 +216,7 @@ impl Node {
         let freeing = self.engine.clone();
         tokio::spawn(async move { freeing.lazy_free_loop().await });
         let compressing = self.engine.clone();
-        tokio::spawn(async move { compressing.compress_strings_loop().await });
+        tokio::spawn(async move { compressing.compress_loop().await });
         let ticking = self.clone();
         tokio::spawn(async move { ticking.tick_loop().await });
         let watching = self.executor.clone();

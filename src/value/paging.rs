@@ -18,6 +18,7 @@ use std::sync::atomic::AtomicUsize;
 
 use super::collection::Collection;
 use super::entry::Entry;
+use super::view::ValueKind;
 
 /// A collection of this many bytes is paged by chunks; a smaller one goes to disk whole.
 pub const PAGED_SIZE_MIN: usize = if cfg!(test) { 64 << 10 } else { 1 << 20 };
@@ -33,7 +34,7 @@ pub struct PageId {
     pub checksum: u32,
 }
 
-/// Space outside memory for bytes that this process reads back itself.
+/// Space for bytes that this process reads back itself.
 pub trait PageStore: fmt::Debug + Send + Sync {
     /// Stores a page; `None` if there is no space.
     fn write(&self, bytes: &[u8]) -> Option<PageId>;
@@ -125,6 +126,11 @@ impl Entry {
     /// Whether the entry goes to disk by chunks.
     pub fn is_paged_by_chunks(&self) -> bool {
         self.collections.iter().any(Collection::is_paged_by_chunks)
+    }
+
+    /// Whether one of the entry's types is a stream.
+    pub fn has_stream(&self) -> bool {
+        self.collections.iter().any(|collection| collection.kind() == ValueKind::Stream)
     }
 
     /// Advances the entry's CLOCK hand. Returns whether it has completed a revolution.

@@ -41,7 +41,7 @@ const SCRIPT_WAIT: Duration = Duration::from_secs(1);
 /// Interval between checks for flushed keys to free.
 const FREE_EVERY: Duration = Duration::from_millis(50);
 
-/// Interval between checks for patched strings to compress.
+/// Interval between checks for patched strings and long streams to compress.
 const COMPRESS_EVERY: Duration = Duration::from_secs(2);
 
 /// A smaller WAL is not compacted when idle.
@@ -107,20 +107,23 @@ impl Engine {
         }
     }
 
-    /// Compresses the patched strings that have rested, forever.
-    pub(in crate::node) async fn compress_strings_loop(&self) {
+    /// Compresses the patched strings, and the parts of long streams, that have rested, forever.
+    pub(in crate::node) async fn compress_loop(&self) {
         loop {
             tokio::time::sleep(COMPRESS_EVERY).await;
             let groups = self.attached();
             for engine in groups.iter().map(|group| &**group).chain([self]) {
                 let store = &engine.store;
                 let vnodes = (0..store.vnode_count()).map(VnodeId);
-                let patched: Vec<_> =
-                    vnodes.filter(|&one| store.has_patched_strings(one)).collect();
-                if !patched.is_empty() && !engine.is_loading() {
-                    let compress =
-                        |&vnode: &VnodeId| store.compress_rested_strings(vnode, clock::now());
-                    tokio::task::block_in_place(|| patched.iter().for_each(compress));
+                let has_work =
+                    |&one: &VnodeId| store.has_patched_strings(one) || store.has_long_values(one);
+                let due: Vec<_> = vnodes.filter(has_work).collect();
+                if !due.is_empty() && !engine.is_loading() {
+                    let compress = |&vnode: &VnodeId| {
+                        store.compress_rested_strings(vnode, clock::now());
+                        store.compress_rested_streams(vnode, clock::now());
+                    };
+                    tokio::task::block_in_place(|| due.iter().for_each(compress));
                 }
             }
         }

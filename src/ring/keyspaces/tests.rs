@@ -119,3 +119,26 @@ fn unchanged_contract_needs_no_settling() {
     assert_eq!(same.unsettled(), None);
     assert_eq!(same.without(b"a", default, 3), Ok(none));
 }
+
+proptest! {
+    #[test]
+    fn key_has_the_policy_of_the_longest_prefix_that_sets_one(
+        steps in steps(),
+        policies in proptest::collection::vec((text(), 0u8..=8), 0..8),
+        key in text(),
+    ) {
+        let (without_policies, mut all) = (build(&steps), build(&steps));
+        for (prefix, byte) in policies {
+            all = all.with_policy(&prefix, decode_policy(byte).unwrap()).unwrap_or(all);
+        }
+        let of_prefix = |len| all.all().iter().find(|one| one.prefix == key[..len])?.policy;
+        prop_assert_eq!(all.policy_of(&key), (1..=key.len()).rev().find_map(of_prefix));
+
+        let mut decoded = without_policies;
+        if let Some(bytes) = all.encoded_policies() {
+            prop_assert!(decoded.clone().decode_policies(&bytes[1..]).is_err());
+            decoded.decode_policies(&bytes).unwrap();
+        }
+        prop_assert_eq!(decoded, all);
+    }
+}

@@ -23,6 +23,7 @@
 //! spill               leaving values only in the log when memory is short
 //! cold_read           loading them again
 //! page_file           where the chunks of large collections go instead
+//! compressed_pages    where those of long streams go without a memory budget
 //! ```
 //!
 //! Invariants: a vnode's Merkle tree (except its `stale` buckets), `live`, `expiring`, `cold` and
@@ -38,6 +39,7 @@ mod access_table;
 pub(super) mod accounting;
 pub(super) mod block;
 pub mod cold_read;
+mod compressed_pages;
 mod concurrent_rewrite;
 pub mod dependent_write;
 pub mod eviction;
@@ -99,6 +101,7 @@ use super::log::position::LogPosition;
 
 use accounting::BlockStats;
 use block::{Block, Generation};
+use compressed_pages::{CompressedPages, LongValues};
 use concurrent_rewrite::ConcurrentRewrite;
 use eviction::EvictionState;
 use expiry_index::ExpiryIndex;
@@ -150,6 +153,7 @@ pub struct Store {
     token_signer: TokenSigner,
     log: Option<Arc<Log>>,
     pub(super) pages: Option<Arc<PageFile>>,
+    compressed_pages: Arc<CompressedPages>,
     parts: PartStates,
     /// The [`dependent_write::PeerFormats`].
     peer_formats: AtomicU8,
@@ -215,6 +219,7 @@ pub(super) struct VnodeState {
     absence_tickets: Option<Box<AbsenceTickets>>,
     /// The hashes of the keys whose strings were patched, and are not compressed yet.
     patched_strings: PrehashedMap<()>,
+    long_values: LongValues,
     /// Position of the last clear of all keys. All earlier frames are dead.
     pub(super) cleared_at: LogPosition,
     /// The generation that new frames belong to.
@@ -256,6 +261,7 @@ impl VnodeState {
         self.flush_summary.record(new);
         self.cold = self.cold + usize::from(new.cold) - usize::from(old.cold);
         self.stored = self.stored + new.stored - old.stored;
+        self.long_values.on_resized(hash, old.stored, new.stored);
         self.track_expiry(hash, old.first_expiry(), new.first_expiry(), now);
         if let Some(tickets) = &mut self.absence_tickets
             && new.live
@@ -346,6 +352,7 @@ impl VnodeState {
     fn reaccount_elements(&mut self, hash: u64, old: (Digest, usize), new: (Digest, usize)) {
         self.tree.replace(hash, old.0, new.0);
         self.stored = self.stored + new.1 - old.1;
+        self.long_values.on_resized(hash, old.1, new.1);
         self.idle_buckets = 0;
     }
 
@@ -444,6 +451,7 @@ impl Store {
             pages: log
                 .as_ref()
                 .map(|log| Arc::new(PageFile::new(log.disk().clone(), log.dir().join("pages")))),
+            compressed_pages: Arc::default(),
             parts: PartStates::default(),
             actor: AtomicU32::new(0),
             peer_formats: AtomicU8::new(dependent_write::PeerFormats::All as u8),
@@ -493,7 +501,9 @@ impl Store {
     /// Bytes of all blocks (keys, values and causal metadata), as the allocator counts them.
     pub fn memory(&self) -> usize {
         let cached = |pages: &Arc<PageFile>| pages.cached_bytes().load(Ordering::Relaxed);
-        self.blocks.bytes.load(Ordering::Relaxed) + self.pages.as_ref().map_or(0, cached)
+        self.blocks.bytes.load(Ordering::Relaxed)
+            + self.compressed_pages.memory()
+            + self.pages.as_ref().map_or(0, cached)
     }
 
     /// Where the chunks of large collections are paged out to; `None` without a log.
@@ -600,6 +610,7 @@ impl Store {
         let (missing, now) = (ColdMisses::default(), self.clamp_now(now));
         let mut state = self.state(vnode);
         let done = act(&mut VnodeWrite {
+            last_accessed: Default::default(),
             table: locked.table_mut(),
             vnode: &mut state,
             store: self,

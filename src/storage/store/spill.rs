@@ -126,6 +126,11 @@ impl SpillState {
         self.budget() > 0
     }
 
+    /// Whether there is a budget that can be reached.
+    pub(super) fn can_spill(&self) -> bool {
+        ![0, BUDGET_UNREACHABLE].contains(&self.budget())
+    }
+
     /// The budget in bytes; 0 if unlimited.
     pub(in crate::storage) fn budget(&self) -> usize {
         self.budget.load(Ordering::Acquire)
@@ -144,7 +149,7 @@ impl Store {
 
     /// Sets whether a store that has no budget records accesses as if it had one.
     pub fn track_accesses_without_budget(&self, is_enabled: bool) {
-        if [0, BUDGET_UNREACHABLE].contains(&self.sweep.budget()) {
+        if !self.sweep.can_spill() {
             self.resize_budget(if is_enabled { BUDGET_UNREACHABLE } else { 0 });
         }
     }

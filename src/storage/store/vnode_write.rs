@@ -14,6 +14,8 @@
 //! starting from any of its State frames. Each record is encoded once: the bytes for the replicas
 //! are copied to the log.
 
+use std::cell::Cell;
+
 use bytes::BytesMut;
 use smallvec::SmallVec;
 
@@ -57,6 +59,8 @@ pub struct VnodeWrite<'a> {
     /// Whether there is a memory budget: accesses are then recorded, and new blocks store their log
     /// position.
     pub(super) tracks_access: bool,
+    /// The hash of the key whose access was last recorded.
+    pub(super) last_accessed: Cell<u64>,
     pub(super) missing: &'a ColdMisses,
     pub(super) now: UnixMs,
 }
@@ -107,9 +111,11 @@ impl LoggableRecord<'_> {
 
 impl KeyReader for VnodeWrite<'_> {
     fn view(&self, key: &[u8]) -> Option<KeyView<'_>> {
-        let block = self.find(self.seed().hash_key(key), key)?;
+        let hash = self.seed().hash_key(key);
+        let block = self.find(hash, key)?;
         if self.tracks_access {
             block.visit();
+            self.record_access(hash);
         }
         self.read().checked_view_of(block)
     }
@@ -238,7 +244,7 @@ impl VnodeWrite<'_> {
             return Err(ApplyError::StreamsUnsupported);
         }
         if self.tracks_access {
-            self.store.sweep.accesses.record(self.seed().hash_key(key), self.now);
+            self.record_access(self.seed().hash_key(key));
         }
         let after = match change {
             // The client may have seen writes that this node has not received.
@@ -271,6 +277,13 @@ impl VnodeWrite<'_> {
         };
         self.vnode.hlc = last;
         Ok(dot)
+    }
+
+    /// Records an access. Reading a key and then changing it counts once.
+    fn record_access(&self, hash: u64) {
+        if self.last_accessed.replace(hash) != hash {
+            self.store.sweep.accesses.record(hash, self.now);
+        }
     }
 
     /// Whether edits on a fallback replica would make a collection too large to hand off.

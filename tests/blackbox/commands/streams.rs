@@ -158,3 +158,36 @@ fn stream_larger_than_memory_survives_rewrite_restart_and_trim() {
     let rest: Vec<_> = (20_001..=COUNT).map(value).collect();
     assert_eq!(values(&run(&mut cluster.client(1), "XRANGE s - +")), rest);
 }
+
+#[test]
+fn long_stream_is_compressed_and_stays_whole_under_a_later_memory_limit() {
+    const ENTRIES: usize = 60_000;
+    let mut cluster = Cluster::start(1, 1, 1, 1);
+    let mut client = cluster.client(1);
+    let (padding, mut sum) = ("p".repeat(100), 0);
+    let add = |nth: usize| {
+        ["XADD", "s", &nth.to_string(), "f", &nth.to_string(), &padding, "v"]
+            .map(str::to_owned)
+            .to_vec()
+    };
+    client.pipeline((1..=ENTRIES).map(add)).expect("answers");
+    let await_memory = |client: &mut Client, field: &str, is_right: fn(usize) -> bool| {
+        until(field, SOON, || match client.info("memory", field).unwrap().parse().unwrap() {
+            bytes if is_right(bytes) => Ok(()),
+            bytes => Err(format!("{bytes} bytes")),
+        });
+    };
+    await_memory(&mut client, "used_memory", |bytes| bytes < ENTRIES * 40);
+    assert_eq!(run(&mut client, "XDEL s 30000"), Value::Integer(1));
+    run(&mut client, "CONFIG SET maxmemory 100mb");
+    await_memory(&mut client, "paged_bytes", |bytes| bytes > ENTRIES * 5);
+    for is_restarted in [false, true] {
+        if is_restarted {
+            cluster.kill(1);
+            cluster.restart(1);
+        }
+        let all = values(&run(&mut cluster.client(1), "XRANGE s - +"));
+        sum += all.iter().map(|value| value.parse::<usize>().unwrap()).sum::<usize>();
+    }
+    assert_eq!(sum, ENTRIES * (ENTRIES + 1) - 2 * 30_000);
+}

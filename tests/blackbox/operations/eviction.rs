@@ -184,9 +184,12 @@ fn keyspace_policy_protects_a_queue_through_failover_and_restart() {
     await_bounded(&cluster, 1..4);
 
     cluster.kill(1);
-    until("another node coordinates", SOON, || match run(&mut client, "SET ready 1") {
-        reply if reply == Value::ok() => Ok(()),
-        reply => Err(format!("{reply:?}")),
+    let mut client = until("another node coordinates", SOON, || {
+        let mut client = cluster.client(2);
+        match client.run("SET ready 1") {
+            Ok(reply) if reply == Value::ok() => Ok(client),
+            other => Err(format!("{other:?}")),
+        }
     });
     fill(&mut client, "page", 4_000..8_000);
     cluster.restart(1);
