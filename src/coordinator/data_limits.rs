@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn one_large_vnode_gives_hardly_a_head_start() {
-        let mut vnodes = vec![(1_000, true), (1_000, false)].repeat(128);
+        let mut vnodes = [(1_000, true), (1_000, false)].repeat(128);
         vnodes[0].0 = 1 << 30;
         assert!(head_start(&vnodes) < 0.003);
     }

@@ -253,7 +253,7 @@ impl Simulation {
 
 /// Runs `check` on the end of each of several seeded runs, which have not healed.
 fn for_each_run(is_healthy: bool, mut check: impl FnMut(u64, Simulation)) {
-    for seed in 0..u64::from(scaled_case_count(256)) / 4 {
+    for seed in 0..scaled_case_count(256) / 4 {
         check(seed, Simulation::run(seed, Plan { is_healthy, has_explicit_ids: seed % 2 == 1 }));
     }
 }

@@ -17,6 +17,7 @@
 //! four for the dot, three for head and lengths. An element with concurrent values or increments is
 //! stored as a register, encoded as in `register`.
 
+use std::cmp::Ordering;
 use std::ops::Range;
 
 use crate::base::id::Actor;
@@ -444,14 +445,37 @@ impl Leaf {
         context: LeafContext<'_>,
         name: &[u8],
     ) -> Result<usize, usize> {
-        for (at, item) in self.items(context) {
-            match item.name.bytes().cmp(name) {
-                std::cmp::Ordering::Less => {}
-                std::cmp::Ordering::Equal => return Ok(at),
-                std::cmp::Ordering::Greater => return Err(at),
+        let mut at = 0;
+        while at < self.bytes.len() {
+            match self.compare_name(context, at, name) {
+                Ordering::Less => at = self.next_offset(context.kind, at),
+                Ordering::Equal => return Ok(at),
+                Ordering::Greater => break,
             }
         }
-        Err(self.bytes.len())
+        Err(at)
+    }
+
+    /// Compares the name of the list element at an offset with `name`. Their first eight bytes
+    /// mostly decide, and need no decoding of the element.
+    #[inline]
+    pub(super) fn compare_name(
+        &self,
+        context: LeafContext<'_>,
+        at: usize,
+        name: &[u8],
+    ) -> Ordering {
+        let mut start = at + 1;
+        let written = varint(&self.bytes, &mut start);
+        if self.bytes[at] & SPECIAL != 0 {
+            return self.bytes[start..][..written as usize].cmp(name);
+        }
+        let position = unzigzag(written, self.lower);
+        let by_position = match name.first_chunk() {
+            Some(first) => position.cmp(&u64::from_be_bytes(*first)),
+            None => position.to_be_bytes()[..].cmp(name),
+        };
+        by_position.then_with(|| self.item(context, at).name.bytes().cmp(name))
     }
 
     /// The offset of the element at an index.

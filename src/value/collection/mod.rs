@@ -189,7 +189,7 @@ impl Collection {
             return self.chunks.find_hash(hash);
         }
         let context = self.leaf_context();
-        self.chunks.find(|leaf| leaf.count > 0 && leaf.item(context, 0).name.bytes() <= name)
+        self.chunks.find(|leaf| leaf.count > 0 && leaf.compare_name(context, 0, name).is_le())
     }
 
     /// An element's leaf and offset, or the offset at which to insert it.
@@ -214,17 +214,16 @@ impl Collection {
         if self.is_empty() {
             return None;
         }
-        match name.cmp(self.chunks.run(first).item(context, 0).name.bytes()) {
+        match self.chunks.run(first).compare_name(context, 0, name).reverse() {
             Ordering::Less => return Some((first, Err(0))),
             Ordering::Equal => return Some((first, Ok(0))),
             Ordering::Greater => {}
         }
-        let at = self.last_offset();
-        let item = self.chunks.run(last).item(context, at);
-        match name.cmp(item.name.bytes()) {
+        let (leaf, at) = (self.chunks.run(last), self.last_offset());
+        match leaf.compare_name(context, at, name).reverse() {
             Ordering::Less => None,
             Ordering::Equal => Some((last, Ok(at))),
-            Ordering::Greater => Some((last, Err(item.end))),
+            Ordering::Greater => Some((last, Err(leaf.bytes.len()))),
         }
     }
 
