@@ -17,10 +17,10 @@ worker.process(2, async (job) => {
   ledger.note(job.data.number);
   return job.data.number * 2;
 });
+queue.on("job succeeded", (id, result) => results.set(id, result));
 for await (const number of paced(20)) {
   const job = queue.createJob({ number }).retries(5);
   if (number % 5 === 0) job.delayUntil(Date.now() + 400);
-  job.on("succeeded", (result) => results.set(number, result));
   await ledger.send(number, () => job.save());
 }
 await until(() => ledger.isDone());
