@@ -77,8 +77,14 @@ impl Node {
 
     /// This node's limits, lowered to what the other members can hold.
     fn cluster_limits(&self, own: DataLimits, topology: &Topology) -> DataLimits {
-        let vnodes_of = |node| topology.vnodes_of(node).count();
-        let (me, own_vnodes) = (self.cluster.id(), vnodes_of(self.cluster.id()));
+        let (me, all) = (self.cluster.id(), (0..topology.vnodes()).map(VnodeId));
+        let vnodes_of =
+            |node| all.clone().filter(|&vnode| topology.placement(vnode).names(node)).count();
+        // Vnodes that have moved away, and hints, still take space.
+        let has_data = |&vnode: &VnodeId| {
+            topology.placement(vnode).names(me) || self.engine.store.counts(vnode).key_count > 0
+        };
+        let own_vnodes = all.clone().filter(has_data).count();
         let peers = self.member_statuses().into_iter().filter(|member| member.node != me);
         peers.fold(own, |limits, member| {
             let usage = member.report.and_then(|report| report.fullness).unwrap_or_default();

@@ -690,7 +690,11 @@ impl Node {
             return batch.to(peer).send(&Message::CheckReply { id, verdict });
         }
         let mut payload = BytesMut::new();
-        let seen = self.engine.store.read(vnode, batch.now, |keys| keys.read_summary(key));
+        let seen = self.engine.store.read(vnode, batch.now, |keys| {
+            // The coordinator evicts, and this is all that it sees of a read at another replica.
+            keys.record_remote_read(key, || self.executor.evicts_from(vnode));
+            keys.read_summary(key)
+        });
         // A write between the two reads only makes the result newer than required.
         let verdict =
             match context_check::answer_check(seen, digest, flags & CHECK_FULL_RECORD != 0) {

@@ -248,6 +248,17 @@ fn worst_share(mut sample: Vec<Victim>, random: &mut Rng) -> Vec<Victim> {
 }
 
 impl<'a> VnodeRead<'a> {
+    /// Records that another replica has served a read of `key`, if this one evicts it.
+    #[inline]
+    pub fn record_remote_read(&self, key: &[u8], is_evicted_here: impl FnOnce() -> bool) {
+        if self.tracks_access && is_evicted_here() {
+            let hash = self.seed.hash_key(key);
+            if self.find(hash, key).is_some() {
+                self.accesses.record(hash, self.now);
+            }
+        }
+    }
+
     /// Adds the evictable keys of some adjacent buckets to `sample`.
     fn draw(
         &self,

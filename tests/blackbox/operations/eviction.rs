@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::poll::until;
+use crate::topology::member_changes::{await_status, launch_joiner};
 
 const SOON: Duration = Duration::from_secs(60);
 const LRU: &str = "--maxmemory 4mb --maxmemory-policy allkeys-lru";
@@ -271,4 +272,18 @@ fn eviction_stops_while_tombstones_wait_for_an_absent_member() {
         None => Ok(()),
         Some(error) => Err(format!("{error:?}")),
     });
+}
+
+#[test]
+fn joining_node_evicts_nothing_from_a_cache_that_fits() {
+    let mut cluster = Cluster::with(Options::new(3, 3, 2, 2).joiners(1).args(LRU));
+    let mut client = cluster.client(1);
+    fill(&mut client, "page", 0..1_500);
+    launch_joiner(&mut cluster, 2);
+    cluster.await_all();
+    await_status(&cluster, 1, |line| line.starts_with("n4 ") && line.contains(" holds "));
+    await_status(&cluster, 1, |line| line == "change none");
+    assert_eq!(existing(&mut client, "page", 0..1_500), 1_500);
+    fill(&mut client, "page", 1_500..9_000);
+    await_bounded(&cluster, 1..5);
 }
