@@ -2,6 +2,8 @@
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use crate::base::invisible_chars;
@@ -10,6 +12,7 @@ use crate::resp::decode::decode;
 use crate::resp::reply::Protocol;
 use crate::resp::value::RespValue;
 use clap::{Arg, ArgMatches};
+use socket2::Socket;
 
 /// Timeout for one reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,7 +42,7 @@ impl Timeout {
 
 /// A connection to a node, with one request in flight at a time.
 pub(crate) struct Client {
-    stream: TcpStream,
+    stream: Socket,
     timeout: Timeout,
 }
 
@@ -57,15 +60,20 @@ impl Client {
         Ok(client)
     }
 
-    /// Connects to the first of the host's addresses that answers, without authenticating.
+    /// Connects to the first of the host's addresses that answers, without authenticating. A host
+    /// that starts with `/` is the path of a Unix socket.
     ///
     /// # Errors
     /// The node is unreachable.
     pub(crate) fn open(host: &str, port: u16, timeout: Timeout) -> io::Result<Client> {
+        if host.starts_with('/') {
+            let stream = OwnedFd::from(UnixStream::connect(host)?).into();
+            return Ok(Client { stream, timeout });
+        }
         let mut refused = io::Error::new(ErrorKind::NotFound, "the host has no address");
         for address in (host, port).to_socket_addrs()? {
             match TcpStream::connect_timeout(&address, timeout.remaining()?) {
-                Ok(stream) => return Ok(Client { stream, timeout }),
+                Ok(stream) => return Ok(Client { stream: stream.into(), timeout }),
                 Err(why) => refused = why,
             }
         }
@@ -79,7 +87,8 @@ impl Client {
 
     /// Whether the node's address is a loopback address.
     pub(crate) fn is_loopback(&self) -> bool {
-        self.stream.peer_addr().is_ok_and(|address| address.ip().is_loopback())
+        let address = self.stream.peer_addr();
+        address.is_ok_and(|address| address.as_socket().is_none_or(|at| at.ip().is_loopback()))
     }
 
     /// Sends a request and returns the reply.

@@ -24,10 +24,11 @@ use crate::config::settings::Settings;
 use crate::resp::reply::Reply;
 use crate::resp::scanner::{RequestLimits, RequestScanner};
 use crate::ring::member::Member;
+use crate::server::sockets::ClientListeners;
+use crate::server::transport::Transport;
 use bytes::{Buf, BytesMut};
 use parking_lot::{Condvar, Mutex};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::io::AsyncReadExt;
 use tokio::sync::Notify;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
@@ -101,7 +102,7 @@ struct PreJoinServer {
 
 /// Serves clients while the node waits. Dropping the future closes their connections.
 pub(crate) async fn serve(
-    clients: &TcpListener,
+    clients: &mut ClientListeners,
     settings: &Settings,
     waiting: &Arc<PreJoinState>,
 ) -> Infallible {
@@ -123,20 +124,21 @@ pub(crate) async fn serve(
 }
 
 /// Serves one connection until it closes, times out or sends an invalid request.
-async fn serve_connection(node: Arc<PreJoinServer>, mut socket: TcpStream) -> io::Result<()> {
+async fn serve_connection(node: Arc<PreJoinServer>, mut socket: Transport) -> io::Result<()> {
+    let (mut reader, mut writer) = socket.split();
     let (mut scanner, mut input) = (RequestScanner::new(), BytesMut::new());
     let mut is_authenticated = node.settings.requirepass.is_none();
     loop {
         let mut out = Reply::default();
         let consumed = match scanner.scan(&input, &RequestLimits::unauthenticated()) {
             Ok(Some(consumed)) => consumed,
-            Ok(None) => match timeout(IDLE_TIMEOUT, socket.read_buf(&mut input)).await?? {
+            Ok(None) => match timeout(IDLE_TIMEOUT, reader.read_buf(&mut input)).await?? {
                 0 => return Ok(()),
                 _ => continue,
             },
             Err(why) => {
                 why.reply(&mut out);
-                return socket.write_all(&out.bytes).await;
+                return writer.write_all(&out.bytes).await;
             }
         };
         let args: Vec<Vec<u8>> =
@@ -144,7 +146,7 @@ async fn serve_connection(node: Arc<PreJoinServer>, mut socket: TcpStream) -> io
         input.advance(consumed);
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
         let is_founding = node.run(&args, &mut is_authenticated, &mut out).await;
-        socket.write_all(&out.bytes).await?;
+        writer.write_all(&out.bytes).await?;
         if is_founding {
             // Only after the reply, because this closes all connections.
             node.waiting.transition(PreJoinStage::Founding, PreJoinStage::Founded);

@@ -1,7 +1,6 @@
 //! `kvorum server`: runs one node from startup to shutdown.
 
-use std::io::{self, ErrorKind, IsTerminal, Read, Write};
-use std::net::SocketAddr;
+use std::io::{self, IsTerminal, Read, Write};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{self, ExitCode};
@@ -20,6 +19,7 @@ use crate::peer::stream::BacklogLimits;
 use crate::ring::layout;
 use crate::ring::topology::Topology;
 use crate::script::engine::STACK_SIZE;
+use crate::server::sockets::{ClientListeners, listen_tcp};
 use crate::server::{self, Server, linger, output_limit};
 use crate::storage::log::disk::RealDisk;
 use crate::storage::log::{self, Log, LogLayout};
@@ -139,7 +139,8 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
     // ends the process.
     drop(signal(SignalKind::hangup())?);
     let mut signals = Signals::listen()?;
-    let clients = listen(settings, settings.port, "port").await?;
+    let mut clients = ClientListeners::open(settings).await?;
+    let addresses = clients.describe();
     let waiting = Arc::<PreJoinState>::default();
     let (joining, waits) = (settings.clone(), waiting.clone());
     let keyring = keyring(settings);
@@ -148,7 +149,7 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
         joined = tokio::task::spawn_blocking(move || join::join(&joining, &to_prove, &waits)) => {
             joined.map_err(io::Error::other)??;
         }
-        never = pre_join::serve(&clients, settings, &waiting) => match never {},
+        never = pre_join::serve(&mut clients, settings, &waiting) => match never {},
         why = signals.recv() => {
             tracing::info!("shutting down before joining a cluster: {why}");
             return Ok(ExitAction::Stop);
@@ -161,13 +162,19 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
         settings.contract(),
     )
     .map_err(io::Error::other)?;
-    let peers = listen(settings, settings.peer_port, "peer-port").await?;
+    // The Unix socket's permissions would be of no use beside an open peer port.
+    let is_private = settings.is_port_closed && settings.members.len() == 1;
+    let listen_for_peers = || listen_tcp(&settings.bind, settings.peer_port, "peer-port");
+    let mut peers = if is_private { Vec::new() } else { listen_for_peers()? };
     let secrets = secrets(settings);
     let (node_state, log) = open_data_dir(settings, &secrets)?;
     let is_together_requested =
         settings.is_layout_given && settings.layout == layout::Layout::Together;
     check_level(settings, &node_state)?;
     let topology = startup_topology(topology, is_together_requested, &node_state)?;
+    if is_private && (topology.members().len() > 1 || settings.join.is_some()) {
+        peers = listen_for_peers()?;
+    }
     warn_of_overridden_layout(settings, &topology);
     let moved_members = load_moved_addresses(settings, &topology, &node_state)?;
     let others = topology.members().iter().map(|member| member.node);
@@ -226,10 +233,9 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
             let contracts: Vec<String> = contracts.iter().map(ToString::to_string).collect();
             let contracts = contracts.join(" and also ");
             tracing::info!(
-                "{} of cluster {} serves clients on {} ({contracts}); its data is in {}",
+                "{} of cluster {} serves clients on {addresses} ({contracts}); its data is in {}",
                 settings.node,
                 settings.cluster,
-                SocketAddr::new(settings.bind.0, settings.port),
                 settings.data_dir.display(),
             );
             stop_reason.await
@@ -249,27 +255,6 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
     .await
     .map_err(io::Error::other)??;
     Ok(if why == RESTART_REASON { ExitAction::Restart } else { ExitAction::Stop })
-}
-
-/// Listens on `port`, which the setting `flag` configures. Adds the address and port, which the
-/// system's error lacks.
-async fn listen(settings: &Settings, port: u16, flag: &str) -> io::Result<TcpListener> {
-    let address = SocketAddr::new(settings.bind.0, port);
-    TcpListener::bind(address).await.map_err(|why| {
-        let text = match why.kind() {
-            ErrorKind::AddrInUse => {
-                format!("{address} is taken by another program; choose another --{flag}")
-            }
-            ErrorKind::AddrNotAvailable => {
-                format!(
-                    "{} is not an address of this machine; choose another --bind",
-                    settings.bind.0
-                )
-            }
-            _ => format!("cannot listen on {address}: {why}"),
-        };
-        io::Error::new(why.kind(), text)
-    })
 }
 
 /// The cluster's secret (empty if it has none), followed by the second accepted secret.
@@ -395,7 +380,7 @@ fn load_moved_addresses(
 }
 
 /// Replays the log and connects to the peers.
-async fn start(node: &Arc<Node>, peers: TcpListener) -> io::Result<()> {
+async fn start(node: &Arc<Node>, peers: Vec<TcpListener>) -> io::Result<()> {
     let loading = node.clone();
     let losses = tokio::task::spawn_blocking(move || loading.engine.load());
     let losses = losses.await.map_err(io::Error::other)??;

@@ -1,8 +1,8 @@
 //! Parsers for common kinds of setting: counts, sizes, periods, ports and names. Each error says
 //! what is allowed.
 
-use std::net::IpAddr;
 use std::ops::RangeInclusive;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::base::size::parse_bytes;
@@ -10,6 +10,9 @@ use crate::ring::member::Address;
 
 /// The longest zone, cluster or host name, in bytes.
 const NAME_SIZE_MAX: usize = 253;
+
+/// The longest path that Linux accepts for a Unix socket, in bytes.
+const SOCKET_PATH_SIZE_MAX: usize = 107;
 
 /// The default client port.
 pub(super) const DEFAULT_PORT: u16 = 6_379;
@@ -181,29 +184,19 @@ pub(super) fn address(text: &str) -> Result<Address, String> {
     Ok(Address { host: host(host_text)?, port })
 }
 
-/// The address that a node listens on; loopback by default.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct BindAddress(pub IpAddr);
-
-impl Default for BindAddress {
-    fn default() -> BindAddress {
-        BindAddress(IpAddr::from([127, 0, 0, 1]))
+/// Parses the path of a Unix socket; an empty one means none.
+pub(super) fn socket_path(text: &str) -> Result<Option<PathBuf>, String> {
+    // The path is a field of CLIENT LIST and MONITOR lines.
+    if text.len() > SOCKET_PATH_SIZE_MAX || text.contains(char::is_control) {
+        return Err(format!("must be a path of at most {SOCKET_PATH_SIZE_MAX} bytes, on one line"));
     }
+    Ok((!text.is_empty()).then(|| text.into()))
 }
 
-impl BindAddress {
-    pub(super) fn read(text: &str) -> Result<BindAddress, String> {
-        text.parse().map(BindAddress).map_err(|_| "must be an IP address to listen on".to_owned())
-    }
-
-    /// The address at which this machine reaches the listener.
-    pub(super) fn reachable(self) -> IpAddr {
-        match self.0 {
-            IpAddr::V4(address) if address.is_unspecified() => BindAddress::default().0,
-            IpAddr::V6(address) if address.is_unspecified() => std::net::Ipv6Addr::LOCALHOST.into(),
-            address => address,
-        }
-    }
+/// Parses file permissions in octal.
+pub(super) fn file_mode(text: &str) -> Result<u32, String> {
+    let mode = u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777);
+    mode.ok_or_else(|| "must be permissions in octal, such as 770".to_owned())
 }
 
 #[cfg(test)]

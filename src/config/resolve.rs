@@ -47,6 +47,7 @@ impl Settings {
         }
         let founders = settings.split_off_founders(sources);
         settings.resolve_identity(sources)?;
+        settings.check_listeners(sources)?;
         settings.resolve_contract(sources)?;
         settings.resolve_layout(sources, &founders);
         settings.resolve_sizes(sources, &founders);
@@ -71,13 +72,15 @@ impl Settings {
     /// Resolves this node's id and ports.
     fn resolve_identity(&mut self, sources: &SettingSources) -> Result<(), ConfigError> {
         let announced = self.announce_peer.as_ref().map(|peer| &peer.host);
-        let host = announced.or(self.announce_host.as_ref()).cloned();
-        let host = host.unwrap_or_else(|| self.bind.reachable().to_string());
+        let hosts = match announced.or(self.announce_host.as_ref()) {
+            Some(host) => vec![host.clone()],
+            None => self.bind.reachable().iter().map(ToString::to_string).collect(),
+        };
         let port = if self.port == 0 { DEFAULT_PORT } else { self.port };
         let is_alone = self.members.is_empty();
         let own = match is_alone {
-            true => Member::new(NodeId(self.node.0.max(1)), &host, port),
-            false => self.find_own(sources, &host, port)?,
+            true => Member::new(NodeId(self.node.0.max(1)), &hosts[0], port),
+            false => self.find_own(sources, &hosts, port)?,
         };
         self.node = own.node;
         if self.port == 0 {
@@ -99,6 +102,15 @@ impl Settings {
             self.members = vec![Member { peer_port: self.peer_port, ..own }];
         }
         self.resolve_advertised();
+        Ok(())
+    }
+
+    /// Rejects settings with which no client could connect.
+    fn check_listeners(&self, sources: &SettingSources) -> Result<(), ConfigError> {
+        if self.is_port_closed && self.unixsocket.is_none() {
+            let allowed = "must be a port from 1 to 65535, unless unixsocket is set";
+            return Err(given_or(sources, "port", 0).reject(allowed));
+        }
         Ok(())
     }
 
@@ -125,17 +137,17 @@ impl Settings {
     fn find_own(
         &self,
         sources: &SettingSources,
-        host: &str,
+        hosts: &[String],
         port: u16,
     ) -> Result<Member, ConfigError> {
         let is_given = sources.get("node-id").is_some();
         let is_own = |member: &&Member| match is_given {
             true => member.node == self.node,
-            false => member.host == host && member.client_port == port,
+            false => hosts.contains(&member.host) && member.client_port == port,
         };
         match (self.members.iter().find(is_own), &*self.members) {
             (Some(own), _) | (None, [own]) => Ok(own.clone()),
-            _ => Err(ConfigError::NodeUnknown { address: format!("{host}:{port}") }),
+            _ => Err(ConfigError::NodeUnknown { address: format!("{}:{port}", hosts[0]) }),
         }
     }
 

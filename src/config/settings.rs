@@ -22,6 +22,7 @@ use crate::ring::contract::{ConsistencyLevel, Contract};
 use crate::ring::layout::Layout;
 use crate::ring::member::{Address, Member};
 
+use super::bind::BindAddresses;
 use super::descriptor::SettingDefault::{Described, Value};
 use super::descriptor::SettingDescriptor;
 use super::keywords::{
@@ -31,8 +32,8 @@ use super::keywords::{
 use super::members::{join, member_text, members};
 use super::output_limit::OutputLimits;
 use super::parse::{
-    BindAddress, InvalidValue, address, count, host, micros, name, period, port, size, yes_no,
-    yes_or_no,
+    InvalidValue, address, count, file_mode, host, micros, name, period, port, size, socket_path,
+    yes_no, yes_or_no,
 };
 use super::secret::{Secret, read_secret_file, secret, secret_also};
 
@@ -41,10 +42,16 @@ use super::secret::{Secret, read_secret_file, secret, secret_also};
 pub struct Settings {
     /// This node's id.
     pub node: NodeId,
-    /// The address that both ports are bound to.
-    pub bind: BindAddress,
-    /// The port for clients.
+    /// The addresses that all ports are bound to.
+    pub bind: BindAddresses,
+    /// The port for clients. If it is closed, it only identifies this node among the members.
     pub port: u16,
+    /// Whether the node accepts no clients on `port` (`port 0`).
+    pub is_port_closed: bool,
+    /// The path of the Unix socket for clients, if any.
+    pub unixsocket: Option<PathBuf>,
+    /// Its permissions; 0 leaves them to the umask.
+    pub unixsocketperm: u32,
     /// The port for peers.
     pub peer_port: u16,
     /// The host advertised to clients and peers, if configured.
@@ -172,6 +179,11 @@ impl Settings {
         own.expect("this node is one of the members")
     }
 
+    /// The client port as Redis reports it: 0 if it is closed.
+    pub(crate) fn open_port(&self) -> u16 {
+        if self.is_port_closed { 0 } else { self.port }
+    }
+
     /// N, R and W as configured; the topology caps them by the number of members.
     pub(crate) fn contract(&self) -> Contract {
         let contract = match self.level {
@@ -203,6 +215,10 @@ fn set<T, E: Into<InvalidValue>>(field: &mut T, value: Result<T, E>) -> Result<(
 
 fn address_or_empty(address: &Option<Address>) -> String {
     address.as_ref().map(ToString::to_string).unwrap_or_default()
+}
+
+fn path_or_empty(path: &Option<PathBuf>) -> String {
+    path.as_ref().map(|path| path.display().to_string()).unwrap_or_default()
 }
 
 const MB: u64 = 1 << 20;
@@ -249,14 +265,27 @@ pub static SETTINGS: &[SettingDescriptor] = &[
              recovers its data from the other replicas",
         read: |to, text| set(&mut to.node, count(text, 1..=65_535).map(NodeId)),
         print: |of| of.node.0.to_string(), ..NODE },
-    SettingDescriptor { name: "bind", value: "ADDRESS", default: Value("127.0.0.1"),
-        help: "The IP address to listen on; 0.0.0.0 or :: listens on all",
-        read: |to, text| set(&mut to.bind, BindAddress::read(text)),
-        print: |of| of.bind.0.to_string(), ..NODE },
+    SettingDescriptor { name: "bind", value: "ADDRESSES", default: Value("127.0.0.1"),
+        help: "The IP addresses to listen on, separated by spaces; 0.0.0.0 or :: listens on all. \
+             One that starts with - is skipped if the machine does not have it",
+        read: |to, text| set(&mut to.bind, BindAddresses::parse(text)),
+        print: |of| of.bind.to_string(), ..NODE },
     SettingDescriptor { name: "port", value: "PORT", default: Described("6379"),
-        help: "The port for Redis clients. If --members names this node, the port given there is the default",
-        read: |to, text| set(&mut to.port, port(text)),
-        print: |of| of.port.to_string(), ..NODE },
+        help: "The port for Redis clients. If --members names this node, the port given there is \
+             the default. 0 accepts clients only on --unixsocket",
+        read: |to, text| {
+            to.is_port_closed = text == "0";
+            if to.is_port_closed { Ok(()) } else { set(&mut to.port, port(text)) }
+        },
+        print: |of| of.open_port().to_string(), ..NODE },
+    SettingDescriptor { name: "unixsocket", value: "PATH",
+        help: "A Unix socket on which clients are accepted too",
+        read: |to, text| set(&mut to.unixsocket, socket_path(text)),
+        print: |of| path_or_empty(&of.unixsocket), ..NODE },
+    SettingDescriptor { name: "unixsocketperm", value: "OCTAL", default: Value("0"),
+        help: "The permissions of the Unix socket, such as 770; 0 leaves them to the umask",
+        read: |to, text| set(&mut to.unixsocketperm, file_mode(text)),
+        print: |of| format!("{:o}", of.unixsocketperm), ..NODE },
     SettingDescriptor { name: "peer-port", value: "PORT", default: Described("the client port + 10000"),
         help: "The port for node-to-node traffic",
         read: |to, text| set(&mut to.peer_port, port(text)),
@@ -543,7 +572,7 @@ pub static SETTINGS: &[SettingDescriptor] = &[
     SettingDescriptor { name: "config", value: "FILE",
         help: "A TOML file with settings, each under the name of its flag",
         read: |to, text| { to.config = Some(text.into()); Ok(()) },
-        print: |of| of.config.as_ref().map_or(String::new(), |file| file.display().to_string()), ..LOG },
+        print: |of| path_or_empty(&of.config), ..LOG },
 ];
 
 fn replica_count(text: &str) -> Result<usize, InvalidValue> {

@@ -22,7 +22,8 @@ impl Settings {
                 self.port, self.peer_port, own.client_port, own.peer_port
             ));
         }
-        if self.secret.is_none() && (self.members.len() > 1 || !self.bind.0.is_loopback()) {
+        let exposed = self.bind.exposed().filter(|_| !self.is_port_closed);
+        if self.secret.is_none() && (self.members.len() > 1 || exposed.is_some()) {
             warnings.push(match self.requirepass {
                 Some(_) => "there is no secret: peers authenticate by the password".to_owned(),
                 None => {
@@ -52,10 +53,10 @@ impl Settings {
             warnings
                 .push("accept-damage: vnodes that lost records are served as they are".to_owned());
         }
-        if self.requirepass.is_none() && !self.bind.0.is_loopback() {
+        if let Some(exposed) = exposed.filter(|_| self.requirepass.is_none()) {
             warnings.push(format!(
-                "there is no password: any client that can reach {}:{} has full access",
-                self.bind.0, self.port
+                "there is no password: any client that can reach {exposed}:{} has full access",
+                self.port
             ));
         }
         warnings

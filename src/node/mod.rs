@@ -175,7 +175,7 @@ impl Node {
     /// The system's random source failed. Nothing was started.
     pub(crate) async fn start(
         self: &Arc<Node>,
-        peer_listener: TcpListener,
+        peer_listeners: Vec<TcpListener>,
         losses: &DataLoss,
     ) -> std::io::Result<()> {
         self.repair.record_damage(losses);
@@ -203,7 +203,7 @@ impl Node {
         self.linear.apply_topology();
         self.replication.update_peer_formats(&self.engine);
         let inbox = Arc::new(peer_handler::NodePeerHandler::new(self.clone()));
-        self.replication.start(peer::link::PeerLinks::start(options, inbox, peer_listener)?);
+        self.replication.start(peer::link::PeerLinks::start(options, inbox, peer_listeners)?);
         self.spawn_gossip();
         self.linear.spawn_keepalives();
         self.repair.spawn_exchanges();

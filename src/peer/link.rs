@@ -74,7 +74,7 @@ struct LinksShared {
 }
 
 impl PeerLinks {
-    /// Starts accepting on `listener` and connecting to every member with a higher id. Call it on
+    /// Starts accepting on `listeners` and connecting to every member with a higher id. Call it on
     /// the runtime. The links live until [`PeerLinks::shutdown`].
     ///
     /// # Errors
@@ -82,7 +82,7 @@ impl PeerLinks {
     pub fn start(
         options: Options,
         inbox: Arc<dyn PeerHandler>,
-        listener: TcpListener,
+        listeners: impl IntoIterator<Item = TcpListener>,
     ) -> io::Result<PeerLinks> {
         let identity = Arc::new(LocalIdentity::new(&options)?);
         let (addresses, members) = (Arc::<AddressBook>::default(), options.members.clone());
@@ -103,7 +103,9 @@ impl PeerLinks {
             tasks: Mutex::default(),
             options,
         });
-        shared.tasks.lock().spawn(accept_loop(Arc::clone(&shared), listener));
+        for listener in listeners {
+            shared.tasks.lock().spawn(accept_loop(Arc::clone(&shared), listener));
+        }
         let links = PeerLinks { shared };
         links.create_slots(&members);
         Ok(links)

@@ -91,6 +91,7 @@ mod tests {
     use super::*;
     use crate::base::time::UnixMs;
     use crate::server::client_registry::ClientRegistry;
+    use crate::server::transport::ConnectionOrigin;
 
     #[tokio::test]
     async fn overlapping_pauses_keep_longest_time_and_strictest_mode() {
@@ -101,10 +102,8 @@ mod tests {
         pauses.end();
         assert_eq!(pauses.mode(), None);
         pauses.begin(PauseMode::All, Duration::from_millis(1));
-        let address = ([127, 0, 0, 1], 1).into();
-        pauses
-            .wait_for_end(&ClientRegistry::default().register(address, address, 3, UnixMs(0)))
-            .await;
+        let origin = ConnectionOrigin::between(1, 2);
+        pauses.wait_for_end(&ClientRegistry::default().register(origin, 3, UnixMs(0))).await;
         assert_eq!(pauses.mode(), None, "its time is over");
         pauses.begin(PauseMode::Writes, hour);
         assert_eq!(pauses.mode(), Some(PauseMode::Writes));

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU32, AtomicU64, Ordering};
 use std::task::{Poll, Waker};
@@ -14,6 +13,8 @@ use crate::node::common::reply_queue::ReplyQueue;
 use crate::node::pubsub::tracking::Tracker;
 use crate::ring::database::Database;
 
+use super::transport::{ConnectionOrigin, Endpoint};
+
 /// The reply to a client over the connection limit.
 pub(super) const MAX_CLIENTS_ERROR: &[u8] = b"-ERR max number of clients reached\r\n";
 
@@ -23,9 +24,9 @@ pub struct ClientInfo {
     /// The client id, never reused.
     pub id: u64,
     /// The client's address.
-    pub address: SocketAddr,
+    pub address: Endpoint,
     /// The address it connected to.
-    pub local: SocketAddr,
+    pub local: Endpoint,
     /// The socket's file descriptor.
     pub fd: i32,
     /// When it connected.
@@ -97,12 +98,19 @@ pub struct ClientAttributes {
 
 impl ClientAttributes {
     /// The `flags` field of CLIENT LIST; `N` if none is set.
-    fn flags(&self, is_subscriber: bool, blocked: bool, is_in_multi: bool) -> String {
+    fn flags(
+        &self,
+        is_subscriber: bool,
+        blocked: bool,
+        is_in_multi: bool,
+        is_unix: bool,
+    ) -> String {
         let letters = [
             (self.is_monitor, 'O'),
             (is_subscriber, 'P'),
             (is_in_multi, 'x'),
             (blocked, 'b'),
+            (is_unix, 'U'),
             (self.readonly, 'r'),
             (self.no_evict, 'e'),
             (self.no_touch, 'T'),
@@ -152,7 +160,12 @@ impl ClientInfo {
     /// The `flags` field of CLIENT LIST.
     pub fn flags(&self) -> String {
         let is_in_multi = self.queued.load(Ordering::Relaxed) >= 0;
-        self.attributes.lock().flags(self.is_subscriber(), self.is_blocked(), is_in_multi)
+        self.attributes.lock().flags(
+            self.is_subscriber(),
+            self.is_blocked(),
+            is_in_multi,
+            self.local.is_unix(),
+        )
     }
 
     /// Whole seconds since it connected.
@@ -239,18 +252,12 @@ pub struct ClientRegistry {
 
 impl ClientRegistry {
     /// Registers a new connection.
-    pub fn register(
-        &self,
-        address: SocketAddr,
-        local: SocketAddr,
-        fd: i32,
-        now: UnixMs,
-    ) -> Arc<ClientInfo> {
+    pub fn register(&self, origin: ConnectionOrigin, fd: i32, now: UnixMs) -> Arc<ClientInfo> {
         let id = self.next.fetch_add(1, Ordering::Relaxed) + 1;
         let client = Arc::new(ClientInfo {
             id,
-            address,
-            local,
+            address: origin.remote,
+            local: origin.local,
             fd,
             connected_at: now,
             last_active_ms: AtomicU64::new(now.0),
@@ -330,15 +337,11 @@ impl ClientRegistry {
 mod tests {
     use super::*;
 
-    fn address(port: u16) -> SocketAddr {
-        SocketAddr::from(([127, 0, 0, 1], port))
-    }
-
     #[test]
     fn a_client_is_described_as_redis_does() {
         let clients = ClientRegistry::default();
-        clients.register(address(1), address(6379), 7, UnixMs(0));
-        let client = clients.register(address(5000), address(6379), 8, UnixMs(10_000));
+        clients.register(ConnectionOrigin::between(1, 6379), 7, UnixMs(0));
+        let client = clients.register(ConnectionOrigin::between(5000, 6379), 8, UnixMs(10_000));
         *client.attributes.lock() = ClientAttributes {
             name: "worker".to_owned(),
             library: "redis-py".to_owned(),
@@ -373,7 +376,7 @@ mod tests {
             }
         }
         let clients = ClientRegistry::default();
-        let client = clients.register(address(1), address(2), 3, UnixMs(0));
+        let client = clients.register(ConnectionOrigin::between(1, 2), 3, UnixMs(0));
         let bell = Arc::new(CountingWaker(AtomicU64::new(0)));
         client.set_waker(Waker::from(bell.clone()));
         assert_eq!(client.close_request(), None);
@@ -381,16 +384,16 @@ mod tests {
         clients.drain();
         assert_eq!(client.close_request(), Some(CloseRequest::Kill));
         assert_eq!(bell.0.load(Ordering::Relaxed), 2);
-        let late = clients.register(address(1), address(2), 3, UnixMs(0));
+        let late = clients.register(ConnectionOrigin::between(1, 2), 3, UnixMs(0));
         assert_eq!(late.close_request(), Some(CloseRequest::Finish), "no more is begun");
     }
 
     #[test]
     fn client_ids_are_never_reused() {
         let clients = ClientRegistry::default();
-        let first = clients.register(address(1), address(2), 3, UnixMs(0)).id;
+        let first = clients.register(ConnectionOrigin::between(1, 2), 3, UnixMs(0)).id;
         clients.unregister(first);
-        let second = clients.register(address(1), address(2), 3, UnixMs(0)).id;
+        let second = clients.register(ConnectionOrigin::between(1, 2), 3, UnixMs(0)).id;
         assert_eq!((first, second, clients.len()), (1, 2, 1));
     }
 }

@@ -15,7 +15,6 @@ use std::os::fd::AsRawFd;
 
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::net::TcpStream;
 
 /// The limit is never raised above this.
 const LIMIT_MAX: u64 = 1 << 20;
@@ -54,7 +53,7 @@ pub(super) fn clients_max(connected: usize) -> usize {
 }
 
 /// Whether a new client has a descriptor reserved for the log and the peers.
-pub(super) fn uses_reserved_fd(stream: &TcpStream) -> bool {
+pub(super) fn uses_reserved_fd(stream: &impl AsRawFd) -> bool {
     stream.as_raw_fd() as u64 >= client_fd_limit(limit())
 }
 

@@ -1,17 +1,19 @@
 //! The accept loop: starts a session for each client, or rejects it when file descriptors run
 //! short.
 
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use socket2::{SockRef, TcpKeepalive};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tracing::{debug, warn};
 
 use super::client_registry::MAX_CLIENTS_ERROR;
 use super::fd_limit::{self, SpareFd};
+use super::sockets::ClientListeners;
+use super::transport::Transport;
 use super::{Server, session};
 
 /// Delay after a failed accept.
@@ -31,7 +33,11 @@ const KEEPALIVE_PROBES: u32 = 3;
 
 impl Server {
     /// Accepts clients until `stop` is set, then lets them finish their running requests.
-    pub async fn serve(self: Arc<Server>, listener: TcpListener, mut stop: watch::Receiver<bool>) {
+    pub async fn serve(
+        self: Arc<Server>,
+        mut listeners: ClientListeners,
+        mut stop: watch::Receiver<bool>,
+    ) {
         let server = self.clone();
         let rates =
             tokio::spawn(async move { server.rates.sample_loop(server.node.metrics()).await });
@@ -39,11 +45,11 @@ impl Server {
         let mut warned_at: Option<Instant> = None;
         loop {
             let accepted = tokio::select! {
-                accepted = listener.accept() => accepted,
+                accepted = listeners.accept() => accepted,
                 () = session::stopped(&mut stop) => break,
             };
             match accepted {
-                Ok((stream, peer)) => {
+                Ok((stream, origin)) => {
                     // Descriptors may have become free since the spare one was released.
                     spare.reopen();
                     if spare.is_released() || fd_limit::uses_reserved_fd(&stream) {
@@ -55,10 +61,13 @@ impl Server {
                         }
                         continue;
                     }
-                    if let Err(error) = self.configure_socket(&stream) {
+                    if let Some(Err(error)) =
+                        stream.tcp_socket().map(|tcp| self.configure_socket(tcp))
+                    {
+                        let peer = &origin.remote;
                         debug!(%peer, %error, "cannot set a socket option on a client connection");
                     }
-                    tokio::spawn(session::run(self.clone(), stream, peer));
+                    tokio::spawn(session::run(self.clone(), stream, origin));
                 }
                 // The next accept uses the released descriptor.
                 Err(error) if fd_limit::is_out_of_fds(&error) && spare.release() => {}
@@ -78,12 +87,11 @@ impl Server {
         }
     }
 
-    fn reject(&self, stream: TcpStream) {
+    fn reject(&self, stream: Transport) {
         let metrics = self.node.metrics();
         metrics.total_connections_received.bump();
         metrics.rejected_connections.bump();
-        // A new socket's buffer has space for one line, so this does not block.
-        let _ = stream.into_std().and_then(|mut stream| stream.write_all(MAX_CLIENTS_ERROR));
+        stream.reject(MAX_CLIENTS_ERROR);
     }
 
     /// Sets the socket options of a new connection. A failure is not fatal.

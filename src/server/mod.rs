@@ -14,7 +14,9 @@ mod listener;
 pub(crate) mod output_limit;
 mod session;
 mod slot_map_cache;
+pub(crate) mod sockets;
 pub(crate) mod stats;
+pub(crate) mod transport;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};

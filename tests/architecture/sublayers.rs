@@ -42,7 +42,10 @@ const SUBLAYERS: &[(&str, &[&str])] = &[
             PARENT,
         ],
     ),
-    ("server", &["client_registry", "stats", PARENT, "session", "handlers", "listener"]),
+    (
+        "server",
+        &["transport", "client_registry", "stats", PARENT, "session", "handlers", "listener"],
+    ),
     ("storage", &["log", "node_state", "store", "load", "compaction", PARENT]),
 ];
 

@@ -149,6 +149,8 @@ fn errors_name_setting_value_and_origin() {
         ),
         (&["--port", "7", "--peer-port", "7"], "must differ"),
         (&["--bind", "localhost"], "must be an IP address"),
+        (&["--port", "0"], "unless unixsocket is set"),
+        (&["--unixsocketperm", "778"], "must be permissions in octal"),
         (&["--threads", "0"], "must be a whole number from 1 to 1024"),
         (&["--proto-max-bulk-len", "1gb"], "from 1mb to 512mb"),
         (&["--maxmemory", "many"], "must be a size such as 64mb"),
@@ -344,6 +346,7 @@ fn a_node_finds_itself_among_the_members() {
     assert_eq!(node(&["--port", "6380"]), (2, 6_380, "127.0.0.1".to_owned()));
     assert_eq!(node(&["--node-id", "2"]), (2, 6_380, "127.0.0.1".to_owned()));
     assert_eq!(node(&["--bind", "0.0.0.0", "--announce-host", "10.0.0.3"]).0, 3);
+    assert_eq!(node(&["--bind", "127.0.0.1 10.0.0.9", "--port", "6380"]).0, 2);
     let unknown = error_of(&["--members", THREE, "--port", "9"], &[]);
     assert!(unknown.contains("no member is 127.0.0.1:9"), "{unknown}");
 }
@@ -439,7 +442,8 @@ fn also_settings_give_second_contract_and_secret() {
 fn a_child_reads_the_same_settings() {
     #[rustfmt::skip]
     let flags = [
-        "--members", "1=[::1]:7000@9000;zone=a;weight=2,5=h:6379", "--node-id", "1", "--bind", "::1",
+        "--members", "1=[::1]:7000@9000;zone=a;weight=2,5=h:6379", "--node-id", "1", "--bind", "::1 -10.0.0.1",
+        "--unixsocket", "/s", "--unixsocketperm", "770",
         "--peer-port", "9001", "--announce-host", "me", "--announce-client", "you:7", "--announce-peer", "[::1]", "--data-dir", "/d", "--threads", "3",
         "--cluster", "c", "--join", "h:7", "--zone", "b", "--secret", "s", "--vnodes", "64", "--n", "5", "--r", "3", "--w", "3",
         "--layout", "spread", "--level", "quorum", "--secret-also", "t", "--r-also", "2", "--w-also", "4",

@@ -177,7 +177,7 @@ impl NodePair {
             None => TcpListener::bind(&self.members[&node]).await.expect("the port is free again"),
         };
         let handler = Arc::new(RecordingHandler::default());
-        let links = PeerLinks::start(options, handler.clone(), listener).expect("randomness");
+        let links = PeerLinks::start(options, handler.clone(), [listener]).expect("randomness");
         (links, handler)
     }
 
@@ -382,7 +382,8 @@ async fn link_rejected_by_handler_is_retried() {
         let events_b = Arc::new(RecordingHandler::default());
         let rejects = if rejecting == A { &events_a } else { &events_b };
         rejects.rejections.lock().push_back("not now".into());
-        let b = PeerLinks::start(pair.options(B), events_b.clone(), listener).expect("randomness");
+        let b =
+            PeerLinks::start(pair.options(B), events_b.clone(), [listener]).expect("randomness");
         until("up in the end", || a.is_up(B) && b.is_up(A)).await;
         let error = if rejecting == A {
             HandshakeError::Rejected("not now".to_owned())

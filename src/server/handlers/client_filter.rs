@@ -199,7 +199,7 @@ impl<'a> ClientProperty<'a> {
             ClientProperty::Address(value) => is_set_to(&client.address.to_string(), value),
             ClientProperty::LocalAddress(value) => is_set_to(&client.local.to_string(), value),
             ClientProperty::Ip(value) => {
-                is_set_to(&client.address.ip().to_canonical().to_string(), value)
+                !client.address.is_unix() && is_set_to(&client.address.ip().to_string(), value)
             }
             ClientProperty::DefaultUser => true,
             ClientProperty::Name(value) => is_set_to(&attributes().name, value),
@@ -221,11 +221,11 @@ impl<'a> ClientProperty<'a> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::SocketAddr;
     use std::sync::atomic::Ordering;
 
     use super::*;
     use crate::server::client_registry::ClientRegistry;
+    use crate::server::transport::ConnectionOrigin;
 
     fn parse(filters: &str) -> Result<ClientFilter<'_>, String> {
         let words: Vec<&[u8]> = filters.split(' ').map(str::as_bytes).collect();
@@ -235,8 +235,8 @@ mod tests {
 
     #[test]
     fn client_must_pass_every_filter() {
-        let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
-        let client = ClientRegistry::default().register(address(5000), address(6379), 3, UnixMs(0));
+        let client =
+            ClientRegistry::default().register(ConnectionOrigin::between(5000, 6379), 3, UnixMs(0));
         client.last_active_ms.store(7_000, Ordering::Relaxed);
         let mut attributes = client.attributes.lock();
         (attributes.name, attributes.library) = ("worker".into(), "redis-py".into());

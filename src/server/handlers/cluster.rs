@@ -38,7 +38,7 @@ pub(in crate::server) fn run(
     let (settings, clients_at) = (server.settings(), node.cluster.client_addresses());
     let viewpoint = ClientViewpoint {
         local_node: node.cluster.id(),
-        local_ip: session.client.local.ip().to_canonical(),
+        local_ip: session.client.local.ip(),
         announced: settings.announce_host.as_deref(),
         client_addresses: &clients_at,
     };

@@ -296,7 +296,7 @@ fn write_server(server: &Server, text: &mut InfoWriter) {
     text.field("multiplexing_api", "epoll");
     text.field("process_id", std::process::id());
     text.field("run_id", run_id(server));
-    text.field("tcp_port", settings.port);
+    text.field("tcp_port", settings.open_port());
     text.field("server_time_usec", now.0 * 1_000);
     text.field("uptime_in_seconds", uptime_s);
     text.field("uptime_in_days", uptime_s / 86_400);

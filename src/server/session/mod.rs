@@ -29,7 +29,6 @@ mod write_group;
 
 use std::future::poll_fn;
 use std::io;
-use std::net::SocketAddr;
 use std::os::fd::AsRawFd;
 use std::pin::pin;
 use std::sync::Arc;
@@ -38,9 +37,7 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::net::tcp::WriteHalf;
+use tokio::io::AsyncReadExt;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tracing::{debug, warn};
@@ -59,6 +56,7 @@ use crate::ring::database::Database;
 use super::Server;
 use super::client_pause::PauseMode;
 use super::client_registry::{ClientInfo, CloseRequest, MAX_CLIENTS_ERROR};
+use super::transport::{ConnectionOrigin, Transport, TransportWriter};
 use command_stats::CommandTimer;
 use flow_control::FlowWindow;
 use key_order::KeyOrder;
@@ -182,16 +180,14 @@ enum SessionEvent {
     Rested,
 }
 
-pub(super) async fn run(server: Arc<Server>, mut stream: TcpStream, peer: SocketAddr) {
+pub(super) async fn run(server: Arc<Server>, mut stream: Transport, origin: ConnectionOrigin) {
     let metrics = server.node.metrics();
     metrics.total_connections_received.bump();
     if server.clients.len() >= server.settings().maxclients {
         metrics.rejected_connections.bump();
-        let _ = stream.write_all(MAX_CLIENTS_ERROR).await;
-        return;
+        return stream.reject(MAX_CLIENTS_ERROR);
     }
-    let Ok(local) = stream.local_addr() else { return };
-    let client = server.clients.register(peer, local, stream.as_raw_fd(), clock::now());
+    let client = server.clients.register(origin, stream.as_raw_fd(), clock::now());
     metrics.connected_clients.add(1);
     let _place = ClientGuard { server: &server, client: client.id };
     let mut session = Session::new(&server, client.clone());
@@ -324,7 +320,7 @@ impl Session {
         self.authenticated || self.settings.requirepass.is_none()
     }
 
-    async fn run_loop(&mut self, server: &Server, stream: &mut TcpStream) -> io::Result<()> {
+    async fn run_loop(&mut self, server: &Server, stream: &mut Transport) -> io::Result<()> {
         let (mut reader, mut writer) = stream.split();
         let mut input = BytesMut::with_capacity(READ_SIZE);
         let mut scanner = RequestScanner::new();
@@ -373,7 +369,7 @@ impl Session {
             let until = self.blocked.and_then(|blocked| blocked.until);
             let event = tokio::select! {
                 biased;
-                writable = writer.writable(), if !out.bytes.is_empty() => {
+                writable = poll_fn(|context| writer.poll_writable(context)), if !out.bytes.is_empty() => {
                     writable?;
                     SessionEvent::Writable
                 }
@@ -510,7 +506,7 @@ impl Session {
     fn write(
         &mut self,
         server: &Server,
-        writer: &WriteHalf<'_>,
+        writer: &TransportWriter<'_>,
         out: &mut Reply,
     ) -> io::Result<()> {
         let size = out.bytes.len();
@@ -550,7 +546,11 @@ impl Session {
     }
 
     /// On shutdown: answers the in-flight requests, within a timeout.
-    async fn finish(&mut self, writer: &mut WriteHalf<'_>, out: &mut Reply) -> io::Result<()> {
+    async fn finish(
+        &mut self,
+        writer: &mut TransportWriter<'_>,
+        out: &mut Reply,
+    ) -> io::Result<()> {
         let _ = timeout(DRAIN_TIMEOUT, async {
             // Do not wait for a blocking command.
             while self.pending > usize::from(self.blocked.is_some()) && !self.replies.is_lost() {
@@ -563,7 +563,11 @@ impl Session {
     }
 
     /// Writes the remaining replies and closes the connection.
-    async fn flush_and_close(&self, writer: &mut WriteHalf<'_>, out: &Reply) -> io::Result<()> {
+    async fn flush_and_close(
+        &self,
+        writer: &mut TransportWriter<'_>,
+        out: &Reply,
+    ) -> io::Result<()> {
         match timeout(DRAIN_TIMEOUT, writer.write_all(&out.bytes)).await {
             Ok(written) => written?,
             // The client is not reading.

@@ -15,6 +15,7 @@ use crate::resp::reply::Protocol;
 
 use super::Session;
 use crate::server::Server;
+use crate::server::transport::Endpoint;
 
 /// The error for a monitoring client that accesses keys.
 pub(in crate::server) const MONITOR_ONLY_ERROR: &str =
@@ -96,7 +97,10 @@ impl Session {
 
     /// The line that monitors get for a command of this client.
     pub(in crate::server) fn monitor_line(&self, args: &[&[u8]]) -> Vec<u8> {
-        monitor_line(self.database, self.client.address, args)
+        match &self.client.address {
+            Endpoint::Tcp(address) => monitor_line(self.database, address, args),
+            Endpoint::Unix(path) => monitor_line(self.database, format_args!("unix:{path}"), args),
+        }
     }
 
     /// Stops monitoring.

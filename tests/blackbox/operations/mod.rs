@@ -9,6 +9,7 @@ pub(crate) mod eviction;
 pub(crate) mod hostile_clients;
 pub(crate) mod hostile_peers;
 pub(crate) mod linear;
+pub(crate) mod listeners;
 pub(crate) mod package;
 pub(crate) mod passwords;
 pub(crate) mod resource_limits;

@@ -1,0 +1,211 @@
+//! Opens the listening sockets: each TCP port on every `bind` address, and the Unix socket.
+
+use std::fs::{self, Permissions};
+use std::future::poll_fn;
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use rustix::io::Errno;
+use socket2::{Domain, SockAddr, Socket, Type};
+use tokio::net::{TcpListener, UnixListener, UnixStream};
+
+use crate::config::bind::{BindAddress, BindAddresses};
+use crate::config::settings::Settings;
+
+use super::transport::{ConnectionOrigin, Endpoint, Transport};
+
+/// Connections that may wait to be accepted. The kernel caps it at `somaxconn`.
+const BACKLOG: i32 = 1_024;
+
+/// All sockets on which a node accepts clients.
+#[derive(Debug)]
+pub(crate) struct ClientListeners {
+    all: Vec<ClientListener>,
+    /// The listener to poll first, so that a busy one does not starve the others.
+    next: usize,
+}
+
+#[derive(Debug)]
+enum ClientListener {
+    Tcp(TcpListener),
+    Unix(SocketFile),
+}
+
+impl ClientListeners {
+    /// Opens the sockets that `settings` name.
+    pub(crate) async fn open(settings: &Settings) -> io::Result<ClientListeners> {
+        let mut all = Vec::new();
+        if !settings.is_port_closed {
+            let listeners = listen_tcp(&settings.bind, settings.port, "port")?;
+            all.extend(listeners.into_iter().map(ClientListener::Tcp));
+        }
+        if let Some(path) = &settings.unixsocket {
+            let file = SocketFile::listen(path, settings.unixsocketperm).await.map_err(|why| {
+                let text = format!("cannot listen on the Unix socket {}: {why}", path.display());
+                io::Error::new(why.kind(), text)
+            })?;
+            all.push(ClientListener::Unix(file));
+        }
+        Ok(ClientListeners { all, next: 0 })
+    }
+
+    /// The addresses, for the log.
+    pub(crate) fn describe(&self) -> String {
+        let address = |listener: &ClientListener| match listener {
+            ClientListener::Tcp(tcp) => tcp.local_addr().ok().map(|address| address.to_string()),
+            ClientListener::Unix(file) => Some(file.name.to_string()),
+        };
+        self.all.iter().filter_map(address).collect::<Vec<_>>().join(", ")
+    }
+
+    /// Waits for a connection on any socket. Cancel-safe.
+    pub(crate) async fn accept(&mut self) -> io::Result<(Transport, ConnectionOrigin)> {
+        poll_fn(|context| {
+            for _ in 0..self.all.len() {
+                let listener = &self.all[self.next];
+                self.next = (self.next + 1) % self.all.len();
+                if let accepted @ Poll::Ready(_) = listener.poll_accept(context) {
+                    return accepted;
+                }
+            }
+            Poll::Pending
+        })
+        .await
+    }
+}
+
+impl ClientListener {
+    fn poll_accept(
+        &self,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<(Transport, ConnectionOrigin)>> {
+        let (transport, remote, local) = match self {
+            ClientListener::Tcp(listener) => {
+                let (stream, remote) = ready!(listener.poll_accept(context))?;
+                let local = stream.local_addr()?;
+                (Transport::Tcp(stream), Endpoint::Tcp(remote), Endpoint::Tcp(local))
+            }
+            ClientListener::Unix(file) => {
+                let (stream, _) = ready!(file.listener.poll_accept(context))?;
+                let endpoint = Endpoint::Unix(file.name.clone());
+                (Transport::Unix(stream), endpoint.clone(), endpoint)
+            }
+        };
+        Poll::Ready(Ok((transport, ConnectionOrigin { remote, local })))
+    }
+}
+
+/// Listens on `port` at each address. `flag` is the port's setting, for error messages.
+pub(crate) fn listen_tcp(
+    addresses: &BindAddresses,
+    port: u16,
+    flag: &str,
+) -> io::Result<Vec<TcpListener>> {
+    // `::` would otherwise take the port on the IPv4 addresses too.
+    let has_v4 = addresses.iter().any(|address| address.ip.is_ipv4());
+    let mut listeners = Vec::new();
+    for BindAddress { ip, is_optional, is_v6_only } in addresses.iter() {
+        let address = SocketAddr::new(ip, port);
+        match listen_at(address, is_v6_only || has_v4) {
+            Ok(listener) => listeners.push(listener),
+            Err(why) if is_optional && is_address_missing(&why) => {
+                tracing::info!("not listening on the optional address {address}: {why}");
+            }
+            Err(why) => return Err(explain(&why, address, flag)),
+        }
+    }
+    if listeners.is_empty() {
+        let text = format!("this machine has none of {addresses}; choose another --bind");
+        return Err(io::Error::new(ErrorKind::AddrNotAvailable, text));
+    }
+    Ok(listeners)
+}
+
+fn listen_at(address: SocketAddr, is_v6_only: bool) -> io::Result<TcpListener> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), None)?;
+    socket.set_reuse_address(true)?;
+    if address.is_ipv6() && is_v6_only {
+        socket.set_only_v6(true)?;
+    }
+    socket.bind(&address.into())?;
+    socket.listen(BACKLOG)?;
+    TcpListener::from_std(socket.into())
+}
+
+/// Whether the machine lacks the address, or IPv6 altogether.
+fn is_address_missing(error: &io::Error) -> bool {
+    matches!(
+        Errno::from_io_error(error),
+        Some(Errno::ADDRNOTAVAIL | Errno::AFNOSUPPORT | Errno::PROTONOSUPPORT)
+    )
+}
+
+/// Adds the address and a remedy, which the system's error lacks.
+fn explain(error: &io::Error, address: SocketAddr, flag: &str) -> io::Error {
+    let text = match error.kind() {
+        ErrorKind::AddrInUse => {
+            format!("{address} is taken by another program; choose another --{flag}")
+        }
+        _ if is_address_missing(error) => {
+            format!("{} is not an address of this machine; choose another --bind", address.ip())
+        }
+        _ => format!("cannot listen on {address}: {error}"),
+    };
+    io::Error::new(error.kind(), text)
+}
+
+/// A listening Unix socket. Dropping it removes its file.
+#[derive(Debug)]
+struct SocketFile {
+    listener: UnixListener,
+    path: PathBuf,
+    name: Arc<str>,
+    /// Tells the file from one that another process has since put at the path.
+    inode: u64,
+}
+
+impl SocketFile {
+    /// Listens at `path`. With a `mode` of 0 the umask decides the permissions.
+    async fn listen(path: &Path, mode: u32) -> io::Result<SocketFile> {
+        remove_stale_socket(path).await?;
+        let socket = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?;
+        socket.bind(&SockAddr::unix(path)?)?;
+        // Before listen(2), so that no client gets in under the wider permissions.
+        if mode != 0 {
+            fs::set_permissions(path, Permissions::from_mode(mode))?;
+        }
+        socket.listen(BACKLOG)?;
+        Ok(SocketFile {
+            listener: UnixListener::from_std(OwnedFd::from(socket).into())?,
+            path: path.to_owned(),
+            name: path.to_string_lossy().into(),
+            inode: fs::symlink_metadata(path)?.ino(),
+        })
+    }
+}
+
+impl Drop for SocketFile {
+    fn drop(&mut self) {
+        if fs::symlink_metadata(&self.path).is_ok_and(|file| file.ino() == self.inode) {
+            let _ = fs::remove_file(&self.path);
+        }
+    }
+}
+
+/// Removes a socket that a killed process has left behind, but never one in use or another file.
+async fn remove_stale_socket(path: &Path) -> io::Result<()> {
+    let Ok(file) = fs::symlink_metadata(path) else { return Ok(()) };
+    if !file.file_type().is_socket() {
+        return Err(io::Error::other("it exists and is not a socket; choose another --unixsocket"));
+    }
+    match UnixStream::connect(path).await {
+        Err(why) if why.kind() == ErrorKind::ConnectionRefused => fs::remove_file(path),
+        Err(why) if why.kind() != ErrorKind::WouldBlock => Err(why),
+        _ => Err(io::Error::other("another program listens on it; choose another --unixsocket")),
+    }
+}
