@@ -164,7 +164,10 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
     .map_err(io::Error::other)?;
     // The Unix socket's permissions would be of no use beside an open peer port.
     let is_private = settings.is_port_closed && settings.members.len() == 1;
-    let listen_for_peers = || listen_tcp(&settings.bind, settings.peer_port, "peer-port");
+    let listen_for_peers = || match settings.peer_bind() {
+        Some(addresses) => listen_tcp(&addresses, settings.peer_port, "peer-port"),
+        None => Ok(Vec::new()),
+    };
     let mut peers = if is_private { Vec::new() } else { listen_for_peers()? };
     let secrets = secrets(settings);
     let (node_state, log) = open_data_dir(settings, &secrets)?;

@@ -86,6 +86,18 @@ impl BindAddresses {
         self.iter().map(|address| address.ip).find(|ip| !ip.is_loopback())
     }
 
+    /// The loopback addresses among those that these cover, if any.
+    pub(super) fn loopback_only(&self) -> Option<BindAddresses> {
+        let mut all: Vec<BindAddress> = Vec::new();
+        for address in self.iter() {
+            let ip = address.reachable();
+            if ip.is_loopback() && all.iter().all(|other| other.ip != ip) {
+                all.push(BindAddress { ip, is_v6_only: false, ..address });
+            }
+        }
+        all.iter().any(|address| !address.is_optional).then_some(BindAddresses(all))
+    }
+
     /// The addresses at which this machine reaches the listeners, the best to advertise first.
     pub(super) fn reachable(&self) -> Vec<IpAddr> {
         let mut all = self.0.clone();

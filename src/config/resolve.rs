@@ -105,11 +105,16 @@ impl Settings {
         Ok(())
     }
 
-    /// Rejects settings with which no client could connect.
+    /// Rejects settings with which no client, or no peer, could connect.
     fn check_listeners(&self, sources: &SettingSources) -> Result<(), ConfigError> {
         if self.is_port_closed && self.unixsocket.is_none() {
             let allowed = "must be a port from 1 to 65535, unless unixsocket is set";
             return Err(given_or(sources, "port", 0).reject(allowed));
+        }
+        if self.is_peer_port_protected() && (self.members.len() > 1 || self.join.is_some()) {
+            let allowed = "keeps other machines from the peer port: set secret or requirepass, or \
+                           bind only loopback addresses";
+            return Err(given_or(sources, "protected-mode", "yes").reject(allowed));
         }
         Ok(())
     }

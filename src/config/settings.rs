@@ -128,6 +128,8 @@ pub struct Settings {
     pub stream_backlog_age: Duration,
     /// The client password.
     pub requirepass: Option<Secret>,
+    /// Whether only clients on this machine are accepted while there is no password.
+    pub protected_mode: bool,
     /// Number of logical databases.
     pub databases: u16,
     /// After a script has run this long, clients blocked by it get `-BUSY`; zero disables that.
@@ -182,6 +184,25 @@ impl Settings {
     /// The client port as Redis reports it: 0 if it is closed.
     pub(crate) fn open_port(&self) -> u16 {
         if self.is_port_closed { 0 } else { self.port }
+    }
+
+    /// Whether protected mode turns away the clients of other machines.
+    pub(crate) fn is_protected(&self) -> bool {
+        self.protected_mode && self.requirepass.is_none()
+    }
+
+    /// Whether protected mode keeps the peer port from other machines, because nothing would
+    /// authenticate them.
+    pub(super) fn is_peer_port_protected(&self) -> bool {
+        self.is_protected() && self.secret.is_none() && self.bind.exposed().is_some()
+    }
+
+    /// The addresses of the peer port, if it has any.
+    pub(crate) fn peer_bind(&self) -> Option<BindAddresses> {
+        match self.is_peer_port_protected() {
+            true => self.bind.loopback_only(),
+            false => Some(self.bind.clone()),
+        }
     }
 
     /// N, R and W as configured; the topology caps them by the number of members.
@@ -486,6 +507,10 @@ pub static SETTINGS: &[SettingDescriptor] = &[
         help: "The password that clients must give with AUTH",
         read: |to, text| { to.requirepass = (!text.is_empty()).then(|| Secret::new(text)); Ok(()) },
         print: |of| of.requirepass.as_ref().map_or("", Secret::reveal).to_owned(), ..CLIENTS },
+    SettingDescriptor { name: "protected-mode", value: "yes|no", default: Value("no"),
+        help: "Whether clients on other machines are rejected while there is no password",
+        read: |to, text| set(&mut to.protected_mode, yes_no(text)),
+        print: |of| yes_or_no(of.protected_mode), ..CLIENTS },
     SettingDescriptor { name: "databases", value: "COUNT", default: Value("16"), is_mutable: false,
         help: "Number of databases for SELECT, up to 255",
         read: |to, text| set(&mut to.databases, count(text, 1..=255)),

@@ -23,6 +23,13 @@ impl Settings {
             ));
         }
         let exposed = self.bind.exposed().filter(|_| !self.is_port_closed);
+        if exposed.is_some() && self.is_protected() {
+            warnings.push(
+                "protected mode: clients on other machines are rejected until requirepass is set"
+                    .to_owned(),
+            );
+        }
+        let exposed = exposed.filter(|_| !self.is_protected());
         if self.secret.is_none() && (self.members.len() > 1 || exposed.is_some()) {
             warnings.push(match self.requirepass {
                 Some(_) => "there is no secret: peers authenticate by the password".to_owned(),

@@ -14,6 +14,8 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpStream, UnixStream, tcp, unix};
 
+use crate::config::settings::Settings;
+
 /// One end of a client's connection.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Endpoint {
@@ -51,6 +53,18 @@ impl fmt::Display for Endpoint {
 pub(crate) struct ConnectionOrigin {
     pub(crate) remote: Endpoint,
     pub(crate) local: Endpoint,
+}
+
+/// The reply to a client that protected mode rejects.
+pub(crate) const DENIED_ERROR: &[u8] = b"-DENIED Kvorum is running in protected mode and has no \
+    password, so it accepts only clients on its own machine. Set requirepass, or set \
+    protected-mode to no if the network is trusted.\r\n";
+
+impl ConnectionOrigin {
+    /// Whether protected mode rejects this connection.
+    pub(crate) fn is_denied(&self, settings: &Settings) -> bool {
+        settings.is_protected() && !self.remote.ip().is_loopback()
+    }
 }
 
 #[cfg(test)]

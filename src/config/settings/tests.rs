@@ -150,6 +150,10 @@ fn errors_name_setting_value_and_origin() {
         (&["--port", "7", "--peer-port", "7"], "must differ"),
         (&["--bind", "localhost"], "must be an IP address"),
         (&["--port", "0"], "unless unixsocket is set"),
+        (
+            &["--protected-mode", "yes", "--bind", "::", "--join", "h:1"],
+            "set secret or requirepass",
+        ),
         (&["--unixsocketperm", "778"], "must be permissions in octal"),
         (&["--threads", "0"], "must be a whole number from 1 to 1024"),
         (&["--proto-max-bulk-len", "1gb"], "from 1mb to 512mb"),
@@ -406,6 +410,19 @@ fn risky_settings_give_warnings() {
     assert!(warnings[2].contains("0.0.0.0:6379"));
     let flags = ["--members", THREE, "--node-id", "2", "--port", "7000", "--secret", "x"];
     assert!(read(&flags, &[]).unwrap().warnings()[0].contains("listens on 7000 and 17000"));
+}
+
+#[test]
+fn protected_mode_keeps_an_unauthenticated_peer_port_on_loopback() {
+    for (flags, expected) in [
+        (&["--bind", "* -::*"][..], Some("127.0.0.1 -::1")),
+        (&["--bind", "10.0.0.1"], None),
+        (&["--bind", "10.0.0.1", "--secret", "s"], Some("10.0.0.1")),
+        (&["--bind", "10.0.0.1", "--requirepass", "p"], Some("10.0.0.1")),
+    ] {
+        let settings = read(flags, &[("KVORUM_PROTECTED_MODE", "yes")]).unwrap();
+        assert_eq!(settings.peer_bind().map(|bind| bind.to_string()).as_deref(), expected);
+    }
 }
 
 #[test]

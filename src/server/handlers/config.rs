@@ -117,7 +117,6 @@ const FIXED: &[(&str, ParameterKind)] = &[
     ("appenddirname", Immutable("log")),
     ("latency-tracking", Fixed("yes")),
     ("latency-tracking-info-percentiles", Fixed("50 99 99.9")),
-    ("protected-mode", Fixed("no")),
 ];
 
 /// Settings that have another name in Redis.

@@ -56,7 +56,7 @@ use crate::ring::database::Database;
 use super::Server;
 use super::client_pause::PauseMode;
 use super::client_registry::{ClientInfo, CloseRequest, MAX_CLIENTS_ERROR};
-use super::transport::{ConnectionOrigin, Transport, TransportWriter};
+use super::transport::{ConnectionOrigin, DENIED_ERROR, Transport, TransportWriter};
 use command_stats::CommandTimer;
 use flow_control::FlowWindow;
 use key_order::KeyOrder;
@@ -186,6 +186,10 @@ pub(super) async fn run(server: Arc<Server>, mut stream: Transport, origin: Conn
     if server.clients.len() >= server.settings().maxclients {
         metrics.rejected_connections.bump();
         return stream.reject(MAX_CLIENTS_ERROR);
+    }
+    if origin.is_denied(&server.settings()) {
+        metrics.rejected_connections.bump();
+        return stream.reject(DENIED_ERROR);
     }
     let client = server.clients.register(origin, stream.as_raw_fd(), clock::now());
     metrics.connected_clients.add(1);

@@ -1,8 +1,8 @@
-//! Unix sockets, several `bind` addresses and `port 0`.
+//! Unix sockets, several `bind` addresses, `port 0` and protected mode.
 
 use std::fs;
 use std::io::{Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -81,4 +81,27 @@ fn cluster_listens_on_every_bind_address_and_skips_missing_optional_ones() {
         let (_, log) = cluster.launch_expecting_exit(1);
         assert!(log.contains(why), "{log}");
     }
+}
+
+/// An address of this machine that is not loopback, from the kernel's table of local addresses.
+fn own_external_ip() -> IpAddr {
+    let table = fs::read_to_string("/proc/net/fib_trie").unwrap();
+    let lines: Vec<&str> = table.lines().collect();
+    let local = lines.windows(2).filter(|two| two[1].contains("/32 host LOCAL"));
+    let mut addresses = local.filter_map(|two| two[0].rsplit(' ').next()?.parse::<IpAddr>().ok());
+    addresses.find(|ip| !ip.is_loopback()).expect("this test needs a network interface")
+}
+
+#[test]
+fn protected_mode_rejects_other_addresses_until_there_is_a_password() {
+    let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(2));
+    let args =
+        format!("--bind * --protected-mode yes --port {} --peer-port {}", ports[0], ports[1]);
+    let _node = SingleNode::start(dir.path(), &args.split(' ').collect::<Vec<_>>()).unwrap();
+    let external = || Client::connect((own_external_ip(), ports[0]).into()).unwrap();
+    assert_eq!(external().receive().unwrap().error_code(), Some("DENIED"));
+    assert!(TcpStream::connect((own_external_ip(), ports[1])).is_err(), "the peer port is open");
+    let mut local = Client::connect(([127, 0, 0, 1], ports[0]).into()).unwrap();
+    assert_eq!(local.run("CONFIG SET requirepass word").unwrap(), Value::ok());
+    assert_eq!(external().run("AUTH word").unwrap(), Value::ok());
 }
