@@ -5,12 +5,16 @@ use std::path::Path;
 /// Reads a file as text.
 pub(super) fn read_text(path: &Path) -> Result<String, String> {
     let bytes = std::fs::read(path).map_err(|why| why.to_string())?;
+    if bytes.starts_with(&[0xFF, 0xFE, 0, 0]) || bytes.starts_with(&[0, 0, 0xFE, 0xFF]) {
+        return Err("it is UTF-32; save it as UTF-8".to_owned());
+    }
     if is_utf16(&bytes) {
         return Err("it is UTF-16; save it as UTF-8".to_owned());
     }
     String::from_utf8(bytes).map_err(|why| {
         let valid = &why.as_bytes()[..why.utf8_error().valid_up_to()];
-        format!("line {} is not UTF-8; save it as UTF-8", line_at(valid, valid.len()))
+        let line = line_at(valid, valid.len());
+        format!("line {line} is not UTF-8, perhaps Latin-1 or Windows-1252; save it as UTF-8")
     })
 }
 
@@ -40,7 +44,10 @@ mod tests {
             ("ä = 1".into(), Ok("ä = 1")),
             (b"\xEF\xBB\xBFa".into(), Ok("\u{feff}a")),
             (vec![], Ok("")),
-            (b"a\n\xE4 = 1".into(), Err("line 2 is not UTF-8; save it as UTF-8")),
+            (
+                b"a\n\xE4 = 1".into(),
+                Err("line 2 is not UTF-8, perhaps Latin-1 or Windows-1252; save it as UTF-8"),
+            ),
             (utf16(b"\xFF\xFE", u16::to_le_bytes), Err("it is UTF-16; save it as UTF-8")),
             (utf16(b"\xFE\xFF", u16::to_be_bytes), Err("it is UTF-16; save it as UTF-8")),
             (utf16(b"", u16::to_le_bytes), Err("it is UTF-16; save it as UTF-8")),

@@ -8,7 +8,7 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::descriptor::{SettingDescriptor, find_setting};
-use super::encoding::{line_at, read_text};
+use super::encoding::line_at;
 use super::error::ConfigError;
 use super::redaction::{HIDDEN, may_contain_secret};
 use super::suggest::suggest;
@@ -21,12 +21,11 @@ pub(super) struct FileSetting {
     pub(super) line: usize,
 }
 
-/// Reads all settings from the file at `path`, each at most once.
-pub(super) fn read(path: &Path) -> Result<Vec<FileSetting>, ConfigError> {
-    let text = read_text(path).map_err(|why| ConfigError::Unreadable(path.into(), why))?;
-    let table = DeTable::parse(&text)
-        .map_err(|why| ConfigError::NotToml(path.into(), syntax_error(&text, &why)))?;
-    let file = ConfigFile { path, text: &text };
+/// Reads all settings from `text`, the content of the file at `path`, each at most once.
+pub(super) fn read(path: &Path, text: &str) -> Result<Vec<FileSetting>, ConfigError> {
+    let table = DeTable::parse(text)
+        .map_err(|why| ConfigError::NotToml(path.into(), syntax_error(text, &why)))?;
+    let file = ConfigFile { path, text };
     let mut found: BTreeMap<&'static str, (&str, FileSetting)> = BTreeMap::new();
     for (key, value) in table.get_ref() {
         let (name, line) = (key.get_ref().as_ref(), file.line(key));
@@ -56,8 +55,9 @@ pub(super) fn read(path: &Path) -> Result<Vec<FileSetting>, ConfigError> {
 fn syntax_error(text: &str, error: &toml::de::Error) -> String {
     let line = error.span().map(|span| line_at(text.as_bytes(), span.start.min(text.len())));
     let place = line.map(|line| format!("line {line}: ")).unwrap_or_default();
-    let hint = non_ascii_space_hint(text)
-        .unwrap_or_else(|| "a setting is written name = \"value\"".to_owned());
+    let hint = non_ascii_space_hint(text).unwrap_or_else(|| {
+        "a setting is written name = \"value\" (a redis.conf must not be named *.toml)".to_owned()
+    });
     format!("{place}{}; {hint}", error.message())
 }
 

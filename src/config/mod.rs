@@ -3,6 +3,7 @@
 //! - settings.rs defines every setting once, as a field and a descriptor.
 //! - descriptor.rs derives the flags, the help and the variable names from the descriptors.
 //! - source.rs picks each setting's text: a flag overrides `KVORUM_*`, which overrides the file.
+//! - file.rs reads a TOML file, and redis_conf/ a file in Redis's form.
 //! - parse.rs parses a text, at startup and for CONFIG SET.
 //! - resolve.rs resolves the defaults and builds the `Settings`.
 
@@ -18,6 +19,7 @@ pub mod members;
 pub(crate) mod output_limit;
 pub(crate) mod parse;
 pub(crate) mod redaction;
+pub mod redis_conf;
 pub(crate) mod resolve;
 pub(crate) mod rewrite;
 pub(crate) mod secret;

@@ -41,6 +41,7 @@ impl Settings {
                 .map_err(|why| given.reject(why.startup_message))?;
         }
         settings.without_effect = sources.remarks.clone();
+        settings.redis_files = sources.redis_files.clone();
         if sources.get("requirepass").is_some_and(|given| given.text.is_empty()) {
             let warning = "requirepass is empty: clients need no password".to_owned();
             settings.without_effect.push(warning);

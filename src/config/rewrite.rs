@@ -1,4 +1,4 @@
-//! CONFIG REWRITE: writes settings into the TOML file, and keeps its comments and all other lines.
+//! CONFIG REWRITE: writes settings into the file, and keeps its comments and all other lines.
 //!
 //! The file is replaced atomically, so a crash leaves either the old or the new one.
 
@@ -11,21 +11,25 @@ use toml::de::DeTable;
 
 use super::descriptor::SettingDescriptor;
 use super::encoding::read_text;
+use super::redis_conf;
 
 /// Sets these values in the file at `path`. On an error, which names the reason, the file is
 /// unchanged unless only the last sync has failed.
 pub(crate) fn rewrite(path: &Path, values: &[(&SettingDescriptor, String)]) -> Result<(), String> {
     let before = read_text(path)?;
-    let after = values.iter().try_fold(before.clone(), |text, (descriptor, value)| {
-        with_value(text, descriptor, value)
-    })?;
+    let after = match redis_conf::is_redis_conf(path, &before) {
+        true => redis_conf::rewrite::with_values(path, &before, values)?,
+        false => values.iter().try_fold(before.clone(), |text, (descriptor, value)| {
+            with_value(text, descriptor, value)
+        })?,
+    };
     if after == before {
         return Ok(());
     }
     replace_file(path, &after).map_err(|why| why.to_string())
 }
 
-/// Replaces the value of a setting under each of its names, or adds a line for it.
+/// In TOML, replaces the value of a setting under each of its names, or adds a line for it.
 fn with_value(
     mut text: String,
     descriptor: &SettingDescriptor,
@@ -121,7 +125,7 @@ mod tests {
         symlink(&real, &link).unwrap();
         let password = "a \"b\" 'c' \\ \n[d]";
         rewrite(&link, &[(setting("requirepass"), password.to_owned())]).unwrap();
-        let read = super::super::file::read(&real).unwrap();
+        let read = super::super::file::read(&real, &read_text(&real).unwrap()).unwrap();
         assert_eq!(read.iter().map(|one| &one.text[..]).collect::<Vec<_>>(), [password]);
         assert_eq!(fs::metadata(&real).unwrap().mode() & 0o777, 0o640);
         assert!(link.is_symlink() && fs::read_dir(dir.path()).unwrap().count() == 2);

@@ -35,6 +35,7 @@ use super::parse::{
     InvalidValue, address, count, file_mode, host, micros, name, period, port, size, socket_path,
     yes_no, yes_or_no,
 };
+use super::redis_conf::RedisFiles;
 use super::secret::{Secret, read_secret_file, secret, secret_also};
 
 /// The complete configuration of a node.
@@ -166,6 +167,8 @@ pub struct Settings {
     pub log_format: LogFormat,
     /// The configuration file, if any.
     pub config: Option<PathBuf>,
+    /// Where the Redis that this node replaces kept its data.
+    pub redis_files: RedisFiles,
     /// Warnings about input that has no effect, one log line each.
     pub without_effect: Vec<String>,
     /// The [tuning parameters](super::tuning) that CONFIG SET has set, by name.
@@ -595,7 +598,7 @@ pub static SETTINGS: &[SettingDescriptor] = &[
         read: |to, text| set(&mut to.log_format, log_format(text)),
         print: |of| of.log_format.name().to_owned(), ..LOG },
     SettingDescriptor { name: "config", value: "FILE",
-        help: "A TOML file with settings, each under the name of its flag",
+        help: "A TOML file with settings, each under the name of its flag, or a redis.conf",
         read: |to, text| { to.config = Some(text.into()); Ok(()) },
         print: |of| path_or_empty(&of.config), ..LOG },
 ];

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::Path;
 
 use clap::ArgMatches;
 
 use super::descriptor::{SettingDescriptor, find_setting};
+use super::encoding::read_text;
 use super::error::{ConfigError, GivenSetting, SettingSource};
+use super::redis_conf::{self, RedisFiles};
 use super::settings::SETTINGS;
 use super::{environment, file};
 
@@ -17,6 +19,7 @@ pub struct SettingSources {
     given: BTreeMap<&'static str, GivenSetting>,
     /// Warnings about input that has no effect, one log line each.
     pub remarks: Vec<String>,
+    pub(super) redis_files: RedisFiles,
 }
 
 impl SettingSources {
@@ -37,16 +40,31 @@ impl SettingSources {
             sources.add(descriptor, text, SettingSource::Environment);
         }
         if let Some(config) = sources.get("config") {
-            let path = PathBuf::from(config.text);
-            let entries = file::read(&path)?;
-            if entries.is_empty() {
-                sources.remarks.push(format!("{} holds no setting", path.display()));
-            }
-            for file::FileSetting { descriptor, text, line } in entries {
-                sources.add(descriptor, text, SettingSource::File(path.clone(), line));
-            }
+            sources.add_file(Path::new(&config.text))?;
         }
         Ok(sources)
+    }
+
+    fn add_file(&mut self, path: &Path) -> Result<(), ConfigError> {
+        let text = read_text(path).map_err(|why| ConfigError::Unreadable(path.into(), why))?;
+        if redis_conf::is_redis_conf(path, &text) {
+            let has_peers = self.get("members").or(self.get("join")).is_some();
+            let conf = redis_conf::read(path, &text, has_peers)?;
+            for GivenSetting { descriptor, text, origin } in conf.settings.into_values() {
+                self.add(descriptor, text, origin);
+            }
+            self.remarks.extend(conf.remarks);
+            self.redis_files = conf.files;
+            return Ok(());
+        }
+        let entries = file::read(path, &text)?;
+        if entries.is_empty() {
+            self.remarks.push(format!("{} holds no setting", path.display()));
+        }
+        for file::FileSetting { descriptor, text, line } in entries {
+            self.add(descriptor, text, SettingSource::File(path.into(), line));
+        }
+        Ok(())
     }
 
     /// Builds sources from names and values, as if they were flags.

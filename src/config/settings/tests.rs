@@ -265,12 +265,9 @@ fn file_accepts_crlf_and_bom_but_not_other_encodings() {
     assert_eq!(warnings, [format!("{path} holds no setting")]);
     std::fs::write(&path, b"cluster = \"caf\xE9\"").unwrap();
     let message = error_of(&["--config", &path], &[]);
-    assert!(
-        message.ends_with("cannot be read: line 1 is not UTF-8; save it as UTF-8"),
-        "{message}"
-    );
+    assert!(message.contains("cannot be read: line 1 is not UTF-8, perhaps Latin-1"), "{message}");
     let message = error_of(&["--secret-file", &path], &[]);
-    assert!(message.ends_with("line 1 is not UTF-8; save it as UTF-8"), "{message}");
+    assert!(message.contains("line 1 is not UTF-8"), "{message}");
     drop(dir);
 }
 

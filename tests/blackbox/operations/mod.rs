@@ -12,4 +12,5 @@ pub(crate) mod linear;
 pub(crate) mod listeners;
 pub(crate) mod package;
 pub(crate) mod passwords;
+pub(crate) mod redis_conf;
 pub(crate) mod resource_limits;
