@@ -25,7 +25,7 @@ use crate::resp::reply::Reply;
 use crate::resp::scanner::{RequestLimits, RequestScanner};
 use crate::ring::member::Member;
 use crate::server::sockets::ClientListeners;
-use crate::server::transport::{DENIED_ERROR, Transport};
+use crate::server::transport::{DENIED_ERROR, ListenerRole, Transport};
 use bytes::{Buf, BytesMut};
 use parking_lot::{Condvar, Mutex};
 use tokio::io::AsyncReadExt;
@@ -114,6 +114,8 @@ pub(crate) async fn serve(
     loop {
         match clients.accept().await {
             Ok((socket, origin)) if origin.is_denied(settings) => socket.reject(DENIED_ERROR),
+            // A Sentinel client goes on to the next node.
+            Ok((_, origin)) if origin.role == ListenerRole::Sentinel => {}
             Ok((socket, _)) => drop(connections.spawn(serve_connection(node.clone(), socket))),
             Err(_) => sleep(ACCEPT_RETRY).await,
         }

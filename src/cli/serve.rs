@@ -163,7 +163,7 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
     )
     .map_err(io::Error::other)?;
     // The Unix socket's permissions would be of no use beside an open peer port.
-    let is_private = settings.is_port_closed && settings.members.len() == 1;
+    let is_private = !settings.has_tcp_clients() && settings.members.len() == 1;
     let listen_for_peers = || match settings.peer_bind() {
         Some(addresses) => listen_tcp(&addresses, settings.peer_port, "peer-port"),
         None => Ok(Vec::new()),

@@ -33,11 +33,12 @@ impl Settings {
     }
 
     /// All secrets, by setting name.
-    pub(super) fn secrets(&self) -> [(&'static str, &Option<Secret>); 3] {
+    pub(super) fn secrets(&self) -> [(&'static str, &Option<Secret>); 4] {
         [
             ("secret", &self.secret),
             ("secret-also", &self.secret_also),
             ("requirepass", &self.requirepass),
+            ("sentinel-password", &self.sentinel_password),
         ]
     }
 }

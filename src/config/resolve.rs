@@ -112,6 +112,19 @@ impl Settings {
             let allowed = "must be a port from 1 to 65535, unless unixsocket is set";
             return Err(given_or(sources, "port", 0).reject(allowed));
         }
+        let ports = [
+            ("port", self.open_port()),
+            ("peer-port", self.peer_port),
+            ("sentinel-port", self.sentinel_port),
+            ("replica-port", self.replica_port),
+        ];
+        for (at, &(name, port)) in ports.iter().enumerate().filter(|(_, (_, port))| *port != 0) {
+            if let Some((other, _)) = ports[..at].iter().find(|(_, other)| *other == port) {
+                return Err(
+                    given_or(sources, name, port).reject(format!("must differ from {other}"))
+                );
+            }
+        }
         if self.is_peer_port_protected() && (self.members.len() > 1 || self.join.is_some()) {
             let allowed = "keeps other machines from the peer port: set secret or requirepass, or \
                            bind only loopback addresses";

@@ -161,6 +161,14 @@ pub struct Settings {
     pub client_query_buffer_limit: usize,
     /// Maximum unread output per connection.
     pub client_output_buffer_limit: OutputLimits,
+    /// The name under which Sentinel clients ask for the master.
+    pub sentinel_master_name: String,
+    /// The port that speaks only Sentinel's protocol; 0 if there is none.
+    pub sentinel_port: u16,
+    /// The password of that port.
+    pub sentinel_password: Option<Secret>,
+    /// The port on which this node presents itself as a replica; 0 if there is none.
+    pub replica_port: u16,
     /// The log's filter, in the syntax of `tracing_subscriber::EnvFilter`.
     pub log: String,
     /// The log's format.
@@ -187,6 +195,11 @@ impl Settings {
     /// The client port as Redis reports it: 0 if it is closed.
     pub(crate) fn open_port(&self) -> u16 {
         if self.is_port_closed { 0 } else { self.port }
+    }
+
+    /// Whether any TCP port gives access to the data.
+    pub(crate) fn has_tcp_clients(&self) -> bool {
+        !self.is_port_closed || self.replica_port != 0
     }
 
     /// Whether protected mode turns away the clients of other machines.
@@ -278,6 +291,7 @@ const REPAIR: SettingDescriptor =
 const STORAGE: SettingDescriptor = SettingDescriptor { group: "Memory and disk", ..BASE };
 const PEERS: SettingDescriptor = SettingDescriptor { group: "Peers", ..BASE };
 const CLIENTS: SettingDescriptor = SettingDescriptor { group: "Clients", is_mutable: true, ..BASE };
+const SENTINEL: SettingDescriptor = SettingDescriptor { group: "Sentinel clients", ..BASE };
 const LOG: SettingDescriptor =
     SettingDescriptor { group: "Logging and configuration file", ..BASE };
 
@@ -587,6 +601,24 @@ pub static SETTINGS: &[SettingDescriptor] = &[
             set(&mut to.client_output_buffer_limit, changed)
         },
         print: |of| of.client_output_buffer_limit.to_string(), ..CLIENTS },
+
+    SettingDescriptor { name: "sentinel-master-name", value: "NAME", default: Value("mymaster"),
+        help: "The name under which Sentinel clients ask for the master",
+        read: |to, text| set(&mut to.sentinel_master_name, name(text)),
+        print: |of| of.sentinel_master_name.clone(), ..SENTINEL },
+    SettingDescriptor { name: "sentinel-port", value: "PORT", default: Value("0"),
+        help: "A port that speaks only Sentinel's protocol, such as 26379; 0 opens none. The \
+             client port answers SENTINEL too",
+        read: |to, text| set(&mut to.sentinel_port, count(text, 0..=65_535)),
+        print: |of| of.sentinel_port.to_string(), ..SENTINEL },
+    SettingDescriptor { name: "sentinel-password", value: "PASSWORD", secret: true,
+        help: "The password of --sentinel-port, where --requirepass does not apply",
+        read: |to, text| set(&mut to.sentinel_password, secret(text).map(Some)), ..SENTINEL },
+    SettingDescriptor { name: "replica-port", value: "PORT", default: Value("0"),
+        help: "A port whose connections start READONLY and see the role slave, for Sentinel \
+             clients that read from replicas; 0 opens none",
+        read: |to, text| set(&mut to.replica_port, count(text, 0..=65_535)),
+        print: |of| of.replica_port.to_string(), ..SENTINEL },
 
     SettingDescriptor { name: "log", value: "FILTER", default: Value("info"),
         help: "What is logged to standard error: error, warn, info, debug, trace, or by module, \

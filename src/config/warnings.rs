@@ -22,7 +22,7 @@ impl Settings {
                 self.port, self.peer_port, own.client_port, own.peer_port
             ));
         }
-        let exposed = self.bind.exposed().filter(|_| !self.is_port_closed);
+        let exposed = self.bind.exposed().filter(|_| self.has_tcp_clients());
         if exposed.is_some() && self.is_protected() {
             warnings.push(
                 "protected mode: clients on other machines are rejected until requirepass is set"
@@ -55,6 +55,9 @@ impl Settings {
             if let Some(margin) = margin {
                 warnings.push(format!("{name} {margin}, which counts as a part of it"));
             }
+        }
+        if self.sentinel_password.is_some() && self.sentinel_port == 0 {
+            warnings.push("sentinel-password has no effect without sentinel-port".to_owned());
         }
         if self.accept_damage {
             warnings

@@ -164,6 +164,7 @@ impl PeerHandler for NodePeerHandler {
         node.repair.begin_stream(index, &handshake, link);
         node.cluster.set_supports_handover(index, handshake.capabilities.has(Capability::Handover));
         node.cluster.set_client_address(peer, handshake.client_address.as_ref());
+        node.cluster.set_listener_ports(peer, handshake.listener_ports);
         if handshake.has_replaced_peer {
             node.cluster.on_replaced(index, &node.engine);
         }

@@ -6,14 +6,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU32, AtomicU64, Ordering};
 use std::task::{Poll, Waker};
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::base::time::UnixMs;
+use crate::node::common::publish_batch::ChannelKind;
 use crate::node::common::reply_queue::ReplyQueue;
 use crate::node::pubsub::tracking::Tracker;
 use crate::ring::database::Database;
 
-use super::transport::{ConnectionOrigin, Endpoint};
+use super::transport::{ConnectionOrigin, Endpoint, ListenerRole};
 
 /// The reply to a client over the connection limit.
 pub(super) const MAX_CLIENTS_ERROR: &[u8] = b"-ERR max number of clients reached\r\n";
@@ -27,6 +29,8 @@ pub struct ClientInfo {
     pub address: Endpoint,
     /// The address it connected to.
     pub local: Endpoint,
+    /// What that listener presents itself as.
+    pub role: ListenerRole,
     /// The socket's file descriptor.
     pub fd: i32,
     /// When it connected.
@@ -94,6 +98,8 @@ pub struct ClientAttributes {
     pub is_monitor: bool,
     /// CLIENT TRACKING.
     pub tracking: Option<Arc<Tracker>>,
+    /// Its subscriptions that receive Sentinel's events.
+    pub sentinel_topics: Vec<(ChannelKind, Bytes)>,
 }
 
 impl ClientAttributes {
@@ -258,6 +264,7 @@ impl ClientRegistry {
             id,
             address: origin.remote,
             local: origin.local,
+            role: origin.role,
             fd,
             connected_at: now,
             last_active_ms: AtomicU64::new(now.0),
@@ -272,6 +279,7 @@ impl ClientRegistry {
             attributes: Mutex::new(ClientAttributes {
                 protocol: 2,
                 command: "NULL",
+                readonly: origin.role == ListenerRole::Replica,
                 ..ClientAttributes::default()
             }),
             close_request: AtomicU8::new(0),

@@ -12,6 +12,7 @@ use tracing::{debug, warn};
 
 use super::client_registry::MAX_CLIENTS_ERROR;
 use super::fd_limit::{self, SpareFd};
+use super::handlers::sentinel_events;
 use super::sockets::ClientListeners;
 use super::transport::Transport;
 use super::{Server, session};
@@ -41,6 +42,7 @@ impl Server {
         let server = self.clone();
         let rates =
             tokio::spawn(async move { server.rates.sample_loop(server.node.metrics()).await });
+        let events = tokio::spawn(sentinel_events::publish_loop(self.clone()));
         let mut spare = SpareFd::new();
         let mut warned_at: Option<Instant> = None;
         loop {
@@ -80,6 +82,7 @@ impl Server {
             }
         }
         rates.abort();
+        events.abort();
         self.clients.drain();
         let deadline = Instant::now() + session::DRAIN_TIMEOUT;
         while !self.clients.is_empty() && Instant::now() < deadline {

@@ -27,6 +27,7 @@ use tracing::warn;
 
 use crate::config::settings::Settings;
 use crate::node::Node;
+use crate::node::cluster::advertised_address::ListenerPorts;
 
 use client_pause::ClientPause;
 use client_registry::ClientRegistry;
@@ -67,6 +68,8 @@ pub(crate) struct Server {
     pauses: ClientPause,
     rates: ThroughputSampler,
     slot_map_cache: SlotMapCache,
+    /// Notified when a client subscribes to Sentinel's events.
+    sentinel_subscribed: Notify,
     /// The write count at the last snapshot.
     pub(super) saved_writes: Arc<AtomicI64>,
     /// Notified when a client sends SHUTDOWN.
@@ -85,6 +88,9 @@ impl Server {
             settings.maxclients = possible;
         }
         apply_settings(&node, &settings);
+        let ports =
+            ListenerPorts { sentinel: settings.sentinel_port, replica: settings.replica_port };
+        node.cluster.set_listener_ports(node.cluster.id(), ports);
         node.pubsub.set_notify_classes(settings.notify_keyspace_events);
         let settings = RwLock::new(Arc::new(settings));
         let (clients, stop) = (ClientRegistry::default(), Arc::default());
@@ -99,6 +105,7 @@ impl Server {
             pauses: ClientPause::default(),
             rates: ThroughputSampler::default(),
             slot_map_cache: SlotMapCache::default(),
+            sentinel_subscribed: Notify::new(),
             saved_writes: Arc::default(),
             stop,
         });

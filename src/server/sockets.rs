@@ -17,7 +17,7 @@ use tokio::net::{TcpListener, UnixListener, UnixStream};
 use crate::config::bind::{BindAddress, BindAddresses};
 use crate::config::settings::Settings;
 
-use super::transport::{ConnectionOrigin, Endpoint, Transport};
+use super::transport::{ConnectionOrigin, Endpoint, ListenerRole, Transport};
 
 /// Connections that may wait to be accepted. The kernel caps it at `somaxconn`.
 const BACKLOG: i32 = 1_024;
@@ -32,7 +32,7 @@ pub(crate) struct ClientListeners {
 
 #[derive(Debug)]
 enum ClientListener {
-    Tcp(TcpListener),
+    Tcp(TcpListener, ListenerRole),
     Unix(SocketFile),
 }
 
@@ -40,9 +40,14 @@ impl ClientListeners {
     /// Opens the sockets that `settings` name.
     pub(crate) async fn open(settings: &Settings) -> io::Result<ClientListeners> {
         let mut all = Vec::new();
-        if !settings.is_port_closed {
-            let listeners = listen_tcp(&settings.bind, settings.port, "port")?;
-            all.extend(listeners.into_iter().map(ClientListener::Tcp));
+        let ports = [
+            (settings.open_port(), "port", ListenerRole::Client),
+            (settings.replica_port, "replica-port", ListenerRole::Replica),
+            (settings.sentinel_port, "sentinel-port", ListenerRole::Sentinel),
+        ];
+        for (port, flag, role) in ports.into_iter().filter(|(port, ..)| *port != 0) {
+            let listeners = listen_tcp(&settings.bind, port, flag)?;
+            all.extend(listeners.into_iter().map(|tcp| ClientListener::Tcp(tcp, role)));
         }
         if let Some(path) = &settings.unixsocket {
             let file = SocketFile::listen(path, settings.unixsocketperm).await.map_err(|why| {
@@ -57,7 +62,7 @@ impl ClientListeners {
     /// The addresses, for the log.
     pub(crate) fn describe(&self) -> String {
         let address = |listener: &ClientListener| match listener {
-            ClientListener::Tcp(tcp) => tcp.local_addr().ok().map(|address| address.to_string()),
+            ClientListener::Tcp(tcp, _) => tcp.local_addr().ok().map(|address| address.to_string()),
             ClientListener::Unix(file) => Some(file.name.to_string()),
         };
         self.all.iter().filter_map(address).collect::<Vec<_>>().join(", ")
@@ -84,19 +89,19 @@ impl ClientListener {
         &self,
         context: &mut Context<'_>,
     ) -> Poll<io::Result<(Transport, ConnectionOrigin)>> {
-        let (transport, remote, local) = match self {
-            ClientListener::Tcp(listener) => {
+        let (transport, remote, local, role) = match self {
+            ClientListener::Tcp(listener, role) => {
                 let (stream, remote) = ready!(listener.poll_accept(context))?;
                 let local = stream.local_addr()?;
-                (Transport::Tcp(stream), Endpoint::Tcp(remote), Endpoint::Tcp(local))
+                (Transport::Tcp(stream), Endpoint::Tcp(remote), Endpoint::Tcp(local), *role)
             }
             ClientListener::Unix(file) => {
                 let (stream, _) = ready!(file.listener.poll_accept(context))?;
                 let endpoint = Endpoint::Unix(file.name.clone());
-                (Transport::Unix(stream), endpoint.clone(), endpoint)
+                (Transport::Unix(stream), endpoint.clone(), endpoint, ListenerRole::Client)
             }
         };
-        Poll::Ready(Ok((transport, ConnectionOrigin { remote, local })))
+        Poll::Ready(Ok((transport, ConnectionOrigin { remote, local, role })))
     }
 }
 

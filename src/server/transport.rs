@@ -48,11 +48,23 @@ impl fmt::Display for Endpoint {
     }
 }
 
+/// What a listener presents itself as.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ListenerRole {
+    /// A master.
+    Client,
+    /// A replica: connections start READONLY.
+    Replica,
+    /// A Sentinel: it has its own password, and gives no access to data.
+    Sentinel,
+}
+
 /// Where a connection comes from and where it arrived.
 #[derive(Clone, Debug)]
 pub(crate) struct ConnectionOrigin {
     pub(crate) remote: Endpoint,
     pub(crate) local: Endpoint,
+    pub(crate) role: ListenerRole,
 }
 
 /// The reply to a client that protected mode rejects.
@@ -72,7 +84,11 @@ impl ConnectionOrigin {
     /// A TCP connection between two ports of the loopback address.
     pub(crate) fn between(remote: u16, local: u16) -> ConnectionOrigin {
         let endpoint = |port| Endpoint::Tcp((Ipv4Addr::LOCALHOST, port).into());
-        ConnectionOrigin { remote: endpoint(remote), local: endpoint(local) }
+        ConnectionOrigin {
+            remote: endpoint(remote),
+            local: endpoint(local),
+            role: ListenerRole::Client,
+        }
     }
 }
 

@@ -4,4 +4,5 @@ pub mod cluster;
 pub mod connection;
 pub mod diagnostics;
 pub mod pubsub;
+pub mod sentinel;
 pub mod server;

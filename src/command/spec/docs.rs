@@ -33,6 +33,8 @@ pub enum CommandGroup {
     Server,
     /// The cluster, as Redis Cluster clients see it.
     Cluster,
+    /// Redis Sentinel's protocol.
+    Sentinel,
     /// Pub/sub.
     Pubsub,
     /// Lua scripts and functions.
@@ -60,6 +62,7 @@ impl CommandGroup {
             CommandGroup::Connection => "connection",
             CommandGroup::Server => "server",
             CommandGroup::Cluster => "cluster",
+            CommandGroup::Sentinel => "sentinel",
             CommandGroup::Pubsub => "pubsub",
             CommandGroup::Scripting => "scripting",
             CommandGroup::Transactions => "transactions",

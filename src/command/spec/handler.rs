@@ -21,6 +21,8 @@ pub enum SessionCommand {
     Config(Config),
     /// See [`Cluster`].
     Cluster(Cluster),
+    /// See [`Sentinel`].
+    Sentinel(Sentinel),
     /// See [`Info`].
     Info(Info),
     /// See [`PersistenceCommand`].
@@ -79,6 +81,10 @@ command_names! {
         Asking CountKeysInSlot GetKeysInSlot Info KeySlot Links MyId MyShardId Nodes ReadOnly
         ReadWrite Replicas Shards Slots
     }
+}
+command_names! {
+    /// SENTINEL's subcommands.
+    Sentinel { CheckQuorum Master MasterAddress Masters MyId Replicas Sentinels }
 }
 command_names! {
     /// Commands that report on the node.

@@ -31,6 +31,7 @@ const FAMILIES: &[&[Spec]] = &[
     super::server_specs::connection::SPECS,
     super::server_specs::server::SPECS,
     super::server_specs::cluster::SPECS,
+    super::server_specs::sentinel::SPECS,
     super::server_specs::pubsub::SPECS,
     super::server_specs::diagnostics::SPECS,
     super::kv::specs::SPECS,

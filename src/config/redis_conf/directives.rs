@@ -61,7 +61,7 @@ const SPECIAL: &[(&str, DirectiveKind)] = &[
     ("rename-command", Refused("is not supported, and the command would stay available under its \
         own name. Remove the line only if every client may use that command")),
     ("sentinel", Refused("belongs to Sentinel's own file. Start Kvorum with the redis.conf of the \
-        data server")),
+        data server, and add sentinel-port for Sentinel clients")),
     ("config", Refused("cannot be set in a file; use include")),
     ("aclfile", Switch("is not supported: Kvorum has no ACL. Set requirepass, and remove the line \
         only if every client may do everything")),

@@ -154,6 +154,7 @@ fn errors_name_setting_value_and_origin() {
             &["--protected-mode", "yes", "--bind", "::", "--join", "h:1"],
             "set secret or requirepass",
         ),
+        (&["--sentinel-port", "16379"], "must differ from peer-port"),
         (&["--unixsocketperm", "778"], "must be permissions in octal"),
         (&["--threads", "0"], "must be a whole number from 1 to 1024"),
         (&["--proto-max-bulk-len", "1gb"], "from 1mb to 512mb"),
@@ -457,7 +458,7 @@ fn a_child_reads_the_same_settings() {
     #[rustfmt::skip]
     let flags = [
         "--members", "1=[::1]:7000@9000;zone=a;weight=2,5=h:6379", "--node-id", "1", "--bind", "::1 -10.0.0.1",
-        "--unixsocket", "/s", "--unixsocketperm", "770",
+        "--unixsocket", "/s", "--unixsocketperm", "770", "--sentinel-port", "7", "--sentinel-password", "q",
         "--peer-port", "9001", "--announce-host", "me", "--announce-client", "you:7", "--announce-peer", "[::1]", "--data-dir", "/d", "--threads", "3",
         "--cluster", "c", "--join", "h:7", "--zone", "b", "--secret", "s", "--vnodes", "64", "--n", "5", "--r", "3", "--w", "3",
         "--layout", "spread", "--level", "quorum", "--secret-also", "t", "--r-also", "2", "--w-also", "4",

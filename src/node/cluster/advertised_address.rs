@@ -2,7 +2,7 @@
 //! such as behind a published container port or NAT.
 //!
 //! Each member sends its own in the handshake. So all nodes give clients the same address, and
-//! changing it needs no topology change.
+//! changing it needs no topology change. The same goes for a member's additional ports.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,26 +17,49 @@ use super::Cluster;
 /// The advertised address of each member that has one.
 pub type ClientAddresses = BTreeMap<NodeId, Address>;
 
+/// The ports on which a member accepts clients beside its client port; 0 for one that is closed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ListenerPorts {
+    /// `--sentinel-port`.
+    pub sentinel: u16,
+    /// `--replica-port`.
+    pub replica: u16,
+}
+
 /// The current advertised addresses.
 #[derive(Debug)]
-pub(in crate::node) struct AdvertisedAddresses(RwLock<Arc<ClientAddresses>>);
+pub(in crate::node) struct AdvertisedAddresses {
+    addresses: RwLock<Arc<ClientAddresses>>,
+    ports: RwLock<Arc<BTreeMap<NodeId, ListenerPorts>>>,
+}
 
 impl AdvertisedAddresses {
     /// Starts with only this node's address, if one is configured.
     pub(super) fn new(node: NodeId, own: Option<Address>) -> AdvertisedAddresses {
-        AdvertisedAddresses(RwLock::new(Arc::new(own.map(|own| (node, own)).into_iter().collect())))
+        let addresses = RwLock::new(Arc::new(own.map(|own| (node, own)).into_iter().collect()));
+        AdvertisedAddresses { addresses, ports: RwLock::default() }
     }
 }
 
 impl Cluster {
     /// The client addresses that differ from the members' peer addresses.
     pub fn client_addresses(&self) -> Arc<ClientAddresses> {
-        self.advertised.0.read().clone()
+        self.advertised.addresses.read().clone()
+    }
+
+    /// The additional ports of this node, and of the members that it has been linked with.
+    pub fn listener_ports(&self) -> Arc<BTreeMap<NodeId, ListenerPorts>> {
+        self.advertised.ports.read().clone()
+    }
+
+    /// Records the additional ports of `node`. Set this node's own before it links with peers.
+    pub fn set_listener_ports(&self, node: NodeId, ports: ListenerPorts) {
+        Arc::make_mut(&mut self.advertised.ports.write()).insert(node, ports);
     }
 
     /// Records the advertised address of `peer`; `None` if clients use its peer address.
     pub(in crate::node) fn set_client_address(&self, peer: NodeId, address: Option<&Address>) {
-        let mut advertised = self.advertised.0.write();
+        let mut advertised = self.advertised.addresses.write();
         if advertised.get(&peer) != address {
             let all = Arc::make_mut(&mut advertised);
             match address {

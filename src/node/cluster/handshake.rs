@@ -14,6 +14,7 @@ use crate::membership::incarnation::{Incarnation, IncarnationTable};
 use crate::ring::member::Address;
 use crate::ring::topology::{Epoch, decode_text};
 
+use super::advertised_address::ListenerPorts;
 use super::capabilities::Capabilities;
 use super::config_fingerprint::ConfigFingerprint;
 
@@ -46,6 +47,8 @@ pub(in crate::node) struct HandshakeInfo {
     pub(in crate::node) fenced: Epoch,
     /// Its advertised client address, if that differs from its peer address.
     pub(in crate::node) client_address: Option<Address>,
+    /// Its additional ports for clients; none from an earlier release.
+    pub(in crate::node) listener_ports: ListenerPorts,
 }
 
 impl HandshakeInfo {
@@ -70,8 +73,14 @@ impl HandshakeInfo {
             let (host, port) = client_address.unwrap_or_default();
             bytes.put_bytes(host.as_bytes());
             bytes.put_u16(port);
-            if let later @ 1.. = self.capabilities.0 >> 8 {
+            let later = self.capabilities.0 >> 8;
+            let has_ports = self.listener_ports != ListenerPorts::default();
+            if later > 0 || has_ports {
                 bytes.put_varint(later);
+            }
+            if has_ports {
+                bytes.put_u16(self.listener_ports.sentinel);
+                bytes.put_u16(self.listener_ports.replica);
             }
         }
         bytes
@@ -93,6 +102,7 @@ impl HandshakeInfo {
             epoch: Epoch(0),
             fenced: Epoch(0),
             client_address: None,
+            listener_ports: ListenerPorts::default(),
         };
         if !at.is_empty() {
             handshake.capabilities.0 = at.u8()?.into();
@@ -107,6 +117,9 @@ impl HandshakeInfo {
         }
         if !at.is_empty() {
             handshake.capabilities.0 |= at.varint()? << 8;
+        }
+        if !at.is_empty() {
+            handshake.listener_ports = ListenerPorts { sentinel: at.u16()?, replica: at.u16()? };
         }
         // The host appears in client replies whose fields are separated by spaces and commas.
         let is_token =
@@ -147,6 +160,7 @@ mod tests {
             epoch: Epoch(0),
             fenced: Epoch(0),
             client_address: None,
+            listener_ports: ListenerPorts::default(),
         }
     }
 
@@ -210,6 +224,10 @@ mod tests {
         let bytes = with_address.encode();
         assert_eq!(HandshakeInfo::decode(&bytes), Ok(with_address));
         assert_eq!(HandshakeInfo::decode(&basic.encode()), Ok(basic.clone()));
+        let listener_ports = ListenerPorts { sentinel: 1, replica: 2 };
+        let with_ports = HandshakeInfo { listener_ports, ..basic.clone() };
+        assert!(with_ports.encode().starts_with(&basic.encode()));
+        assert_eq!(HandshakeInfo::decode(&with_ports.encode()), Ok(with_ports));
         let of_earlier = &bytes[..bytes.len() - 1 - "cache.example".len() - 2];
         assert_eq!(HandshakeInfo::decode(of_earlier), Ok(basic.clone()));
         for host in ["a b", "a\r\nb", "a,b"] {

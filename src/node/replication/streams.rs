@@ -71,6 +71,12 @@ impl Replication {
             epoch,
             fenced: self.cluster.fenced(),
             client_address: self.cluster.client_addresses().get(&self.cluster.id()).cloned(),
+            listener_ports: self
+                .cluster
+                .listener_ports()
+                .get(&self.cluster.id())
+                .copied()
+                .unwrap_or_default(),
         }
     }
 

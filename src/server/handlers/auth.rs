@@ -1,8 +1,8 @@
 //! HELLO and AUTH: protocol negotiation and client authentication.
 //!
-//! There is one user, `default`, whose password is `requirepass`; without it every client is
-//! accepted. Invariant: the time a rejection takes does not depend on how much of the password was
-//! right.
+//! There is one user, `default`, whose password is `requirepass`, or `sentinel-password` on the
+//! Sentinel port; without it every client is accepted. Invariant: the time a rejection takes does
+//! not depend on how much of the password was right.
 
 use tracing::warn;
 
@@ -16,6 +16,7 @@ use super::client::{INVALID_NAME, is_valid_name};
 use super::cluster;
 use crate::server::Server;
 use crate::server::session::Session;
+use crate::server::transport::ListenerRole;
 
 const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 
@@ -29,7 +30,7 @@ const NOT_AUTHENTICATED: &str = "NOAUTH HELLO must be called with the client alr
 /// AUTH \[user\] password.
 pub(in crate::server) fn auth(session: &mut Session, args: &[&[u8]], out: &mut Reply) {
     let (user, password) = match args {
-        [_, password] if session.settings.requirepass.is_some() => (&b"default"[..], password),
+        [_, password] if session.password().is_some() => (&b"default"[..], password),
         [_, _] => return out.error(NO_PASSWORD),
         [_, user, password] => (*user, password),
         _ => return out.error("ERR syntax error"),
@@ -43,7 +44,7 @@ pub(in crate::server) fn auth(session: &mut Session, args: &[&[u8]], out: &mut R
 
 /// Authenticates the session if the credentials are right.
 fn authenticate(session: &mut Session, user: &[u8], password: &[u8]) -> bool {
-    let known = match &session.settings.requirepass {
+    let known = match session.password() {
         Some(expected) => {
             let expected = expected.reveal().as_bytes();
             let is_known = is_password(expected, password);
@@ -129,7 +130,7 @@ pub(in crate::server) fn hello(
     {
         return out.error(WRONG_PASSWORD);
     }
-    if !session.is_authenticated() {
+    if !session.is_logged_in() {
         return out.error(NOT_AUTHENTICATED);
     }
     let mut attributes = session.client.attributes.lock();
@@ -144,7 +145,12 @@ pub(in crate::server) fn hello(
     let version = if session.protocol == Protocol::Resp3 { 3 } else { 2 };
     attributes.protocol = version;
     out.protocol = session.protocol;
-    out.map(7);
+    let (mode, role) = match session.role {
+        ListenerRole::Client => (cluster::mode(server), Some("master")),
+        ListenerRole::Replica => (cluster::mode(server), Some("replica")),
+        ListenerRole::Sentinel => ("sentinel", None),
+    };
+    out.map(6 + usize::from(role.is_some()));
     let text = |out: &mut Reply, name: &str, value: &str| {
         out.bulk(name.as_bytes());
         out.bulk(value.as_bytes());
@@ -155,8 +161,10 @@ pub(in crate::server) fn hello(
     out.integer(i64::from(version));
     out.bulk(b"id");
     out.integer(session.client.id as i64);
-    text(out, "mode", cluster::mode(server));
-    text(out, "role", "master");
+    text(out, "mode", mode);
+    if let Some(role) = role {
+        text(out, "role", role);
+    }
     out.bulk(b"modules");
     out.array(0);
 }

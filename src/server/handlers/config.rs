@@ -162,7 +162,7 @@ impl ConfigParameter {
 
     /// Whether CONFIG GET returns it.
     fn is_visible(self) -> bool {
-        !matches!(self.kind, Setting(descriptor) if descriptor.is_peer_secret())
+        !matches!(self.kind, Setting(descriptor) if descriptor.is_credential() && descriptor.name != "requirepass")
     }
 
     /// Whether CONFIG SET rejects it, whatever the value.

@@ -15,6 +15,7 @@ use crate::ring::database::Database;
 use super::{auth, parse_timeout, persistence};
 use crate::server::Server;
 use crate::server::session::{ReplyMode, Session};
+use crate::server::transport::ListenerRole;
 
 const NO_SWAP: &str = "ERR SWAPDB is not supported: no two nodes could exchange databases at the same \
      moment, nothing was done";
@@ -91,11 +92,11 @@ fn ping<'a>(
 
 /// Resets the connection to its initial state, except for its id and library information.
 fn reset(session: &mut Session, out: &mut Reply) {
-    session.authenticated = session.settings.requirepass.is_none();
+    session.authenticated = session.password().is_none();
     session.protocol = Protocol::Resp2;
     session.replies.set_protocol(Protocol::Resp2);
     session.quorum_override = QuorumOverride::default();
-    session.readonly = false;
+    session.readonly = session.role == ListenerRole::Replica;
     session.touches = true;
     session.select(Database::FIRST);
     session.reply_mode = ReplyMode::On;
@@ -104,7 +105,7 @@ fn reset(session: &mut Session, out: &mut Reply) {
     let mut attributes = session.client.attributes.lock();
     attributes.name.clear();
     attributes.protocol = 2;
-    attributes.readonly = false;
+    attributes.readonly = session.readonly;
     attributes.no_evict = false;
     attributes.no_touch = false;
     out.simple("RESET");

@@ -29,20 +29,41 @@ use crate::storage::store::KeyCounts;
 
 use super::cluster;
 use super::kv_status;
+use super::sentinel;
 use super::slot_map::replication_offset;
 use crate::server::Server;
 use crate::server::client_registry::ClientInfo;
 use crate::server::stats::process;
+use crate::server::transport::ListenerRole;
 
 /// Runs one of this module's commands.
-pub(in crate::server) fn run(server: &Server, what: Info, args: &[&[u8]], out: &mut Reply) {
+pub(in crate::server) fn run(
+    server: &Server,
+    client: &ClientInfo,
+    what: Info,
+    args: &[&[u8]],
+    out: &mut Reply,
+) {
     match what {
         Info::Time => time(out),
-        Info::Role => role(server, out),
+        Info::Role if client.role == ListenerRole::Client => role(server, out),
+        Info::Role => sentinel::write_role(server, client, out),
         Info::Lolwut => lolwut(args, out),
         // Modules are not supported.
         Info::Modules => out.array(0),
-        Info::Info => out.verbatim(&report(server, |name| is_requested(name, &args[1..]))),
+        Info::Info => out.verbatim(&report_for_client(server, client, &args[1..])),
+    }
+}
+
+/// The text of INFO, in the role of the client's listener.
+fn report_for_client(server: &Server, client: &ClientInfo, requested: &[&[u8]]) -> String {
+    let as_master = || report(server, |name| is_requested(name, requested));
+    match client.role {
+        ListenerRole::Client => as_master(),
+        ListenerRole::Replica => {
+            as_master().replacen("role:master\r\n", &sentinel::replica_info(server, client), 1)
+        }
+        ListenerRole::Sentinel => sentinel::sentinel_info(server, client, requested),
     }
 }
 

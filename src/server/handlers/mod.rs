@@ -17,6 +17,8 @@ mod pause;
 pub(super) mod persistence;
 pub(super) mod pubsub;
 pub(super) mod scripting;
+pub(super) mod sentinel;
+pub(super) mod sentinel_events;
 pub(super) mod slot_map;
 pub(super) mod slowlog;
 pub(super) mod tracking;

@@ -11,8 +11,13 @@ use crate::command::spec::handler::Pubsub;
 use crate::node::common::publish_batch::ChannelKind;
 use crate::resp::reply::Reply;
 
+use super::sentinel_events::is_event_topic;
 use crate::server::Server;
 use crate::server::session::Session;
+use crate::server::transport::ListenerRole;
+
+/// Maximum subscriptions of a connection to the Sentinel port, which no other limit covers.
+const SENTINEL_SUBSCRIPTIONS_MAX: usize = 64;
 
 const LONG_NAME: &str = "ERR the name of a channel is longer than 64 KiB, nothing was done";
 
@@ -58,11 +63,19 @@ impl Session {
         let mut new: BTreeSet<Bytes> =
             names.iter().filter(is_new).map(|name| Bytes::copy_from_slice(name)).collect();
         self.enable_pushes();
-        if !new.is_empty() {
+        if self.role == ListenerRole::Sentinel {
+            if self.subscriptions.count(kind) + new.len() > SENTINEL_SUBSCRIPTIONS_MAX {
+                return out.error("ERR too many subscriptions on the Sentinel port");
+            }
+        } else if !new.is_empty() {
             match server.node.pubsub.subscribe(&self.replies, kind, &new) {
                 Ok(change) => self.subscriptions.unconfirmed_change = Some(change),
                 Err(why) => return out.error(why),
             }
+        }
+        for name in new.iter().filter(|name| is_event_topic(self.role, kind, name)) {
+            self.client.attributes.lock().sentinel_topics.push((kind, name.clone()));
+            server.sentinel_subscribed.notify_one();
         }
         for &name in names {
             self.subscriptions.names(kind).extend(new.take(name));
@@ -84,8 +97,7 @@ impl Session {
             _ => names.iter().filter_map(|name| known.get(*name).cloned()).collect(),
         };
         if !left.is_empty() {
-            self.subscriptions.unconfirmed_change =
-                Some(server.node.pubsub.unsubscribe(&self.replies, kind, &left));
+            self.subscriptions.unconfirmed_change = self.remove_subscriptions(server, kind, &left);
             // Deliver earlier messages before the confirmation.
             self.replies.take_pushes(&mut out.bytes);
         }

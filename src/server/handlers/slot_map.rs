@@ -49,7 +49,7 @@ pub(in crate::server) struct ClientViewpoint<'a> {
 impl ClientViewpoint<'_> {
     /// The address of `member` for this client. A member with a loopback address runs on this
     /// node's machine, so a remote client is given the address that it connected to.
-    fn address_of(&self, member: &Member) -> Address {
+    pub(super) fn address_of(&self, member: &Member) -> Address {
         if let Some(address) = self.client_addresses.get(&member.node) {
             return address.clone();
         }

@@ -4,11 +4,13 @@
 //! holds on all of them. A fast path never rejects: it leaves the request to the general path.
 
 use super::subscriptions::{MONITOR_ONLY_ERROR, is_allowed_for_monitor, is_allowed_for_subscriber};
-use crate::command::spec::Spec;
 use crate::command::spec::flags::Flag;
+use crate::command::spec::handler::{Client, Connection, Info, Pubsub, SessionCommand};
+use crate::command::spec::{ExecKind, Spec};
 use crate::command::table::resolve;
 use crate::resp::reply::Reply;
 use crate::server::Server;
+use crate::server::transport::ListenerRole;
 
 use super::{ReplyMode, Session};
 
@@ -18,6 +20,7 @@ pub(super) enum SessionRejection {
     Monitor,
     Subscriber,
     NoAuth,
+    SentinelPort,
     Loading,
 }
 
@@ -31,11 +34,35 @@ impl SessionRejection {
                 spec.name
             )),
             SessionRejection::NoAuth => out.error("NOAUTH Authentication required."),
+            SessionRejection::SentinelPort => out.error(format!(
+                "ERR unknown command '{}' on the Sentinel port; send it to the client port",
+                spec.name
+            )),
             SessionRejection::Loading => {
                 out.error("LOADING Redis is loading the dataset in memory");
             }
         }
     }
+}
+
+/// Whether a command neither reveals nor changes data, settings or other clients.
+#[cold]
+fn is_allowed_on_sentinel_port(spec: &Spec) -> bool {
+    use Connection::{Auth, Echo, Hello, Ping, Quit, Reset};
+    use Pubsub::{PSubscribe, PUnsubscribe, Subscribe, Unsubscribe};
+    let ExecKind::Session(command) = spec.run else { return false };
+    matches!(
+        command,
+        SessionCommand::Sentinel(_)
+            | SessionCommand::Help
+            | SessionCommand::Introspect(_)
+            | SessionCommand::Info(Info::Info | Info::Role)
+            | SessionCommand::Connection(Auth | Echo | Hello | Ping | Quit | Reset)
+            | SessionCommand::Client(
+                Client::GetName | Client::Id | Client::SetInfo | Client::SetName
+            )
+            | SessionCommand::Pubsub(Subscribe | PSubscribe | Unsubscribe | PUnsubscribe)
+    )
 }
 
 impl Session {
@@ -54,8 +81,13 @@ impl Session {
     /// The part of [`Session::admit`] that also applies to a command that another one wraps.
     #[inline]
     pub(super) fn authorize(&self, server: &Server, spec: &Spec) -> Result<(), SessionRejection> {
-        if !self.is_authenticated() && !spec.flags.has(Flag::NoAuth) {
-            return Err(SessionRejection::NoAuth);
+        if !self.is_authenticated() {
+            if self.role == ListenerRole::Sentinel && !is_allowed_on_sentinel_port(spec) {
+                return Err(SessionRejection::SentinelPort);
+            }
+            if !self.is_logged_in() && !spec.flags.has(Flag::NoAuth) {
+                return Err(SessionRejection::NoAuth);
+            }
         }
         if server.node.engine.is_loading() && !spec.flags.has(Flag::Loading) {
             return Err(SessionRejection::Loading);

@@ -33,7 +33,7 @@ use crate::server::Server;
 use crate::server::handlers::monitor::MonitorTiming;
 use crate::server::handlers::{
     client, cluster, config, connection, functions, info, kv, latency, memory, persistence, pubsub,
-    scripting, slowlog, transaction,
+    scripting, sentinel, slowlog, transaction,
 };
 
 impl Session {
@@ -290,7 +290,8 @@ impl Session {
             SessionCommand::Introspect(what) => introspect::run(what, args, out),
             SessionCommand::Config(what) => config::run(server, self, what, args, out),
             SessionCommand::Cluster(what) => cluster::run(server, self, what, args, out),
-            SessionCommand::Info(what) => info::run(server, what, args, out),
+            SessionCommand::Sentinel(what) => sentinel::run(server, &self.client, what, args, out),
+            SessionCommand::Info(what) => info::run(server, &self.client, what, args, out),
             SessionCommand::Persistence(what) => persistence::run(server, self, what, args, out),
             SessionCommand::Kv(what) => kv::run(server, self, what, spec, args, out),
             SessionCommand::Script(what) => scripting::run(server, self, what, args, out),

@@ -43,6 +43,7 @@ use tokio::time::{Instant, timeout};
 use tracing::{debug, warn};
 
 use crate::command::args::blocking::is_null_reply;
+use crate::config::secret::Secret;
 use crate::config::settings::Settings;
 use crate::coordinator::blocked_queue::UnblockReason;
 use crate::coordinator::quorum::QuorumOverride;
@@ -56,7 +57,7 @@ use crate::ring::database::Database;
 use super::Server;
 use super::client_pause::PauseMode;
 use super::client_registry::{ClientInfo, CloseRequest, MAX_CLIENTS_ERROR};
-use super::transport::{ConnectionOrigin, DENIED_ERROR, Transport, TransportWriter};
+use super::transport::{ConnectionOrigin, DENIED_ERROR, ListenerRole, Transport, TransportWriter};
 use command_stats::CommandTimer;
 use flow_control::FlowWindow;
 use key_order::KeyOrder;
@@ -101,6 +102,8 @@ pub(super) struct Session {
     pub(super) settings: Arc<Settings>,
     pub(super) settings_generation: u64,
     pub(super) protocol: Protocol,
+    /// A copy of the client's, for the admission check.
+    pub(super) role: ListenerRole,
     pub(super) authenticated: bool,
     pub(super) quorum_override: QuorumOverride,
     pub(super) readonly: bool,
@@ -267,6 +270,13 @@ pub(super) async fn stopped(stop: &mut watch::Receiver<bool>) {
     let _ = stop.wait_for(|stop| *stop).await;
 }
 
+fn password_of(settings: &Settings, role: ListenerRole) -> Option<&Secret> {
+    match role {
+        ListenerRole::Client | ListenerRole::Replica => settings.requirepass.as_ref(),
+        ListenerRole::Sentinel => settings.sentinel_password.as_ref(),
+    }
+}
+
 impl Session {
     fn new(server: &Server, client: Arc<ClientInfo>) -> Session {
         let settings = server.settings();
@@ -275,10 +285,11 @@ impl Session {
             client: client.clone(),
             settings_generation: server.settings_generation.load(Ordering::Acquire),
             protocol: Protocol::Resp2,
-            authenticated: settings.requirepass.is_none(),
+            role: client.role,
+            authenticated: password_of(&settings, client.role).is_none(),
             settings,
             quorum_override: QuorumOverride::default(),
-            readonly: false,
+            readonly: client.role == ListenerRole::Replica,
             touches: true,
             database: Database::FIRST,
             reply_mode: ReplyMode::On,
@@ -319,9 +330,19 @@ impl Session {
         }
     }
 
-    /// Whether the client may send any command.
+    /// Whether the client may send any command. One on the Sentinel port never may.
     pub(super) fn is_authenticated(&self) -> bool {
-        self.authenticated || self.settings.requirepass.is_none()
+        self.role != ListenerRole::Sentinel && self.is_logged_in()
+    }
+
+    /// Whether the client has given its listener's password, or needs none.
+    pub(super) fn is_logged_in(&self) -> bool {
+        self.authenticated || self.password().is_none()
+    }
+
+    /// The password of the client's listener.
+    pub(super) fn password(&self) -> Option<&Secret> {
+        password_of(&self.settings, self.role)
     }
 
     async fn run_loop(&mut self, server: &Server, stream: &mut Transport) -> io::Result<()> {

@@ -60,9 +60,10 @@ impl Default for ScriptFetch {
 impl Session {
     /// Whether a request must wait for a fetch, which this starts.
     pub(in crate::server) fn must_fetch(&mut self, server: &Server, args: &[&[u8]]) -> bool {
-        self.fetch_scripts(server, args)
-            || self.fetch_libraries(server, args)
-            || self.query_peer_scripts(server, args)
+        self.is_authenticated()
+            && (self.fetch_scripts(server, args)
+                || self.fetch_libraries(server, args)
+                || self.query_peer_scripts(server, args))
     }
 
     /// Requests scripts that this node lacks from the peers. Returns whether the request must wait.
@@ -160,10 +161,7 @@ impl Session {
             }
             () => return false,
         };
-        if self.script_fetch.peer_replies.is_some()
-            || self.multi.is_open()
-            || !self.is_authenticated()
-        {
+        if self.script_fetch.peer_replies.is_some() || self.multi.is_open() {
             return false;
         }
         if resolve(args).is_err() {

@@ -15,7 +15,7 @@ use crate::resp::reply::Protocol;
 
 use super::Session;
 use crate::server::Server;
-use crate::server::transport::Endpoint;
+use crate::server::transport::{Endpoint, ListenerRole};
 
 /// The error for a monitoring client that accesses keys.
 pub(in crate::server) const MONITOR_ONLY_ERROR: &str =
@@ -74,10 +74,24 @@ impl Session {
         for kind in [ChannelKind::Channel, ChannelKind::Pattern, ChannelKind::Shard] {
             let names = std::mem::take(self.subscriptions.names(kind));
             if !names.is_empty() {
-                server.node.pubsub.unsubscribe(&self.replies, kind, &names);
+                self.remove_subscriptions(server, kind, &names);
             }
         }
         self.update_subscription_counts();
+    }
+
+    /// Ends the delivery of messages for `names`. Returns the change number for the peers, if any.
+    pub(in crate::server) fn remove_subscriptions(
+        &self,
+        server: &Server,
+        kind: ChannelKind,
+        names: &BTreeSet<Bytes>,
+    ) -> Option<u64> {
+        let is_kept =
+            |(other, name): &(ChannelKind, Bytes)| *other != kind || !names.contains(name);
+        self.client.attributes.lock().sentinel_topics.retain(is_kept);
+        (self.role != ListenerRole::Sentinel)
+            .then(|| server.node.pubsub.unsubscribe(&self.replies, kind, names))
     }
 
     /// Publishes the subscription counts for CLIENT LIST.

@@ -14,3 +14,4 @@ pub(crate) mod package;
 pub(crate) mod passwords;
 pub(crate) mod redis_conf;
 pub(crate) mod resource_limits;
+pub(crate) mod sentinel;
