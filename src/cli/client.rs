@@ -8,11 +8,15 @@ use std::time::{Duration, Instant};
 
 use crate::base::invisible_chars;
 use crate::config::environment::port_of;
+use crate::config::tls::explain::explain;
 use crate::resp::decode::decode;
 use crate::resp::reply::Protocol;
 use crate::resp::value::RespValue;
 use clap::{Arg, ArgMatches};
+use rustls::ClientConnection;
 use socket2::Socket;
+
+use super::client_tls::{self, tls_args};
 
 /// Timeout for one reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -40,9 +44,14 @@ impl Timeout {
     }
 }
 
+trait ByteStream: Read + Write {}
+
+impl<T: Read + Write> ByteStream for T {}
+
 /// A connection to a node, with one request in flight at a time.
 pub(crate) struct Client {
     stream: Socket,
+    tls: Option<ClientConnection>,
     timeout: Timeout,
 }
 
@@ -68,12 +77,13 @@ impl Client {
     pub(crate) fn open(host: &str, port: u16, timeout: Timeout) -> io::Result<Client> {
         if host.starts_with('/') {
             let stream = OwnedFd::from(UnixStream::connect(host)?).into();
-            return Ok(Client { stream, timeout });
+            return Ok(Client { stream, tls: None, timeout });
         }
+        let tls = client_tls::connection_to(host)?;
         let mut refused = io::Error::new(ErrorKind::NotFound, "the host has no address");
         for address in (host, port).to_socket_addrs()? {
             match TcpStream::connect_timeout(&address, timeout.remaining()?) {
-                Ok(stream) => return Ok(Client { stream: stream.into(), timeout }),
+                Ok(stream) => return Ok(Client { stream: stream.into(), tls, timeout }),
                 Err(why) => refused = why,
             }
         }
@@ -110,12 +120,16 @@ impl Client {
         let mut request = format!("*{}\r\n", args.len());
         args.iter().for_each(|word| request += &format!("${}\r\n{word}\r\n", word.len()));
         self.stream.set_write_timeout(Some(self.timeout.remaining()?))?;
-        self.stream.write_all(request.as_bytes())?;
+        // The first write also runs the TLS handshake, which reads.
+        self.stream.set_read_timeout(Some(self.timeout.remaining()?))?;
+        self.with_stream(|stream| {
+            stream.write_all(request.as_bytes()).and_then(|()| stream.flush())
+        })?;
         let mut reply = Vec::new();
         while reply.len() < REPLY_SIZE_MAX {
             let mut bytes = [0; 4_096];
             self.stream.set_read_timeout(Some(self.timeout.remaining()?))?;
-            let read = self.stream.read(&mut bytes)?;
+            let read = self.with_stream(|stream| stream.read(&mut bytes))?;
             if read == 0 {
                 return Err(io::Error::new(ErrorKind::UnexpectedEof, "the connection was closed"));
             }
@@ -126,16 +140,30 @@ impl Client {
         }
         Err(io::Error::new(ErrorKind::InvalidData, "the reply is too long"))
     }
+
+    /// Runs `act` on the socket, or on the TLS connection over it.
+    fn with_stream<T>(
+        &mut self,
+        act: impl FnOnce(&mut dyn ByteStream) -> io::Result<T>,
+    ) -> io::Result<T> {
+        match &mut self.tls {
+            None => act(&mut self.stream),
+            Some(tls) => act(&mut rustls::Stream::new(tls, &mut self.stream))
+                .map_err(|why| explain(why, "server")),
+        }
+    }
 }
 
-/// The `--host` and `--port` flags of a command that connects to a node.
-pub(crate) fn node_args(host_help: &'static str) -> [Arg; 2] {
+/// The `--host`, `--port` and TLS flags of a command that connects to a node.
+pub(crate) fn node_args(host_help: &'static str) -> impl Iterator<Item = Arg> {
     let host = Arg::new("host").long("host").value_name("HOST").default_value("127.0.0.1");
     let port = Arg::new("port").long("port").value_name("PORT").env("KVORUM_PORT");
     [
         host.help(host_help),
         port.help("The node's client port").value_parser(port_of).default_value("6379"),
     ]
+    .into_iter()
+    .chain(tls_args())
     .map(|arg| arg.global(true))
 }
 
@@ -158,6 +186,9 @@ fn explain_error(reply: &[u8]) -> String {
     match reply.split(' ').next() {
         Some("NOAUTH") => format!("{reply} Give the password in KVORUM_REQUIREPASS."),
         Some("WRONGPASS") => format!("{reply} It was taken from KVORUM_REQUIREPASS{margin}."),
+        _ if reply.ends_with("requires TLS") => {
+            format!("{reply}: use --tls, or for --join --port 0 and --tls-port")
+        }
         _ => reply.into_owned(),
     }
 }

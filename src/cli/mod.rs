@@ -11,6 +11,7 @@ use crate::config::settings::Settings;
 use clap::Command;
 
 mod client;
+mod client_tls;
 mod cluster;
 mod dev;
 mod give_up;
@@ -31,6 +32,9 @@ const EXIT_USAGE: u8 = 2;
 /// Parses the command line and runs the subcommand.
 pub fn main() -> ExitCode {
     let matches = command().try_get_matches().unwrap_or_else(|error| without_secrets(error).exit());
+    if let Some((_, flags)) = matches.subcommand() {
+        client_tls::enable_from_flags(flags);
+    }
     match matches.subcommand() {
         Some(("server", flags)) => match Settings::from_command_line(flags) {
             Ok(settings) => serve::run_server(settings),

@@ -25,7 +25,8 @@ use crate::resp::reply::Reply;
 use crate::resp::scanner::{RequestLimits, RequestScanner};
 use crate::ring::member::Member;
 use crate::server::sockets::ClientListeners;
-use crate::server::transport::{DENIED_ERROR, ListenerRole, Transport};
+use crate::server::tls_acceptor::TlsAcceptor;
+use crate::server::transport::{ConnectionOrigin, DENIED_ERROR, ListenerRole, Transport};
 use bytes::{Buf, BytesMut};
 use parking_lot::{Condvar, Mutex};
 use tokio::io::AsyncReadExt;
@@ -96,6 +97,7 @@ impl PreJoinState {
 struct PreJoinServer {
     waiting: Arc<PreJoinState>,
     settings: Settings,
+    tls: Option<Arc<TlsAcceptor>>,
     /// This node as it presents itself in a join request.
     own: String,
 }
@@ -104,19 +106,25 @@ struct PreJoinServer {
 pub(crate) async fn serve(
     clients: &mut ClientListeners,
     settings: &Settings,
+    tls: &Option<Arc<TlsAcceptor>>,
     waiting: &Arc<PreJoinState>,
 ) -> Infallible {
     waiting.begun.notified().await;
     let own = member_text(&own_member(settings));
-    let node =
-        Arc::new(PreJoinServer { waiting: waiting.clone(), settings: settings.clone(), own });
+    let node = Arc::new(PreJoinServer {
+        waiting: waiting.clone(),
+        settings: settings.clone(),
+        tls: tls.clone(),
+        own,
+    });
     let mut connections = JoinSet::new();
     loop {
         match clients.accept().await {
-            Ok((socket, origin)) if origin.is_denied(settings) => socket.reject(DENIED_ERROR),
             // A Sentinel client goes on to the next node.
             Ok((_, origin)) if origin.role == ListenerRole::Sentinel => {}
-            Ok((socket, _)) => drop(connections.spawn(serve_connection(node.clone(), socket))),
+            Ok((socket, origin)) => {
+                drop(connections.spawn(serve_connection(node.clone(), socket, origin)))
+            }
             Err(_) => sleep(ACCEPT_RETRY).await,
         }
         while connections.len() >= CONNECTIONS_MAX {
@@ -127,10 +135,22 @@ pub(crate) async fn serve(
 }
 
 /// Serves one connection until it closes, times out or sends an invalid request.
-async fn serve_connection(node: Arc<PreJoinServer>, mut socket: Transport) -> io::Result<()> {
+async fn serve_connection(
+    node: Arc<PreJoinServer>,
+    socket: Transport,
+    mut origin: ConnectionOrigin,
+) -> io::Result<()> {
+    let Some(mut socket) = TlsAcceptor::secure(node.tls.as_deref(), socket, &mut origin).await
+    else {
+        return Ok(());
+    };
+    if origin.is_denied(&node.settings) {
+        socket.reject(DENIED_ERROR);
+        return Ok(());
+    }
     let (mut reader, mut writer) = socket.split();
     let (mut scanner, mut input) = (RequestScanner::new(), BytesMut::new());
-    let mut is_authenticated = node.settings.requirepass.is_none();
+    let mut is_authenticated = origin.is_authenticated || node.settings.requirepass.is_none();
     loop {
         let mut out = Reply::default();
         let consumed = match scanner.scan(&input, &RequestLimits::unauthenticated()) {

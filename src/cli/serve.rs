@@ -20,6 +20,7 @@ use crate::ring::layout;
 use crate::ring::topology::Topology;
 use crate::script::engine::STACK_SIZE;
 use crate::server::sockets::{ClientListeners, listen_tcp};
+use crate::server::tls_acceptor::TlsAcceptor;
 use crate::server::{self, Server, linger, output_limit};
 use crate::storage::log::disk::RealDisk;
 use crate::storage::log::{self, Log, LogLayout};
@@ -32,6 +33,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{oneshot, watch};
 use tracing_subscriber::EnvFilter;
 
+use super::client_tls;
 use super::join;
 use super::pre_join::{self, PreJoinState};
 
@@ -139,6 +141,10 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
     // ends the process.
     drop(signal(SignalKind::hangup())?);
     let mut signals = Signals::listen()?;
+    let tls = TlsAcceptor::start(&settings.tls)?;
+    if settings.is_tls_only() {
+        client_tls::enable(settings.tls.clone(), None);
+    }
     let mut clients = ClientListeners::open(settings).await?;
     let addresses = clients.describe();
     let waiting = Arc::<PreJoinState>::default();
@@ -149,7 +155,7 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
         joined = tokio::task::spawn_blocking(move || join::join(&joining, &to_prove, &waits)) => {
             joined.map_err(io::Error::other)??;
         }
-        never = pre_join::serve(&mut clients, settings, &waiting) => match never {},
+        never = pre_join::serve(&mut clients, settings, &tls, &waiting) => match never {},
         why = signals.recv() => {
             tracing::info!("shutting down before joining a cluster: {why}");
             return Ok(ExitAction::Stop);
@@ -210,7 +216,7 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
     if is_together_requested {
         node.cluster.require_together();
     }
-    let server = Server::new(node.clone(), settings.clone());
+    let server = Server::new(node.clone(), settings.clone(), tls);
     let (stop, stopping) = watch::channel(false);
     let stop_reason = stop_requested(server.clone(), signals);
     join::spawn_address_discovery(settings, &node);

@@ -26,6 +26,7 @@ pub(crate) mod secret;
 pub mod settings;
 pub mod source;
 mod suggest;
+pub mod tls;
 pub(crate) mod tuning;
 pub(crate) mod warnings;
 

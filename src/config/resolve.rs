@@ -77,6 +77,9 @@ impl Settings {
             Some(host) => vec![host.clone()],
             None => self.bind.reachable().iter().map(ToString::to_string).collect(),
         };
+        if self.is_tls_only() {
+            self.port = self.tls.port;
+        }
         let port = if self.port == 0 { DEFAULT_PORT } else { self.port };
         let is_alone = self.members.is_empty();
         let own = match is_alone {
@@ -108,13 +111,14 @@ impl Settings {
 
     /// Rejects settings with which no client, or no peer, could connect.
     fn check_listeners(&self, sources: &SettingSources) -> Result<(), ConfigError> {
-        if self.is_port_closed && self.unixsocket.is_none() {
-            let allowed = "must be a port from 1 to 65535, unless unixsocket is set";
+        if self.is_port_closed && self.unixsocket.is_none() && self.tls.port == 0 {
+            let allowed = "must be a port from 1 to 65535, unless unixsocket or tls-port is set";
             return Err(given_or(sources, "port", 0).reject(allowed));
         }
         let ports = [
             ("port", self.open_port()),
             ("peer-port", self.peer_port),
+            ("tls-port", self.tls.port),
             ("sentinel-port", self.sentinel_port),
             ("replica-port", self.replica_port),
         ];
@@ -125,12 +129,30 @@ impl Settings {
                 );
             }
         }
+        self.check_tls(sources)?;
         if self.is_peer_port_protected() && (self.members.len() > 1 || self.join.is_some()) {
             let allowed = "keeps other machines from the peer port: set secret or requirepass, or \
                            bind only loopback addresses";
             return Err(given_or(sources, "protected-mode", "yes").reject(allowed));
         }
         Ok(())
+    }
+
+    /// Rejects a TLS port that lacks its files, or that the peer port would undermine.
+    fn check_tls(&self, sources: &SettingSources) -> Result<(), ConfigError> {
+        let is_peer_port_exposed = self.peer_bind().is_some_and(|bind| bind.exposed().is_some());
+        let allowed = match &self.tls {
+            tls if tls.port == 0 => return Ok(()),
+            tls if tls.cert_file.is_none() || tls.key_file.is_none() => {
+                "needs tls-cert-file and tls-key-file"
+            }
+            _ if is_peer_port_exposed && self.secret.is_none() => {
+                "needs a secret, because other machines can reach the peer port, which has no \
+                 TLS: set KVORUM_SECRET or secret-file"
+            }
+            _ => return Ok(()),
+        };
+        Err(given_or(sources, "tls-port", self.tls.port).reject(allowed))
     }
 
     /// Resolves the advertised addresses, which this node sends to other nodes during a join.

@@ -37,6 +37,7 @@ use super::parse::{
 };
 use super::redis_conf::RedisFiles;
 use super::secret::{Secret, read_secret_file, secret, secret_also};
+use super::tls::{ClientAuth, TlsProtocols, TlsSettings, user_field};
 
 /// The complete configuration of a node.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -45,7 +46,7 @@ pub struct Settings {
     pub node: NodeId,
     /// The addresses that all ports are bound to.
     pub bind: BindAddresses,
-    /// The port for clients. If it is closed, it only identifies this node among the members.
+    /// The port for clients. If it is closed, the TLS port or a nominal one stands in for it.
     pub port: u16,
     /// Whether the node accepts no clients on `port` (`port 0`).
     pub is_port_closed: bool,
@@ -161,6 +162,8 @@ pub struct Settings {
     pub client_query_buffer_limit: usize,
     /// Maximum unread output per connection.
     pub client_output_buffer_limit: OutputLimits,
+    /// TLS for clients.
+    pub tls: TlsSettings,
     /// The name under which Sentinel clients ask for the master.
     pub sentinel_master_name: String,
     /// The port that speaks only Sentinel's protocol; 0 if there is none.
@@ -199,7 +202,12 @@ impl Settings {
 
     /// Whether any TCP port gives access to the data.
     pub(crate) fn has_tcp_clients(&self) -> bool {
-        !self.is_port_closed || self.replica_port != 0
+        !self.is_port_closed || self.replica_port != 0 || self.tls.port != 0
+    }
+
+    /// Whether TLS replaces plain TCP: on the Sentinel and replica ports, and for `--join`.
+    pub(crate) fn is_tls_only(&self) -> bool {
+        self.is_port_closed && self.tls.port != 0
     }
 
     /// Whether protected mode turns away the clients of other machines.
@@ -254,6 +262,10 @@ fn address_or_empty(address: &Option<Address>) -> String {
     address.as_ref().map(ToString::to_string).unwrap_or_default()
 }
 
+fn optional_path(text: &str) -> Option<PathBuf> {
+    (!text.is_empty()).then(|| text.into())
+}
+
 fn path_or_empty(path: &Option<PathBuf>) -> String {
     path.as_ref().map(|path| path.display().to_string()).unwrap_or_default()
 }
@@ -291,6 +303,8 @@ const REPAIR: SettingDescriptor =
 const STORAGE: SettingDescriptor = SettingDescriptor { group: "Memory and disk", ..BASE };
 const PEERS: SettingDescriptor = SettingDescriptor { group: "Peers", ..BASE };
 const CLIENTS: SettingDescriptor = SettingDescriptor { group: "Clients", is_mutable: true, ..BASE };
+const TLS: SettingDescriptor =
+    SettingDescriptor { group: "TLS for clients", is_mutable: true, ..BASE };
 const SENTINEL: SettingDescriptor = SettingDescriptor { group: "Sentinel clients", ..BASE };
 const LOG: SettingDescriptor =
     SettingDescriptor { group: "Logging and configuration file", ..BASE };
@@ -310,7 +324,7 @@ pub static SETTINGS: &[SettingDescriptor] = &[
         print: |of| of.bind.to_string(), ..NODE },
     SettingDescriptor { name: "port", value: "PORT", default: Described("6379"),
         help: "The port for Redis clients. If --members names this node, the port given there is \
-             the default. 0 accepts clients only on --unixsocket",
+             the default. 0 accepts clients only on --unixsocket and --tls-port",
         read: |to, text| {
             to.is_port_closed = text == "0";
             if to.is_port_closed { Ok(()) } else { set(&mut to.port, port(text)) }
@@ -601,6 +615,55 @@ pub static SETTINGS: &[SettingDescriptor] = &[
             set(&mut to.client_output_buffer_limit, changed)
         },
         print: |of| of.client_output_buffer_limit.to_string(), ..CLIENTS },
+
+    SettingDescriptor { name: "tls-port", value: "PORT", default: Value("0"), is_mutable: false,
+        help: "A port for clients that use TLS; 0 opens none. With --port 0 it is the only one",
+        read: |to, text| set(&mut to.tls.port, count(text, 0..=65_535)),
+        print: |of| of.tls.port.to_string(), ..TLS },
+    SettingDescriptor { name: "tls-cert-file", value: "FILE",
+        help: "The node's certificate and its issuers', in PEM form; reloaded when it changes",
+        read: |to, text| { to.tls.cert_file = optional_path(text); Ok(()) },
+        print: |of| path_or_empty(&of.tls.cert_file), ..TLS },
+    SettingDescriptor { name: "tls-key-file", value: "FILE",
+        help: "Its private key, not encrypted",
+        read: |to, text| { to.tls.key_file = optional_path(text); Ok(()) },
+        print: |of| path_or_empty(&of.tls.key_file), ..TLS },
+    SettingDescriptor { name: "tls-ca-cert-file", value: "FILE",
+        help: "The authorities that sign the certificates of clients and of other nodes",
+        read: |to, text| { to.tls.ca_cert_file = optional_path(text); Ok(()) },
+        print: |of| path_or_empty(&of.tls.ca_cert_file), ..TLS },
+    SettingDescriptor { name: "tls-ca-cert-dir", value: "DIR",
+        help: "A directory with more such files",
+        read: |to, text| { to.tls.ca_cert_dir = optional_path(text); Ok(()) },
+        print: |of| path_or_empty(&of.tls.ca_cert_dir), ..TLS },
+    SettingDescriptor { name: "tls-auth-clients", value: "yes|no|optional", default: Value("yes"),
+        help: "Whether clients must present a certificate",
+        read: |to, text| set(&mut to.tls.auth_clients, ClientAuth::parse(text)),
+        print: |of| of.tls.auth_clients.name().to_owned(), ..TLS },
+    SettingDescriptor { name: "tls-auth-clients-user", value: "CN|off", default: Value("off"),
+        help: "CN: a client whose certificate has the common name default needs no AUTH",
+        read: |to, text| set(&mut to.tls.is_user_from_certificate, user_field(text)),
+        print: |of| if of.tls.is_user_from_certificate { "CN" } else { "off" }.to_owned(), ..TLS },
+    SettingDescriptor { name: "tls-protocols", value: "VERSIONS", default: Value("TLSv1.2 TLSv1.3"),
+        help: "The allowed versions of TLS",
+        read: |to, text| set(&mut to.tls.protocols, TlsProtocols::parse(text)),
+        print: |of| of.tls.protocols.name().to_owned(), ..TLS },
+    SettingDescriptor { name: "tls-client-cert-file", value: "FILE", is_mutable: false,
+        help: "The certificate that this node presents for --join, if not --tls-cert-file",
+        read: |to, text| { to.tls.client_cert_file = optional_path(text); Ok(()) },
+        print: |of| path_or_empty(&of.tls.client_cert_file), ..TLS },
+    SettingDescriptor { name: "tls-client-key-file", value: "FILE", is_mutable: false,
+        help: "Its private key",
+        read: |to, text| { to.tls.client_key_file = optional_path(text); Ok(()) },
+        print: |of| path_or_empty(&of.tls.client_key_file), ..TLS },
+    SettingDescriptor { name: "tls-handshake-timeout", value: "SECONDS", default: Value("10"),
+        help: "How long a client's handshake may take",
+        read: |to, text| set(&mut to.tls.handshake_timeout, count(text, 1..=3_600).map(Duration::from_secs)),
+        print: |of| of.tls.handshake_timeout.as_secs().to_string(), ..TLS },
+    SettingDescriptor { name: "tls-handshakes-max", value: "COUNT", default: Value("1024"), is_mutable: false,
+        help: "Maximum number of unfinished handshakes; further connections are closed",
+        read: |to, text| set(&mut to.tls.handshakes_max, count(text, 1..=CLIENTS_MAX as u64)),
+        print: |of| of.tls.handshakes_max.to_string(), ..TLS },
 
     SettingDescriptor { name: "sentinel-master-name", value: "NAME", default: Value("mymaster"),
         help: "The name under which Sentinel clients ask for the master",

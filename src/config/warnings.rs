@@ -3,6 +3,7 @@
 use crate::base::invisible_chars;
 
 use super::settings::Settings;
+use super::tls::ClientAuth;
 
 impl Settings {
     /// Warnings about these settings, one log line each.
@@ -59,11 +60,17 @@ impl Settings {
         if self.sentinel_password.is_some() && self.sentinel_port == 0 {
             warnings.push("sentinel-password has no effect without sentinel-port".to_owned());
         }
+        if self.tls.port != 0 && (self.members.len() > 1 || self.join.is_some()) {
+            warnings
+                .push("TLS covers only clients: traffic between nodes is not encrypted".to_owned());
+        }
         if self.accept_damage {
             warnings
                 .push("accept-damage: vnodes that lost records are served as they are".to_owned());
         }
-        if let Some(exposed) = exposed.filter(|_| self.requirepass.is_none()) {
+        let needs_certificate = self.is_tls_only() && self.tls.auth_clients == ClientAuth::Required;
+        if let Some(exposed) = exposed.filter(|_| self.requirepass.is_none() && !needs_certificate)
+        {
             warnings.push(format!(
                 "there is no password: any client that can reach {exposed}:{} has full access",
                 self.port

@@ -31,6 +31,8 @@ pub struct ClientInfo {
     pub local: Endpoint,
     /// What that listener presents itself as.
     pub role: ListenerRole,
+    /// Whether it uses TLS.
+    pub is_tls: bool,
     /// The socket's file descriptor.
     pub fd: i32,
     /// When it connected.
@@ -265,6 +267,7 @@ impl ClientRegistry {
             address: origin.remote,
             local: origin.local,
             role: origin.role,
+            is_tls: origin.is_tls,
             fd,
             connected_at: now,
             last_active_ms: AtomicU64::new(now.0),

@@ -55,7 +55,7 @@ impl Server {
                     // Descriptors may have become free since the spare one was released.
                     spare.reopen();
                     if spare.is_released() || fd_limit::uses_reserved_fd(&stream) {
-                        self.reject(stream);
+                        self.reject(stream, origin.is_tls);
                         spare.reopen();
                         if warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARN_INTERVAL) {
                             warn!("open file limit reached; rejecting new clients");
@@ -90,11 +90,14 @@ impl Server {
         }
     }
 
-    fn reject(&self, stream: Transport) {
+    fn reject(&self, stream: Transport, is_tls: bool) {
         let metrics = self.node.metrics();
         metrics.total_connections_received.bump();
         metrics.rejected_connections.bump();
-        stream.reject(MAX_CLIENTS_ERROR);
+        // A handshake would hold the descriptor for too long.
+        if !is_tls {
+            stream.reject(MAX_CLIENTS_ERROR);
+        }
     }
 
     /// Sets the socket options of a new connection. A failure is not fatal.

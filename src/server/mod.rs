@@ -16,6 +16,7 @@ mod session;
 mod slot_map_cache;
 pub(crate) mod sockets;
 pub(crate) mod stats;
+pub(crate) mod tls_acceptor;
 pub(crate) mod transport;
 
 use std::sync::Arc;
@@ -35,6 +36,7 @@ use slot_map_cache::SlotMapCache;
 use stats::latency::LatencyMonitor;
 use stats::rates::ThroughputSampler;
 use stats::slowlog::Slowlog;
+use tls_acceptor::TlsAcceptor;
 
 /// Passes the runtime settings to the node.
 fn apply_settings(node: &Node, settings: &Settings) {
@@ -63,6 +65,8 @@ pub(crate) struct Server {
     /// Held while CONFIG REWRITE changes the configuration file.
     config_file_lock: Mutex<()>,
     pub(super) clients: ClientRegistry,
+    /// Set if the node has a TLS port.
+    tls: Option<Arc<TlsAcceptor>>,
     slowlog: Slowlog,
     latency: LatencyMonitor,
     pauses: ClientPause,
@@ -78,7 +82,11 @@ pub(crate) struct Server {
 
 impl Server {
     /// Creates the server for `node`.
-    pub(crate) fn new(node: Arc<Node>, mut settings: Settings) -> Arc<Server> {
+    pub(crate) fn new(
+        node: Arc<Node>,
+        mut settings: Settings,
+        tls: Option<Arc<TlsAcceptor>>,
+    ) -> Arc<Server> {
         let (configured, possible) = (settings.maxclients, fd_limit::clients_max(0));
         if configured > possible {
             warn!(
@@ -88,8 +96,12 @@ impl Server {
             settings.maxclients = possible;
         }
         apply_settings(&node, &settings);
-        let ports =
-            ListenerPorts { sentinel: settings.sentinel_port, replica: settings.replica_port };
+        let ports = ListenerPorts {
+            sentinel: settings.sentinel_port,
+            replica: settings.replica_port,
+            tls: if settings.is_tls_only() { 0 } else { settings.tls.port },
+            is_tls_only: settings.is_tls_only(),
+        };
         node.cluster.set_listener_ports(node.cluster.id(), ports);
         node.pubsub.set_notify_classes(settings.notify_keyspace_events);
         let settings = RwLock::new(Arc::new(settings));
@@ -100,6 +112,7 @@ impl Server {
             settings_generation: AtomicU64::new(0),
             config_file_lock: Mutex::default(),
             clients,
+            tls,
             slowlog: Slowlog::default(),
             latency: LatencyMonitor::default(),
             pauses: ClientPause::default(),

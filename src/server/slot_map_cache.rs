@@ -11,7 +11,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::command::spec::handler::Cluster;
-use crate::node::cluster::advertised_address::ClientAddresses;
+use crate::node::cluster::advertised_address::{ClientAddresses, MemberPorts};
 use crate::resp::reply::{Protocol, Reply};
 use crate::ring::topology::Epoch;
 
@@ -26,6 +26,7 @@ pub(super) struct SlotMapVersion {
     pub(super) routes: u64,
     pub(super) topology: Epoch,
     pub(super) client_addresses: Arc<ClientAddresses>,
+    pub(super) ports: Arc<MemberPorts>,
 }
 
 /// The cache key. It includes the local address, because clients are given addresses that they can
@@ -35,6 +36,7 @@ pub(super) struct SlotMapKey {
     pub(super) command: Cluster,
     pub(super) protocol: Protocol,
     pub(super) local_ip: IpAddr,
+    pub(super) is_tls: bool,
 }
 
 /// The replies rendered since the last change.
@@ -85,6 +87,7 @@ mod tests {
             command: Cluster::Slots,
             protocol: Protocol::Resp2,
             local_ip: Ipv4Addr::new(10, 0, 0, by).into(),
+            is_tls: false,
         };
         let ask = |version: &SlotMapVersion, key: SlotMapKey| {
             let mut out = Reply::default();

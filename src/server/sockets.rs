@@ -32,7 +32,7 @@ pub(crate) struct ClientListeners {
 
 #[derive(Debug)]
 enum ClientListener {
-    Tcp(TcpListener, ListenerRole),
+    Tcp { listener: TcpListener, role: ListenerRole, is_tls: bool },
     Unix(SocketFile),
 }
 
@@ -41,13 +41,23 @@ impl ClientListeners {
     pub(crate) async fn open(settings: &Settings) -> io::Result<ClientListeners> {
         let mut all = Vec::new();
         let ports = [
-            (settings.open_port(), "port", ListenerRole::Client),
-            (settings.replica_port, "replica-port", ListenerRole::Replica),
-            (settings.sentinel_port, "sentinel-port", ListenerRole::Sentinel),
+            (settings.open_port(), "port", ListenerRole::Client, false),
+            (settings.tls.port, "tls-port", ListenerRole::Client, true),
+            (settings.replica_port, "replica-port", ListenerRole::Replica, settings.is_tls_only()),
+            (
+                settings.sentinel_port,
+                "sentinel-port",
+                ListenerRole::Sentinel,
+                settings.is_tls_only(),
+            ),
         ];
-        for (port, flag, role) in ports.into_iter().filter(|(port, ..)| *port != 0) {
+        for (port, flag, role, is_tls) in ports.into_iter().filter(|(port, ..)| *port != 0) {
             let listeners = listen_tcp(&settings.bind, port, flag)?;
-            all.extend(listeners.into_iter().map(|tcp| ClientListener::Tcp(tcp, role)));
+            all.extend(listeners.into_iter().map(|listener| ClientListener::Tcp {
+                listener,
+                role,
+                is_tls,
+            }));
         }
         if let Some(path) = &settings.unixsocket {
             let file = SocketFile::listen(path, settings.unixsocketperm).await.map_err(|why| {
@@ -62,13 +72,17 @@ impl ClientListeners {
     /// The addresses, for the log.
     pub(crate) fn describe(&self) -> String {
         let address = |listener: &ClientListener| match listener {
-            ClientListener::Tcp(tcp, _) => tcp.local_addr().ok().map(|address| address.to_string()),
+            ClientListener::Tcp { listener, is_tls, .. } => Some(format!(
+                "{}{}",
+                listener.local_addr().ok()?,
+                if *is_tls { " with TLS" } else { "" }
+            )),
             ClientListener::Unix(file) => Some(file.name.to_string()),
         };
         self.all.iter().filter_map(address).collect::<Vec<_>>().join(", ")
     }
 
-    /// Waits for a connection on any socket. Cancel-safe.
+    /// Waits for a connection on any socket; a TLS one still needs its handshake. Cancel-safe.
     pub(crate) async fn accept(&mut self) -> io::Result<(Transport, ConnectionOrigin)> {
         poll_fn(|context| {
             for _ in 0..self.all.len() {
@@ -89,19 +103,25 @@ impl ClientListener {
         &self,
         context: &mut Context<'_>,
     ) -> Poll<io::Result<(Transport, ConnectionOrigin)>> {
-        let (transport, remote, local, role) = match self {
-            ClientListener::Tcp(listener, role) => {
+        let (transport, remote, local, role, is_tls) = match self {
+            ClientListener::Tcp { listener, role, is_tls } => {
                 let (stream, remote) = ready!(listener.poll_accept(context))?;
                 let local = stream.local_addr()?;
-                (Transport::Tcp(stream), Endpoint::Tcp(remote), Endpoint::Tcp(local), *role)
+                (
+                    Transport::Tcp(stream),
+                    Endpoint::Tcp(remote),
+                    Endpoint::Tcp(local),
+                    *role,
+                    *is_tls,
+                )
             }
             ClientListener::Unix(file) => {
                 let (stream, _) = ready!(file.listener.poll_accept(context))?;
                 let endpoint = Endpoint::Unix(file.name.clone());
-                (Transport::Unix(stream), endpoint.clone(), endpoint, ListenerRole::Client)
+                (Transport::Unix(stream), endpoint.clone(), endpoint, ListenerRole::Client, false)
             }
         };
-        Poll::Ready(Ok((transport, ConnectionOrigin { remote, local, role })))
+        Poll::Ready(Ok((transport, ConnectionOrigin::new(remote, local, role, is_tls))))
     }
 }
 

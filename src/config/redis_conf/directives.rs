@@ -5,7 +5,8 @@ use crate::config::descriptor::find_setting;
 use crate::config::tuning::TUNING;
 
 use DirectiveKind::{
-    DataFile, Ignored, Refused, Remarked, Replication, Setting, Switch, Translated, User,
+    DataFile, Ignored, PeerSwitch, Refused, Remarked, Replication, Setting, Switch, Translated,
+    User,
 };
 
 /// Turns a directive's value into a setting's, or into none. An error follows the directive's name.
@@ -28,14 +29,16 @@ pub(super) enum DirectiveKind {
     Switch(&'static str),
     /// The same, but ignored on a node that has peers, whose replication replaces it.
     Replication(&'static str),
+    /// The same, but ignored on a node without peers.
+    PeerSwitch(&'static str),
     /// Ignored; unless it is off, with a log line of its own, because the operator would miss it.
     Remarked(&'static str),
     /// Ignored.
     Ignored,
 }
 
-const NO_TLS: &str = "is not supported: Kvorum has no TLS. Put a TLS proxy in front of the \
-    node, and remove the line";
+const NO_PEER_TLS: &str = "is not supported: traffic between Kvorum's nodes is not encrypted. \
+    Remove the line only if their network is trusted";
 const REPLICA: &str = "would leave this node writable and unreplicated. Make it a member of a \
     Kvorum cluster with --members or --join, or remove the line";
 const ON_STDERR: &str = "Kvorum logs to standard error";
@@ -67,9 +70,8 @@ const SPECIAL: &[(&str, DirectiveKind)] = &[
         only if every client may do everything")),
     ("unixsocketgroup", Switch("is not supported. Put the socket in a directory of that group with \
         the setgid bit, and remove the line")),
-    ("tls-port", Switch(NO_TLS)),
-    ("tls-cluster", Switch(NO_TLS)),
-    ("tls-replication", Switch(NO_TLS)),
+    ("tls-cluster", PeerSwitch(NO_PEER_TLS)),
+    ("tls-replication", PeerSwitch(NO_PEER_TLS)),
     ("replicaof", Replication(REPLICA)),
     ("slaveof", Replication(REPLICA)),
     ("cluster-enabled", Replication("would make this shard a cluster of its own. Name the other \
@@ -98,8 +100,8 @@ const IGNORED: &str = "acl-pubsub-default acllog-max-len always-show-logo aof_re
     server-cpulist server_cpulist set-proc-title socket-mark-id stop-writes-on-bgsave-error \
     supervised syslog-facility syslog-ident tcp-backlog tracking-table-max-keys";
 
-/// Prefixes of further ignored directives. `tls-` ones do nothing without those in [`SPECIAL`], and
-/// the last few configure the modules of Redis 8.
+/// Prefixes of further ignored directives. The remaining `tls-` ones tune OpenSSL, and the last
+/// few configure the modules of Redis 8.
 const IGNORED_PREFIXES: &str = "active-defrag- aof- array- cluster- commandlog- lazyfree- rdb- \
     rdma- repl- replica- shutdown- slave- slot-migration- slowlog-entry- stream- tls- bf- cf- \
     search- ts- vset-";

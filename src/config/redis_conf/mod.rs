@@ -68,7 +68,15 @@ pub(super) struct RedisConf {
 const REDIS_DEFAULTS: [(&str, &str); 2] = [("bind", "* -::*"), ("protected-mode", "yes")];
 
 /// Settings that name a file. Redis resolves these in `dir`, its working directory.
-const PATH_SETTINGS: [&str; 1] = ["unixsocket"];
+const PATH_SETTINGS: [&str; 7] = [
+    "unixsocket",
+    "tls-cert-file",
+    "tls-key-file",
+    "tls-ca-cert-file",
+    "tls-ca-cert-dir",
+    "tls-client-cert-file",
+    "tls-client-key-file",
+];
 
 /// Whether a configuration file is in Redis's form. Valid TOML never is, nor is a `.toml` file with
 /// a missing `=`. Otherwise the first setting decides.
@@ -191,6 +199,7 @@ impl<'a> ConfReader<'a> {
                 _ if directives::is_off(&directive.args) => self.ignore(directive),
                 DirectiveKind::Switch(why) => return Err(directive.error(why)),
                 DirectiveKind::Replication(why) if !has_peers => return Err(directive.error(why)),
+                DirectiveKind::PeerSwitch(why) if has_peers => return Err(directive.error(why)),
                 DirectiveKind::Remarked(what) => {
                     let remark =
                         format!("{}: {} is ignored: {what}", path.display(), directive.name);

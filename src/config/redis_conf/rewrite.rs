@@ -7,25 +7,35 @@ use std::path::Path;
 
 use crate::config::descriptor::SettingDescriptor;
 
+use super::PATH_SETTINGS;
 use super::default_user::password_hash;
 use super::directives::setting_of;
 use super::syntax::{lines, quote};
 
 /// `text`, the content of the file at `path`, with these values.
-pub(in crate::config) fn with_values(
+pub(in crate::config) fn with_values<'a>(
     path: &Path,
     text: &str,
-    values: &[(&SettingDescriptor, String)],
+    values: &[(&'a SettingDescriptor, String)],
 ) -> Result<String, String> {
     // `appendonly yes` changes nothing here, but makes a Redis without such a file start empty.
     let values = values.iter().filter(|(descriptor, _)| descriptor.name != "appendonly");
+    // In the file, a relative path would start at `dir` instead of the working directory.
+    let in_file =
+        |(descriptor, value): &(&'a SettingDescriptor, String)| match std::path::absolute(value) {
+            Ok(path) if PATH_SETTINGS.contains(&descriptor.name) => {
+                (*descriptor, path.display().to_string())
+            }
+            _ => (*descriptor, value.clone()),
+        };
+    let values: Vec<_> = values.map(in_file).collect();
     let mut file = EditedFile::parse(text)?;
-    for (descriptor, value) in values.clone() {
+    for (descriptor, value) in &values {
         file.set(descriptor.name, value);
     }
     let text = file.into_text();
     let conf = super::read(path, &text, true).map_err(|why| why.to_string())?;
-    for (descriptor, value) in values {
+    for (descriptor, value) in &values {
         // The output limits of several lines are read as one text.
         let read = conf.settings.get(descriptor.name).map(|given| &given.text);
         if !read.is_some_and(|read| read == value || read.ends_with(&format!(" {value}"))) {

@@ -149,7 +149,10 @@ fn errors_name_setting_value_and_origin() {
         ),
         (&["--port", "7", "--peer-port", "7"], "must differ"),
         (&["--bind", "localhost"], "must be an IP address"),
-        (&["--port", "0"], "unless unixsocket is set"),
+        (&["--port", "0"], "unless unixsocket or tls-port is set"),
+        (&["--tls-port", "7"], "needs tls-cert-file and tls-key-file"),
+        (&["--tls-port=7", "--tls-cert-file=c", "--tls-key-file=k", "--bind=*"], "needs a secret"),
+        (&["--tls-protocols", "TLSv1.1"], "must name TLSv1.2, TLSv1.3 or both"),
         (
             &["--protected-mode", "yes", "--bind", "::", "--join", "h:1"],
             "set secret or requirepass",
@@ -459,6 +462,8 @@ fn a_child_reads_the_same_settings() {
     let flags = [
         "--members", "1=[::1]:7000@9000;zone=a;weight=2,5=h:6379", "--node-id", "1", "--bind", "::1 -10.0.0.1",
         "--unixsocket", "/s", "--unixsocketperm", "770", "--sentinel-port", "7", "--sentinel-password", "q",
+        "--tls-port", "8", "--tls-cert-file", "a", "--tls-key-file", "b", "--tls-ca-cert-file", "c", "--tls-ca-cert-dir", "d",
+        "--tls-client-cert-file", "e", "--tls-client-key-file", "f", "--tls-protocols", "TLSv1.3", "--tls-auth-clients", "optional",
         "--peer-port", "9001", "--announce-host", "me", "--announce-client", "you:7", "--announce-peer", "[::1]", "--data-dir", "/d", "--threads", "3",
         "--cluster", "c", "--join", "h:7", "--zone", "b", "--secret", "s", "--vnodes", "64", "--n", "5", "--r", "3", "--w", "3",
         "--layout", "spread", "--level", "quorum", "--secret-also", "t", "--r-also", "2", "--w-also", "4",

@@ -24,13 +24,20 @@ pub struct ListenerPorts {
     pub sentinel: u16,
     /// `--replica-port`.
     pub replica: u16,
+    /// `--tls-port`, if it is open beside the plain client port.
+    pub tls: u16,
+    /// Whether the client port and the other two speak TLS.
+    pub is_tls_only: bool,
 }
+
+/// The additional ports of each member.
+pub type MemberPorts = BTreeMap<NodeId, ListenerPorts>;
 
 /// The current advertised addresses.
 #[derive(Debug)]
 pub(in crate::node) struct AdvertisedAddresses {
     addresses: RwLock<Arc<ClientAddresses>>,
-    ports: RwLock<Arc<BTreeMap<NodeId, ListenerPorts>>>,
+    ports: RwLock<Arc<MemberPorts>>,
 }
 
 impl AdvertisedAddresses {
@@ -48,7 +55,7 @@ impl Cluster {
     }
 
     /// The additional ports of this node, and of the members that it has been linked with.
-    pub fn listener_ports(&self) -> Arc<BTreeMap<NodeId, ListenerPorts>> {
+    pub fn listener_ports(&self) -> Arc<MemberPorts> {
         self.advertised.ports.read().clone()
     }
 

@@ -81,6 +81,8 @@ impl HandshakeInfo {
             if has_ports {
                 bytes.put_u16(self.listener_ports.sentinel);
                 bytes.put_u16(self.listener_ports.replica);
+                bytes.put_u16(self.listener_ports.tls);
+                bytes.put_u8(u8::from(self.listener_ports.is_tls_only));
             }
         }
         bytes
@@ -119,7 +121,15 @@ impl HandshakeInfo {
             handshake.capabilities.0 |= at.varint()? << 8;
         }
         if !at.is_empty() {
-            handshake.listener_ports = ListenerPorts { sentinel: at.u16()?, replica: at.u16()? };
+            handshake.listener_ports = ListenerPorts {
+                sentinel: at.u16()?,
+                replica: at.u16()?,
+                ..ListenerPorts::default()
+            };
+        }
+        if !at.is_empty() {
+            handshake.listener_ports.tls = at.u16()?;
+            handshake.listener_ports.is_tls_only = at.u8()? != 0;
         }
         // The host appears in client replies whose fields are separated by spaces and commas.
         let is_token =
@@ -224,7 +234,7 @@ mod tests {
         let bytes = with_address.encode();
         assert_eq!(HandshakeInfo::decode(&bytes), Ok(with_address));
         assert_eq!(HandshakeInfo::decode(&basic.encode()), Ok(basic.clone()));
-        let listener_ports = ListenerPorts { sentinel: 1, replica: 2 };
+        let listener_ports = ListenerPorts { sentinel: 1, replica: 2, tls: 3, is_tls_only: true };
         let with_ports = HandshakeInfo { listener_ports, ..basic.clone() };
         assert!(with_ports.encode().starts_with(&basic.encode()));
         assert_eq!(HandshakeInfo::decode(&with_ports.encode()), Ok(with_ports));

@@ -36,11 +36,13 @@ pub(in crate::server) fn run(
     let routes = node.cluster.version();
     let topology = node.cluster.topology();
     let (settings, clients_at) = (server.settings(), node.cluster.client_addresses());
+    let ports = node.cluster.listener_ports();
     let viewpoint = ClientViewpoint {
         local_node: node.cluster.id(),
         local_ip: session.client.local.ip(),
         announced: settings.announce_host.as_deref(),
         client_addresses: &clients_at,
+        tls_ports: session.client.is_tls.then_some(&ports),
     };
     let slot_map = || {
         SlotMap::new(
@@ -56,8 +58,14 @@ pub(in crate::server) fn run(
             routes,
             topology: topology.epoch(),
             client_addresses: clients_at.clone(),
+            ports: ports.clone(),
         };
-        let key = SlotMapKey { command, protocol: out.protocol, local_ip: viewpoint.local_ip };
+        let key = SlotMapKey {
+            command,
+            protocol: out.protocol,
+            local_ip: viewpoint.local_ip,
+            is_tls: session.client.is_tls,
+        };
         server.slot_map_cache.write_reply(state, key, out, render);
     };
     match command {

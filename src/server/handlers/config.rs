@@ -17,6 +17,7 @@ use crate::command::spec::parse::is_keyword;
 use crate::config::descriptor::SettingDescriptor;
 use crate::config::rewrite::rewrite;
 use crate::config::settings::{SETTINGS, Settings};
+use crate::config::tls::TlsSettings;
 use crate::config::tuning::{TUNING, TuningParameter};
 use crate::resp::reply::Reply;
 use crate::value::number::parse_strict_integer;
@@ -235,6 +236,16 @@ fn set(server: &Server, pairs: &[&[u8]]) -> Result<(), Vec<u8>> {
             let why = "The operating system is not able to handle the specified number of clients";
             return Err(failed(name, &format!("{why}, try with {possible}")));
         }
+    }
+    let about_tls = changes.iter().find(|(parameter, _, _)| parameter.name.starts_with("tls-"));
+    if let Some((acceptor, (_, name, _))) = server.tls.as_ref().zip(about_tls) {
+        let change = |tls: &mut TlsSettings| {
+            tried.tls = tls.clone();
+            let _ = apply(&changes, &mut tried);
+            *tls = tried.tls;
+        };
+        tokio::task::block_in_place(|| acceptor.reload(change))
+            .map_err(|why| failed(name, &why))?;
     }
     // Validated on a copy, so this cannot fail. A concurrent CONFIG SET keeps its changes.
     server.update_settings(|next| {

@@ -318,6 +318,10 @@ fn write_server(server: &Server, text: &mut InfoWriter) {
     text.field("process_id", std::process::id());
     text.field("run_id", run_id(server));
     text.field("tcp_port", settings.open_port());
+    if let Some(tls) = &server.tls {
+        text.field("tls_port", settings.tls.port);
+        text.field("tls_server_cert_expires_in_seconds", tls.expires_in_s());
+    }
     text.field("server_time_usec", now.0 * 1_000);
     text.field("uptime_in_seconds", uptime_s);
     text.field("uptime_in_days", uptime_s / 86_400);

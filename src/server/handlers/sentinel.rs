@@ -94,12 +94,16 @@ impl SentinelView {
             local_ip: client.local.ip(),
             announced: settings.announce_host.as_deref(),
             client_addresses: &client_addresses,
+            tls_ports: client.is_tls.then_some(&all_ports),
         };
         let view = |&(node, is_up): &(NodeId, bool)| {
             let address = viewpoint.address_of(topology.member(node)?);
-            let ListenerPorts { sentinel, replica } =
+            let ListenerPorts { sentinel, replica, is_tls_only, .. } =
                 all_ports.get(&node).copied().unwrap_or_default();
-            let at = |port| (port != 0).then(|| Address { host: address.host.clone(), port });
+            let is_usable = is_tls_only == client.is_tls;
+            let at = |port| {
+                (port != 0 && is_usable).then(|| Address { host: address.host.clone(), port })
+            };
             let sentinel = match client.role {
                 ListenerRole::Sentinel => at(sentinel),
                 ListenerRole::Client | ListenerRole::Replica => Some(address.clone()),

@@ -16,7 +16,7 @@ use std::ops::Range;
 
 use crate::base::id::{NodeId, VnodeId};
 use crate::coordinator::reachability::Reachability;
-use crate::node::cluster::advertised_address::ClientAddresses;
+use crate::node::cluster::advertised_address::{ClientAddresses, MemberPorts};
 use crate::resp::value::RespValue;
 use crate::ring::member::{Address, Member};
 use crate::ring::slot::slots_of;
@@ -44,14 +44,18 @@ pub(in crate::server) struct ClientViewpoint<'a> {
     pub(in crate::server) announced: Option<&'a str>,
     /// The members' client addresses, where they differ from the peer addresses.
     pub(in crate::server) client_addresses: &'a ClientAddresses,
+    /// The members' additional ports, if the client uses TLS.
+    pub(in crate::server) tls_ports: Option<&'a MemberPorts>,
 }
 
 impl ClientViewpoint<'_> {
     /// The address of `member` for this client. A member with a loopback address runs on this
     /// node's machine, so a remote client is given the address that it connected to.
     pub(super) fn address_of(&self, member: &Member) -> Address {
+        let tls_port = self.tls_ports.and_then(|ports| Some(ports.get(&member.node)?.tls));
+        let port_or = |plain| tls_port.filter(|port| *port != 0).unwrap_or(plain);
         if let Some(address) = self.client_addresses.get(&member.node) {
-            return address.clone();
+            return Address { host: address.host.clone(), port: port_or(address.port) };
         }
         let host = match self.announced {
             Some(host) if member.node == self.local_node => host.to_owned(),
@@ -60,7 +64,7 @@ impl ClientViewpoint<'_> {
             }
             _ => member.host.clone(),
         };
-        Address { host, port: member.client_port }
+        Address { host, port: port_or(member.client_port) }
     }
 }
 
@@ -259,7 +263,10 @@ impl<'a> SlotMap<'a> {
         let Address { host, port } = self.viewpoint.address_of(member);
         let rows = [
             ("id", RespValue::bulk(self.topology.redis_id(node))),
-            ("port", RespValue::Integer(i64::from(port))),
+            (
+                if self.viewpoint.tls_ports.is_some() { "tls-port" } else { "port" },
+                RespValue::Integer(i64::from(port)),
+            ),
             ("ip", RespValue::bulk(host.clone())),
             ("endpoint", RespValue::bulk(host)),
             ("role", RespValue::bulk(role)),
@@ -299,6 +306,7 @@ mod tests {
         local_ip: IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)),
         announced: None,
         client_addresses: &NOWHERE,
+        tls_ports: None,
     };
 
     fn topology(members: u16, vnodes: u16) -> Topology {

@@ -57,6 +57,7 @@ use crate::ring::database::Database;
 use super::Server;
 use super::client_pause::PauseMode;
 use super::client_registry::{ClientInfo, CloseRequest, MAX_CLIENTS_ERROR};
+use super::tls_acceptor::TlsAcceptor;
 use super::transport::{ConnectionOrigin, DENIED_ERROR, ListenerRole, Transport, TransportWriter};
 use command_stats::CommandTimer;
 use flow_control::FlowWindow;
@@ -183,9 +184,13 @@ enum SessionEvent {
     Rested,
 }
 
-pub(super) async fn run(server: Arc<Server>, mut stream: Transport, origin: ConnectionOrigin) {
+pub(super) async fn run(server: Arc<Server>, stream: Transport, mut origin: ConnectionOrigin) {
     let metrics = server.node.metrics();
     metrics.total_connections_received.bump();
+    let Some(mut stream) = TlsAcceptor::secure(server.tls.as_deref(), stream, &mut origin).await
+    else {
+        return;
+    };
     if server.clients.len() >= server.settings().maxclients {
         metrics.rejected_connections.bump();
         return stream.reject(MAX_CLIENTS_ERROR);
@@ -194,10 +199,12 @@ pub(super) async fn run(server: Arc<Server>, mut stream: Transport, origin: Conn
         metrics.rejected_connections.bump();
         return stream.reject(DENIED_ERROR);
     }
+    let is_authenticated = origin.is_authenticated && origin.role != ListenerRole::Sentinel;
     let client = server.clients.register(origin, stream.as_raw_fd(), clock::now());
     metrics.connected_clients.add(1);
     let _place = ClientGuard { server: &server, client: client.id };
     let mut session = Session::new(&server, client.clone());
+    session.authenticated |= is_authenticated;
     let outcome = unless_killed(&client, session.run_loop(&server, &mut stream)).await;
     session.unsubscribe_all(&server);
     session.stop_monitor(&server);

@@ -15,3 +15,4 @@ pub(crate) mod passwords;
 pub(crate) mod redis_conf;
 pub(crate) mod resource_limits;
 pub(crate) mod sentinel;
+pub(crate) mod tls;

@@ -1,7 +1,9 @@
-//! A client's byte stream, over TCP or a Unix socket.
+//! A client's byte stream, over TCP, a Unix socket or TLS.
 //!
 //! An enum rather than a trait object or a type parameter: a call costs one predictable branch, and
 //! the session's code exists once.
+
+pub(super) mod tls_stream;
 
 use std::fmt;
 use std::io;
@@ -11,10 +13,13 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpStream, UnixStream, tcp, unix};
 
 use crate::config::settings::Settings;
+
+use tls_stream::{TlsState, TlsStream};
 
 /// One end of a client's connection.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -65,6 +70,10 @@ pub(crate) struct ConnectionOrigin {
     pub(crate) remote: Endpoint,
     pub(crate) local: Endpoint,
     pub(crate) role: ListenerRole,
+    /// Whether the listener speaks TLS.
+    pub(crate) is_tls: bool,
+    /// Whether the client's certificate has logged it in.
+    pub(crate) is_authenticated: bool,
 }
 
 /// The reply to a client that protected mode rejects.
@@ -73,6 +82,16 @@ pub(crate) const DENIED_ERROR: &[u8] = b"-DENIED Kvorum is running in protected 
     protected-mode to no if the network is trusted.\r\n";
 
 impl ConnectionOrigin {
+    /// A new connection, before any handshake.
+    pub(super) fn new(
+        remote: Endpoint,
+        local: Endpoint,
+        role: ListenerRole,
+        is_tls: bool,
+    ) -> ConnectionOrigin {
+        ConnectionOrigin { remote, local, role, is_tls, is_authenticated: false }
+    }
+
     /// Whether protected mode rejects this connection.
     pub(crate) fn is_denied(&self, settings: &Settings) -> bool {
         settings.is_protected() && !self.remote.ip().is_loopback()
@@ -84,11 +103,7 @@ impl ConnectionOrigin {
     /// A TCP connection between two ports of the loopback address.
     pub(crate) fn between(remote: u16, local: u16) -> ConnectionOrigin {
         let endpoint = |port| Endpoint::Tcp((Ipv4Addr::LOCALHOST, port).into());
-        ConnectionOrigin {
-            remote: endpoint(remote),
-            local: endpoint(local),
-            role: ListenerRole::Client,
-        }
+        ConnectionOrigin::new(endpoint(remote), endpoint(local), ListenerRole::Client, false)
     }
 }
 
@@ -97,6 +112,7 @@ impl ConnectionOrigin {
 pub(crate) enum Transport {
     Tcp(TcpStream),
     Unix(UnixStream),
+    Tls(Box<TlsStream>),
 }
 
 impl Transport {
@@ -111,6 +127,11 @@ impl Transport {
                 let (reader, writer) = stream.split();
                 (TransportReader::Unix(reader), TransportWriter::Unix(writer))
             }
+            Transport::Tls(stream) => {
+                let TlsStream { socket, state } = &mut **stream;
+                let (reader, writer) = socket.split();
+                (TransportReader::Tls(reader, state), TransportWriter::Tls(writer, state))
+            }
         }
     }
 
@@ -119,6 +140,7 @@ impl Transport {
         match self {
             Transport::Tcp(stream) => Some(stream),
             Transport::Unix(_) => None,
+            Transport::Tls(stream) => Some(&stream.socket),
         }
     }
 
@@ -129,6 +151,7 @@ impl Transport {
         let _ = match self {
             Transport::Tcp(stream) => stream.into_std().and_then(|mut raw| raw.write_all(line)),
             Transport::Unix(stream) => stream.into_std().and_then(|mut raw| raw.write_all(line)),
+            Transport::Tls(stream) => stream.state.lock().try_write(&stream.socket, line).map(drop),
         };
     }
 }
@@ -138,6 +161,7 @@ impl AsRawFd for Transport {
         match self {
             Transport::Tcp(stream) => stream.as_raw_fd(),
             Transport::Unix(stream) => stream.as_raw_fd(),
+            Transport::Tls(stream) => stream.socket.as_raw_fd(),
         }
     }
 }
@@ -147,6 +171,7 @@ impl AsRawFd for Transport {
 pub(crate) enum TransportReader<'a> {
     Tcp(tcp::ReadHalf<'a>),
     Unix(unix::ReadHalf<'a>),
+    Tls(tcp::ReadHalf<'a>, &'a Mutex<TlsState>),
 }
 
 impl AsyncRead for TransportReader<'_> {
@@ -159,6 +184,7 @@ impl AsyncRead for TransportReader<'_> {
         match self.get_mut() {
             TransportReader::Tcp(half) => Pin::new(half).poll_read(context, buffer),
             TransportReader::Unix(half) => Pin::new(half).poll_read(context, buffer),
+            TransportReader::Tls(half, state) => state.lock().poll_read(half, context, buffer),
         }
     }
 }
@@ -168,23 +194,28 @@ impl AsyncRead for TransportReader<'_> {
 pub(crate) enum TransportWriter<'a> {
     Tcp(tcp::WriteHalf<'a>),
     Unix(unix::WriteHalf<'a>),
+    Tls(tcp::WriteHalf<'a>, &'a Mutex<TlsState>),
 }
 
 impl TransportWriter<'_> {
     /// Polls whether [`TransportWriter::try_write`] may make progress.
     pub(crate) fn poll_writable(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self {
-            TransportWriter::Tcp(half) => half.as_ref().poll_write_ready(context),
+            TransportWriter::Tcp(half) | TransportWriter::Tls(half, _) => {
+                half.as_ref().poll_write_ready(context)
+            }
             TransportWriter::Unix(half) => half.as_ref().poll_write_ready(context),
         }
     }
 
-    /// Writes what the socket takes at once, and returns how much that was.
+    /// Writes what the socket takes at once, and returns how much that was. After `WouldBlock`,
+    /// the next call must start with the same bytes.
     #[inline]
     pub(crate) fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             TransportWriter::Tcp(half) => half.try_write(bytes),
             TransportWriter::Unix(half) => half.try_write(bytes),
+            TransportWriter::Tls(half, state) => state.lock().try_write(half.as_ref(), bytes),
         }
     }
 
@@ -207,6 +238,10 @@ impl TransportWriter<'_> {
         match self {
             TransportWriter::Tcp(half) => half.shutdown().await,
             TransportWriter::Unix(half) => half.shutdown().await,
+            TransportWriter::Tls(half, state) => {
+                state.lock().notify_close(half.as_ref());
+                half.shutdown().await
+            }
         }
     }
 }

@@ -1,0 +1,211 @@
+//! Reads certificates and keys, and builds rustls configurations from them.
+//!
+//! Every error names the file and what to do, and never quotes its content.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rustls::crypto::{CryptoProvider, ring};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::WebPkiClientVerifier;
+use rustls::{ClientConfig, Error, RootCertStore, ServerConfig};
+
+use super::certificate::CertificateInfo;
+use super::explain::VERSION_1_ADVICE;
+use super::{ClientAuth, TlsSettings};
+
+/// Maximum size of a file, in bytes; many times that of all public authorities.
+const FILE_SIZE_MAX: u64 = 16 << 20;
+
+/// Where Debian and Red Hat keep the public authorities.
+const SYSTEM_CA_FILES: [&str; 2] =
+    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
+
+/// A file's content at one time.
+#[derive(PartialEq, Eq)]
+struct PemFile {
+    path: PathBuf,
+    bytes: Vec<u8>,
+}
+
+impl PemFile {
+    fn read(path: &Path) -> Result<PemFile, String> {
+        let unreadable = |why| format!("cannot read {}: {why}", path.display());
+        let file = fs::metadata(path).map_err(unreadable)?;
+        if !file.is_file() || file.len() > FILE_SIZE_MAX {
+            return Err(format!("{} must be a regular file of at most 16 MiB", path.display()));
+        }
+        Ok(PemFile { path: path.to_owned(), bytes: fs::read(path).map_err(unreadable)? })
+    }
+
+    /// At least one certificate.
+    fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
+        let all: Option<Vec<_>> =
+            CertificateDer::pem_slice_iter(&self.bytes).map(Result::ok).collect();
+        all.filter(|all| !all.is_empty()).ok_or_else(|| {
+            format!(
+                "{} holds no valid certificate in PEM form (BEGIN CERTIFICATE)",
+                self.path.display()
+            )
+        })
+    }
+
+    fn key(&self) -> Result<PrivateKeyDer<'static>, String> {
+        let path = self.path.display();
+        let has = |text: &str| memchr::memmem::find(&self.bytes, text.as_bytes()).is_some();
+        if has("BEGIN ENCRYPTED") || has("4,ENCRYPTED") {
+            return Err(format!(
+                "{path} is encrypted; decrypt it with openssl pkey, and restrict who may read it"
+            ));
+        }
+        PrivateKeyDer::from_pem_slice(&self.bytes)
+            .map_err(|_| format!("{path} holds no private key in PEM form (BEGIN PRIVATE KEY)"))
+    }
+}
+
+/// A certificate chain and its key.
+#[derive(PartialEq, Eq)]
+struct IdentityFiles {
+    chain: PemFile,
+    key: PemFile,
+}
+
+impl IdentityFiles {
+    fn read(chain: &Path, key: &Path) -> Result<IdentityFiles, String> {
+        Ok(IdentityFiles { chain: PemFile::read(chain)?, key: PemFile::read(key)? })
+    }
+
+    fn info(&self) -> Result<CertificateInfo, String> {
+        let path = self.chain.path.display();
+        match CertificateInfo::parse(&self.chain.certificates()?[0]) {
+            None => Err(format!("the first certificate in {path} is damaged")),
+            Some(info) if info.is_version_1 => Err(format!("{path} {VERSION_1_ADVICE}")),
+            Some(info) => Ok(info),
+        }
+    }
+
+    /// Passes the chain and the key to `build`, which checks that they match.
+    fn install<T>(
+        &self,
+        build: impl FnOnce(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) -> Result<T, Error>,
+    ) -> Result<T, String> {
+        self.info()?;
+        let (chain, key) = (self.chain.path.display(), self.key.path.display());
+        build(self.chain.certificates()?, self.key.key()?).map_err(|why| match why {
+            Error::InconsistentKeys(_) => format!(
+                "{key} is not the key of the first certificate in {chain}; give a matching \
+                 pair, with the node's own certificate before its issuers'"
+            ),
+            why => format!(
+                "cannot use {chain} with {key} ({why}); the key must be RSA of 2048 to 4096 bits, \
+                 ECDSA P-256 or P-384, or Ed25519"
+            ),
+        })
+    }
+}
+
+/// The files of `tls-ca-cert-file` and `tls-ca-cert-dir`. Files in the directory that hold no
+/// certificate are skipped.
+fn read_authorities(settings: &TlsSettings) -> Result<Vec<PemFile>, String> {
+    let mut files =
+        Vec::from_iter(settings.ca_cert_file.as_deref().map(PemFile::read).transpose()?);
+    if let Some(dir) = &settings.ca_cert_dir {
+        let entries =
+            fs::read_dir(dir).map_err(|why| format!("cannot read {}: {why}", dir.display()))?;
+        let mut paths: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
+        paths.sort();
+        let readable = paths.iter().filter_map(|path| PemFile::read(path).ok());
+        files.extend(readable.filter(|file| file.certificates().is_ok()));
+    }
+    Ok(files)
+}
+
+fn root_store(files: &[PemFile]) -> Result<Arc<RootCertStore>, String> {
+    let mut roots = RootCertStore::empty();
+    for file in files {
+        roots.add_parsable_certificates(file.certificates()?);
+    }
+    match roots.is_empty() {
+        true => {
+            Err("no usable certificate authority is given; set tls-ca-cert-file (--cacert for \
+            the tools). A node that needs no client certificates can set tls-auth-clients to no"
+                .to_owned())
+        }
+        false => Ok(Arc::new(roots)),
+    }
+}
+
+#[allow(deprecated, reason = "ring lacks post-quantum key exchange, but builds without cmake")]
+fn provider() -> Arc<CryptoProvider> {
+    Arc::new(ring::default_provider())
+}
+
+/// The content of all files that a TLS listener needs. Equal content gives an equal configuration.
+#[derive(PartialEq, Eq)]
+pub(crate) struct ServerFiles {
+    identity: IdentityFiles,
+    authorities: Vec<PemFile>,
+}
+
+impl ServerFiles {
+    pub(crate) fn read(settings: &TlsSettings) -> Result<ServerFiles, String> {
+        let (Some(chain), Some(key)) = (&settings.cert_file, &settings.key_file) else {
+            return Err("tls-port needs tls-cert-file and tls-key-file".to_owned());
+        };
+        let identity = IdentityFiles::read(chain, key)?;
+        let is_needed = settings.auth_clients != ClientAuth::Off;
+        let authorities = if is_needed { read_authorities(settings)? } else { Vec::new() };
+        Ok(ServerFiles { identity, authorities })
+    }
+
+    /// The listener's configuration, and what its certificate says.
+    pub(crate) fn build(
+        &self,
+        settings: &TlsSettings,
+    ) -> Result<(ServerConfig, CertificateInfo), String> {
+        let verifier = match settings.auth_clients {
+            ClientAuth::Off => WebPkiClientVerifier::no_client_auth(),
+            auth => {
+                let all = WebPkiClientVerifier::builder_with_provider(
+                    root_store(&self.authorities)?,
+                    provider(),
+                );
+                let all =
+                    if auth == ClientAuth::Optional { all.allow_unauthenticated() } else { all };
+                all.build().map_err(|why| why.to_string())?
+            }
+        };
+        let builder = ServerConfig::builder_with_provider(provider())
+            .with_protocol_versions(&settings.protocols.versions())
+            .map_err(|why| why.to_string())?
+            .with_client_cert_verifier(verifier);
+        let config = self.identity.install(|chain, key| builder.with_single_cert(chain, key))?;
+        Ok((config, self.identity.info()?))
+    }
+}
+
+/// The configuration for connecting to a TLS port. Without authorities of its own it trusts the
+/// system's, and without a client certificate it presents the node's, if any.
+pub(crate) fn client_config(settings: &TlsSettings) -> Result<ClientConfig, String> {
+    let mut authorities = read_authorities(settings)?;
+    if settings.ca_cert_file.is_none() && settings.ca_cert_dir.is_none() {
+        authorities
+            .extend(SYSTEM_CA_FILES.iter().find_map(|path| PemFile::read(path.as_ref()).ok()));
+    }
+    let builder = ClientConfig::builder_with_provider(provider())
+        .with_protocol_versions(&settings.protocols.versions())
+        .map_err(|why| why.to_string())?
+        .with_root_certificates(root_store(&authorities)?);
+    let pair = match (&settings.client_cert_file, &settings.client_key_file) {
+        (None, None) => (&settings.cert_file, &settings.key_file),
+        pair => pair,
+    };
+    match pair {
+        (None, None) => Ok(builder.with_no_client_auth()),
+        (Some(chain), Some(key)) => IdentityFiles::read(chain, key)?
+            .install(|chain, key| builder.with_client_auth_cert(chain, key)),
+        _ => Err("a client certificate and its key must be given together".to_owned()),
+    }
+}

@@ -1,0 +1,220 @@
+//! Runs the TLS handshakes of new clients, and reloads the certificates when their files change.
+//!
+//! Invariants: only a complete, valid set of files replaces the current one, and a reload never
+//! affects an open connection.
+
+use std::fmt;
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, RwLock};
+use rustls::{ServerConfig, ServerConnection};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+use tracing::{debug, info, warn};
+
+use crate::config::tls::TlsSettings;
+use crate::config::tls::certificate::CertificateInfo;
+use crate::config::tls::explain::explain;
+use crate::config::tls::files::ServerFiles;
+use crate::node::common::clock;
+
+use super::transport::tls_stream::{TlsStream, close_gently};
+use super::transport::{ConnectionOrigin, Transport};
+
+/// Interval at which the files are compared with the loaded ones.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Minimum interval between warnings about failed handshakes.
+const WARN_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How long a rejected client has to read the reason.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A valid configuration and what it was built from.
+struct LoadedTls {
+    settings: TlsSettings,
+    files: ServerFiles,
+    config: Arc<ServerConfig>,
+    certificate: CertificateInfo,
+}
+
+impl LoadedTls {
+    fn build(settings: &TlsSettings, files: ServerFiles) -> Result<LoadedTls, String> {
+        let (config, certificate) = files.build(settings)?;
+        Ok(LoadedTls { settings: settings.clone(), files, config: Arc::new(config), certificate })
+    }
+
+    fn name(&self) -> String {
+        self.settings.cert_file.clone().unwrap_or_default().display().to_string()
+    }
+
+    fn check_validity(&self) -> Result<(), String> {
+        let CertificateInfo { not_before_s, not_after_s, .. } = self.certificate;
+        match now_s() {
+            now if now > not_after_s => {
+                Err(format!("the certificate {} has expired; renew it", self.name()))
+            }
+            now if now < not_before_s => {
+                Err(format!("the certificate {} is not valid yet; check the clock", self.name()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn warn_of_missing_names(&self) {
+        if !self.certificate.has_alternative_names {
+            warn!(
+                "the certificate {} has no subject alternative name, so clients that check the \
+                 host name reject it; issue it with subjectAltName",
+                self.name()
+            );
+        }
+    }
+}
+
+fn now_s() -> i64 {
+    (clock::now().0 / 1_000) as i64
+}
+
+/// The TLS state of all listeners of a node.
+pub(crate) struct TlsAcceptor {
+    loaded: RwLock<Arc<LoadedTls>>,
+    /// Held during a reload, so that an older one cannot undo CONFIG SET.
+    reload_lock: Mutex<()>,
+    handshakes: Semaphore,
+    warned_at: Mutex<Option<Instant>>,
+}
+
+impl fmt::Debug for TlsAcceptor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TlsAcceptor").finish_non_exhaustive()
+    }
+}
+
+impl TlsAcceptor {
+    /// Loads the files, and watches them from now on. `None` without a TLS port. An expired
+    /// certificate does not stop the start, because peers and other clients still need the node.
+    pub(crate) fn start(settings: &TlsSettings) -> io::Result<Option<Arc<TlsAcceptor>>> {
+        if settings.port == 0 {
+            return Ok(None);
+        }
+        let loaded =
+            ServerFiles::read(settings).and_then(|files| LoadedTls::build(settings, files));
+        let loaded = loaded.map_err(io::Error::other)?;
+        loaded.warn_of_missing_names();
+        let acceptor = Arc::new(TlsAcceptor {
+            loaded: RwLock::new(Arc::new(loaded)),
+            reload_lock: Mutex::default(),
+            handshakes: Semaphore::new(settings.handshakes_max),
+            warned_at: Mutex::default(),
+        });
+        let watcher = acceptor.clone();
+        // A thread, because reading files blocks. It ends with the process.
+        std::thread::Builder::new()
+            .name("kvorum-tls".into())
+            .spawn(move || watcher.reload_loop())?;
+        Ok(Some(acceptor))
+    }
+
+    fn current(&self) -> Arc<LoadedTls> {
+        self.loaded.read().clone()
+    }
+
+    /// Seconds until the certificate expires; negative afterwards.
+    pub(super) fn expires_in_s(&self) -> i64 {
+        self.current().certificate.not_after_s - now_s()
+    }
+
+    /// Applies `change` to the TLS settings, and loads their files. Blocks. On an error nothing has
+    /// changed.
+    pub(super) fn reload(&self, change: impl FnOnce(&mut TlsSettings)) -> Result<(), String> {
+        let _one = self.reload_lock.lock();
+        let current = self.current();
+        let mut settings = current.settings.clone();
+        change(&mut settings);
+        let files = ServerFiles::read(&settings)?;
+        if (&settings, &files) == (&current.settings, &current.files) {
+            return Ok(());
+        }
+        let next = LoadedTls::build(&settings, files)?;
+        if next.certificate != current.certificate {
+            next.check_validity()?;
+        }
+        info!("loaded the TLS certificate {}; new connections use it", next.name());
+        next.warn_of_missing_names();
+        *self.loaded.write() = Arc::new(next);
+        Ok(())
+    }
+
+    fn reload_loop(&self) {
+        let mut reported = Ok(());
+        loop {
+            let outcome = self
+                .reload(|_| {})
+                .map_err(|why| format!("cannot reload TLS files; keeping the loaded ones: {why}"))
+                .and_then(|()| self.current().check_validity());
+            if let Some(why) = outcome.as_ref().err().filter(|_| outcome != reported) {
+                warn!("{why}");
+            }
+            reported = outcome;
+            std::thread::sleep(RELOAD_INTERVAL);
+        }
+    }
+
+    /// Runs the handshake if the connection has arrived on a TLS listener. `None` if it has failed.
+    pub(crate) async fn secure(
+        acceptor: Option<&TlsAcceptor>,
+        transport: Transport,
+        origin: &mut ConnectionOrigin,
+    ) -> Option<Transport> {
+        if !origin.is_tls {
+            return Some(transport);
+        }
+        let (Some(acceptor), Transport::Tcp(socket)) = (acceptor, transport) else { return None };
+        let fail = |why: &dyn fmt::Display| acceptor.report_failure(origin, why);
+        let Ok(_permit) = acceptor.handshakes.try_acquire() else {
+            fail(&"too many handshakes are unfinished; see tls-handshakes-max");
+            return None;
+        };
+        let loaded = acceptor.current();
+        let connection =
+            ServerConnection::new(loaded.config.clone()).inspect_err(|why| fail(why)).ok()?;
+        // Boxed, or its state would enlarge the task of every plain connection.
+        let handshake = Box::pin(TlsStream::accept(socket, connection));
+        let mut stream = match timeout(loaded.settings.handshake_timeout, handshake).await {
+            Ok(Ok(stream)) => Box::new(stream),
+            // A load balancer's health check.
+            Ok(Err((why, _)))
+                if matches!(why.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset) =>
+            {
+                return None;
+            }
+            Ok(Err((why, socket))) => {
+                fail(&explain(why, "client"));
+                let _ = timeout(CLOSE_TIMEOUT, close_gently(socket)).await;
+                return None;
+            }
+            Err(_) => {
+                fail(&"it took longer than tls-handshake-timeout");
+                return None;
+            }
+        };
+        let certificate =
+            stream.client_certificate().filter(|_| loaded.settings.is_user_from_certificate);
+        let user = certificate.and_then(|der| CertificateInfo::parse(der)?.common_name);
+        origin.is_authenticated = user.is_some_and(|user| user == b"default");
+        Some(Transport::Tls(stream))
+    }
+
+    fn report_failure(&self, origin: &ConnectionOrigin, why: &dyn fmt::Display) {
+        let (client, mut warned_at) = (&origin.remote, self.warned_at.lock());
+        if warned_at.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
+            *warned_at = Some(Instant::now());
+            warn!(%client, "TLS handshake failed; connection closed: {why}");
+        } else {
+            debug!(%client, "TLS handshake failed; connection closed: {why}");
+        }
+    }
+}
