@@ -15,7 +15,7 @@
 //! | 5 | [`command`]\*: Redis commands · [`coordinator`]\*: routing and quorums · [`handoff`]\*: hinted handoff · [`linear`]\*: strong consistency · [`storage`]: the write-ahead log and the store |
 //! | 4 | [`value`]\*: the CRDTs |
 //! | 3 | [`config`]: settings · [`meta`]\*: the metadata Raft group · [`script`]\*: Lua |
-//! | 2 | [`anti_entropy`]\*: Merkle repair · [`causality`]\*: version vectors · [`membership`]\*: gossip · [`raft`]\* · [`resp`]\* · [`ring`]\*: consistent hashing |
+//! | 2 | [`anti_entropy`]\*: Merkle repair · [`causality`]\*: version vectors · [`membership`]\*: gossip · [`raft`]\* · [`rdb`]\*: Redis's serialization format · [`resp`]\* · [`ring`]\*: consistent hashing |
 //! | 1 | [`base`]\*: ids, time, limits and encoding · [`metrics`]\*: counters |
 
 pub mod base;
@@ -25,6 +25,7 @@ pub(crate) mod anti_entropy;
 pub(crate) mod causality;
 pub mod membership;
 pub(crate) mod raft;
+pub(crate) mod rdb;
 pub mod resp;
 pub mod ring;
 

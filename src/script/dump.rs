@@ -1,36 +1,17 @@
-//! The FUNCTION DUMP payload. It is Redis's format, so libraries can be moved in both directions.
-//!
-//! ```text
-//! ┌─ for each library ──┐┌ version ┐┌ CRC-64 of all ┐
-//! │ f5 │ length │ text  ││ u16     ││ u64           │   little-endian
-//! └─────────────────────┘└─────────┘└───────────────┘
-//! ```
-//!
-//! A length is 6 bits after `00`, 14 bits after `01`, or 4 or 8 big-endian bytes after `80` or
-//! `81`. Redis compresses texts with LZF (`c3`), which is read here but never written.
+//! The FUNCTION DUMP payload. It is [Redis's format](crate::rdb::payload), so libraries can be
+//! moved in both directions.
 
 use std::fmt;
 
-use crc::{CRC_64_REDIS, Crc, Table};
+use crate::rdb::payload::{self, LibrariesError};
 
-static CRC64: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
-
-/// The opcode that precedes a library.
-const LIBRARY: u8 = 0xf5;
-
-/// The RDB version that is written: Redis 7.0's, which all later versions read.
-const VERSION: u16 = 10;
-
-/// The newest RDB version with this library encoding: Redis 8's.
-const VERSION_MAX: u16 = 12;
-
-/// Maximum decompressed size of a library, whatever the payload declares.
-const TEXT_SIZE_MAX: usize = 64 << 20;
+/// Maximum size that decompression may add to the libraries of a payload.
+const EXPANSION_SIZE_MAX: usize = 64 << 20;
 
 /// Why a payload is not a valid dump.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::script) enum FunctionDumpError {
-    /// The checksum is wrong or the version is too new.
+    /// The checksum is wrong.
     Footer,
     /// It contains something other than libraries.
     Type,
@@ -50,106 +31,16 @@ impl fmt::Display for FunctionDumpError {
 
 /// Serializes libraries with these source texts.
 pub(in crate::script) fn write<'a>(texts: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
-    let mut out = Vec::new();
-    for text in texts {
-        out.push(LIBRARY);
-        match text.len() {
-            len @ 0..0x40 => out.push(len as u8),
-            len @ 0x40..0x4000 => out.extend([0x40 | (len >> 8) as u8, len as u8]),
-            len => {
-                out.push(0x80);
-                out.extend((len as u32).to_be_bytes());
-            }
-        }
-        out.extend_from_slice(text);
-    }
-    out.extend(VERSION.to_le_bytes());
-    let sum = CRC64.checksum(&out);
-    out.extend(sum.to_le_bytes());
-    out
+    payload::encode_libraries(texts)
 }
 
 /// The source texts of the libraries in a dump.
-pub(in crate::script) fn read(payload: &[u8]) -> Result<Vec<Vec<u8>>, FunctionDumpError> {
-    let (summed, sum) = payload.split_last_chunk::<8>().ok_or(FunctionDumpError::Footer)?;
-    let (mut rest, version) = summed.split_last_chunk::<2>().ok_or(FunctionDumpError::Footer)?;
-    let is_known = u16::from_le_bytes(*version) <= VERSION_MAX;
-    if !is_known || u64::from_le_bytes(*sum) != CRC64.checksum(summed) {
-        return Err(FunctionDumpError::Footer);
-    }
-    let mut texts = Vec::new();
-    while let Some((&tag, after)) = rest.split_first() {
-        if tag != LIBRARY {
-            return Err(FunctionDumpError::Type);
-        }
-        rest = after;
-        texts.push(read_string(&mut rest).ok_or(FunctionDumpError::Text)?);
-    }
-    Ok(texts)
-}
-
-fn take<'a>(rest: &mut &'a [u8], size: usize) -> Option<&'a [u8]> {
-    let (taken, after) = rest.split_at_checked(size)?;
-    *rest = after;
-    Some(taken)
-}
-
-fn big_endian(rest: &mut &[u8], size: usize) -> Option<usize> {
-    let join = |number: u64, &byte: &u8| number << 8 | u64::from(byte);
-    usize::try_from(take(rest, size)?.iter().fold(0, join)).ok()
-}
-
-/// Reads a length whose first byte is `tag`.
-fn read_length(tag: u8, rest: &mut &[u8]) -> Option<usize> {
-    match tag {
-        0x00..0x40 => Some(tag.into()),
-        0x40..0x80 => Some(usize::from(tag & 0x3f) << 8 | big_endian(rest, 1)?),
-        0x80 => big_endian(rest, 4),
-        0x81 => big_endian(rest, 8),
-        _ => None,
-    }
-}
-
-fn read_string(rest: &mut &[u8]) -> Option<Vec<u8>> {
-    let tag = take(rest, 1)?[0];
-    if tag == 0xc3 {
-        let tag = take(rest, 1)?[0];
-        let compressed = read_length(tag, rest)?;
-        let tag = take(rest, 1)?[0];
-        let size = read_length(tag, rest)?;
-        return lzf_decompress(take(rest, compressed)?, size);
-    }
-    let size = read_length(tag, rest)?;
-    take(rest, size).map(<[u8]>::to_vec)
-}
-
-/// Decompresses LZF: literal runs and back-references.
-fn lzf_decompress(mut compressed: &[u8], size: usize) -> Option<Vec<u8>> {
-    if size > TEXT_SIZE_MAX {
-        return None;
-    }
-    let mut out = Vec::new();
-    while let Some((&control, after)) = compressed.split_first() {
-        compressed = after;
-        if control < 32 {
-            out.extend_from_slice(take(&mut compressed, usize::from(control) + 1)?);
-        } else {
-            let mut len = usize::from(control >> 5);
-            if len == 7 {
-                len += big_endian(&mut compressed, 1)?;
-            }
-            let back = (usize::from(control & 31) << 8 | big_endian(&mut compressed, 1)?) + 1;
-            let from = out.len().checked_sub(back)?;
-            // A back-reference may overlap its own output.
-            for at in from..from + len + 2 {
-                out.push(out[at]);
-            }
-        }
-        if out.len() > size {
-            return None;
-        }
-    }
-    (out.len() == size).then_some(out)
+pub(in crate::script) fn read(dump: &[u8]) -> Result<Vec<Vec<u8>>, FunctionDumpError> {
+    let body = payload::checked_body(dump).ok_or(FunctionDumpError::Footer)?;
+    payload::decode_libraries(body, body.len() + EXPANSION_SIZE_MAX).map_err(|why| match why {
+        LibrariesError::Type => FunctionDumpError::Type,
+        LibrariesError::Text => FunctionDumpError::Text,
+    })
 }
 
 #[cfg(test)]
@@ -169,9 +60,11 @@ mod tests {
     }
 
     #[test]
-    fn lzf_back_references_may_overlap() {
-        assert_eq!(lzf_decompress(&[0, b'a', 0xe0, 1, 0], 11).as_deref(), Some(&[b'a'; 11][..]));
-        assert_eq!(lzf_decompress(&[0, b'a', 0x20, 9], 4), None);
+    fn dumps_of_redis_8_and_valkey_9_are_accepted() {
+        for version in [14, 80] {
+            let dump = payload::append_footer(b"\xf5\x01x".to_vec(), version);
+            assert_eq!(read(&dump), Ok(vec![b"x".to_vec()]));
+        }
     }
 
     #[test]
@@ -186,10 +79,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn read_does_not_panic_on_arbitrary_body(body in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let mut payload = [&[LIBRARY], body.as_slice(), &VERSION.to_le_bytes()].concat();
-            payload.extend(CRC64.checksum(&payload).to_le_bytes());
-            let _ = read(&payload);
+        fn read_does_not_panic_on_arbitrary_body(body: Vec<u8>) {
+            let _ = read(&payload::append_footer([&[0xf5], body.as_slice()].concat(), 10));
         }
     }
 }

@@ -26,6 +26,7 @@ pub(crate) const MODULES: &[Module] = &[
     module(2, "causality", SANS_IO),
     module(2, "membership", SANS_IO),
     module(2, "raft", SANS_IO),
+    module(2, "rdb", SANS_IO),
     module(2, "resp", SANS_IO),
     module(2, "ring", SANS_IO),
     module(3, "config", DOES_IO),

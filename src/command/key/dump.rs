@@ -1,7 +1,9 @@
 //! DUMP and RESTORE: value serialization for clients.
 //!
-//! The payload format is Kvorum's own. Redis payloads, whose format changes between versions, are
-//! rejected.
+//! Payloads are in [Redis's format](crate::rdb::payload). Earlier releases had the native format
+//! below, which RESTORE still accepts. DUMP writes it only where RDB would not do: while a member
+//! runs such a release and may coordinate the RESTORE, and for a stream in which concurrent writers
+//! chose the same id.
 //!
 //! ```text
 //! ┌────┬───────────┬─────────┬──────┬───────────────────────────────────────────┐
@@ -25,6 +27,7 @@ use std::borrow::Cow;
 use std::collections::HashSet;
 
 use crate::base::hash::HashSeed;
+use crate::base::limits::{VALUE_SIZE_MAX, WHOLE_COLLECTION_SIZE_MAX};
 use crate::base::time::UnixMs;
 use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::command::args::time_unit::TimeUnit;
@@ -33,11 +36,12 @@ use crate::command::spec::error::{CommandError, reply_or_error};
 use crate::command::spec::event::{DEL, KeyEvent, KeyEvents};
 use crate::command::spec::parse::{is_keyword, parse_i64};
 use crate::command::string::hyperloglog::merged_string;
-use crate::value::collection_view::CollectionView;
+use crate::rdb::value::{HashField, RdbValue};
+use crate::rdb::{self, Dialect};
 use crate::value::element::Element;
 use crate::value::mutation::{Expire, Mutation};
-use crate::value::stream::StreamView;
 use crate::value::stream::export::is_valid_export;
+use crate::value::stream::{self, StreamView};
 use crate::value::view::{KeyView, ValueKind, WrongType};
 
 const RESTORE: KeyEvents = &[KeyEvent::generic("restore")];
@@ -57,7 +61,7 @@ pub enum RestoreError {
     IdleTime,
     /// FREQ is outside 0 to 255.
     Frequency,
-    /// The payload is truncated, corrupt, not from DUMP, or in an unknown format version.
+    /// The payload is truncated, corrupt, not from DUMP, or in an unknown native format.
     Payload,
     /// The checksum is correct, but the body is not a valid value.
     Format,
@@ -86,7 +90,7 @@ impl From<RestoreError> for CommandError<'_> {
 /// A decoded payload.
 #[derive(Clone, PartialEq, Debug)]
 enum DumpValue<'a> {
-    String(&'a [u8]),
+    String(Cow<'a, [u8]>),
     Collection(ValueKind, Vec<Element<'a>>),
 }
 
@@ -123,23 +127,97 @@ fn encode_payload(
     key: &[u8],
     view: &KeyView<'_>,
 ) -> Result<Vec<u8>, WrongType> {
+    let encode = |value: DumpValue<'_>| {
+        if call.views.has_outdated_peer() || value.has_repeated_entry_id() {
+            return encode_native(&value);
+        }
+        let mut value = value.into_rdb();
+        rdb::encode::clamp_field_deadlines(&mut value);
+        rdb::payload::encode(&value, Dialect::Redis)
+    };
     if view.kind == ValueKind::String {
-        let mut out = payload_header(ValueKind::String);
-        out.put(&merged_string(call.views, key, call.now, view)?);
-        return Ok(append_checksum(out));
+        return Ok(encode(DumpValue::String(merged_string(call.views, key, call.now, view)?)));
     }
-    let mut fields = view.collection(view.kind)?;
-    if view.kind == ValueKind::Stream {
-        let elements = StreamView::of(&fields).export(&call.views.version_vector(key));
-        fields = Cow::Owned(CollectionView::from_elements(view.kind, elements));
+    let collection = view.collection(view.kind)?;
+    let elements = match view.kind {
+        ValueKind::Stream => StreamView::of(&collection).export(&call.views.version_vector(key)),
+        _ => collection.iter().collect(),
+    };
+    Ok(encode(DumpValue::Collection(view.kind, elements)))
+}
+
+impl<'a> DumpValue<'a> {
+    fn has_repeated_entry_id(&self) -> bool {
+        matches!(self, DumpValue::Collection(ValueKind::Stream, elements)
+            if elements.windows(2).any(|pair| pair[0].name == pair[1].name))
     }
-    let mut out = payload_header(view.kind);
-    out.put_varint(fields.len() as u64);
-    for element in fields.iter() {
-        if view.kind != ValueKind::List {
+
+    fn into_rdb(self) -> RdbValue<'a> {
+        let (kind, elements) = match self {
+            DumpValue::String(string) => return RdbValue::String(string),
+            DumpValue::Collection(ValueKind::Stream, all) => return stream::rdb::to_rdb(&all),
+            DumpValue::Collection(kind, elements) => (kind, elements.into_iter()),
+        };
+        let field = |Element { name, value, expire_at, .. }| HashField {
+            name,
+            value,
+            expire_at: expire_at.map(|at| at.0),
+        };
+        match kind {
+            ValueKind::List => RdbValue::List(elements.map(|one| one.value).collect()),
+            ValueKind::Set => RdbValue::Set(elements.map(|one| one.name).collect()),
+            ValueKind::Zset => RdbValue::Zset(elements.map(|one| (one.name, one.score)).collect()),
+            _ => RdbValue::Hash(elements.map(field).collect()),
+        }
+    }
+
+    /// `None` if a name occurs twice.
+    fn from_rdb(value: RdbValue<'a>) -> Option<DumpValue<'a>> {
+        let field = |HashField { name, value, expire_at }| Element {
+            expire_at: expire_at.map(UnixMs),
+            ..Element::field(name, value)
+        };
+        // The addition turns -0, which is never stored, into 0.
+        let scored = |(member, score)| Element::scored(member, score + 0.0);
+        let (kind, elements): (_, Vec<_>) = match value {
+            RdbValue::String(string) => return Some(DumpValue::String(string)),
+            RdbValue::List(all) => (ValueKind::List, all.into_iter().map(Element::item).collect()),
+            RdbValue::Set(all) => (ValueKind::Set, all.into_iter().map(Element::member).collect()),
+            RdbValue::Zset(all) => (ValueKind::Zset, all.into_iter().map(scored).collect()),
+            RdbValue::Hash(all) => (ValueKind::Hash, all.into_iter().map(field).collect()),
+            RdbValue::Stream(all, end) => (ValueKind::Stream, stream::rdb::from_rdb(all, &end)),
+        };
+        are_valid_elements(kind, &elements).then_some(DumpValue::Collection(kind, elements))
+    }
+}
+
+fn are_valid_elements(kind: ValueKind, elements: &[Element<'_>]) -> bool {
+    match kind {
+        ValueKind::List => true,
+        ValueKind::Stream => is_valid_export(elements),
+        _ => {
+            let mut names = HashSet::with_capacity(elements.len());
+            elements.iter().all(|element| names.insert(&element.name[..]))
+        }
+    }
+}
+
+fn encode_native(value: &DumpValue<'_>) -> Vec<u8> {
+    let (kind, elements) = match value {
+        DumpValue::String(string) => {
+            let mut out = payload_header(ValueKind::String);
+            out.put(string);
+            return append_checksum(out);
+        }
+        DumpValue::Collection(kind, elements) => (*kind, elements),
+    };
+    let mut out = payload_header(kind);
+    out.put_varint(elements.len() as u64);
+    for element in elements {
+        if kind != ValueKind::List {
             out.put_bytes(&element.name);
         }
-        match view.kind {
+        match kind {
             ValueKind::Hash => {
                 out.put_bytes(&element.value);
                 out.put_varint(element.expire_at.map_or(0, |at| at.0.saturating_add(1)));
@@ -149,11 +227,28 @@ fn encode_payload(
             ValueKind::Set | ValueKind::String => {}
         }
     }
-    Ok(append_checksum(out))
+    append_checksum(out)
+}
+
+/// The value in a payload of the native format; `None` for any other payload.
+pub(crate) fn native_payload_as_rdb(payload: &[u8]) -> Option<RdbValue<'_>> {
+    decode_native(payload).ok().map(DumpValue::into_rdb)
 }
 
 /// Validates and decodes a payload.
 fn decode_payload(payload: &[u8]) -> Result<DumpValue<'_>, RestoreError> {
+    // No RDB type has this first byte.
+    if payload.starts_with(&MAGIC) {
+        return decode_native(payload);
+    }
+    let body = rdb::payload::checked_body(payload).ok_or(RestoreError::Payload)?;
+    let value = rdb::payload::decode(body, WHOLE_COLLECTION_SIZE_MAX).ok();
+    let is_too_long = |value: &RdbValue<'_>| matches!(value, RdbValue::String(string) if string.len() > VALUE_SIZE_MAX);
+    let value = value.filter(|value| !is_too_long(value));
+    value.and_then(DumpValue::from_rdb).ok_or(RestoreError::Format)
+}
+
+fn decode_native(payload: &[u8]) -> Result<DumpValue<'_>, RestoreError> {
     let (rest, sum) = payload.split_last_chunk::<CHECKSUM_SIZE>().ok_or(RestoreError::Payload)?;
     let body = match *rest {
         [a, b, FORMAT, ref body @ ..] if [a, b] == MAGIC => body,
@@ -164,7 +259,7 @@ fn decode_payload(payload: &[u8]) -> Result<DumpValue<'_>, RestoreError> {
     }
     let (tag, body) = body.split_first().ok_or(RestoreError::Format)?;
     let kind = match tag {
-        0 => return Ok(DumpValue::String(body)),
+        0 => return Ok(DumpValue::String(body.into())),
         1 => ValueKind::List,
         2 => ValueKind::Hash,
         3 => ValueKind::Set,
@@ -184,12 +279,8 @@ fn read_elements(kind: ValueKind, body: &[u8]) -> Result<Vec<Element<'_>>, WireE
         return Err(WireError::Malformed("count"));
     }
     let mut elements = Vec::with_capacity(count as usize);
-    let mut names = HashSet::new();
     for _ in 0..count {
         let name = if kind == ValueKind::List { &[][..] } else { cursor.bytes()? };
-        if !matches!(kind, ValueKind::List | ValueKind::Stream) && !names.insert(name) {
-            return Err(WireError::Malformed("name"));
-        }
         elements.push(match kind {
             ValueKind::Hash => {
                 let field = Element::field(name, cursor.bytes()?);
@@ -211,8 +302,8 @@ fn read_elements(kind: ValueKind, body: &[u8]) -> Result<Vec<Element<'_>>, WireE
         });
     }
     cursor.end()?;
-    if kind == ValueKind::Stream && !is_valid_export(&elements) {
-        return Err(WireError::Malformed("stream"));
+    if !are_valid_elements(kind, &elements) {
+        return Err(WireError::Malformed("elements"));
     }
     Ok(elements)
 }
@@ -300,7 +391,7 @@ pub fn restore(call: &mut CommandContext<'_, '_>) {
             _ if is_expired(expire_at) => Mutation::Delete,
             DumpValue::String(string) => {
                 let expire = expire_at.map_or(Expire::Clear, Expire::At);
-                Mutation::Put { value: Cow::Borrowed(string), expire }
+                Mutation::Put { value: string, expire }
             }
             DumpValue::Collection(kind, mut elements) => {
                 elements.retain(|element| !is_expired(element.expire_at));

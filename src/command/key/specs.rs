@@ -89,6 +89,25 @@ const PER_KEYSPACE: &str = "O(N) in the number of keys of the cluster";
 const PER_SIZE: &str = "O(N) in the size of the value";
 const DANGEROUS: &[AclCategory] = &[AclCategory::Keyspace, AclCategory::Dangerous];
 
+const RESTORE_ARGS: &[Arg] = &[
+    KEY,
+    Arg::integer("ttl"),
+    Arg::string("serialized-value"),
+    Arg::pure_token("replace", "REPLACE").since("3.0.0").optional(),
+    Arg::pure_token("absttl", "ABSTTL").since("5.0.0").optional(),
+    Arg::integer("seconds").token("IDLETIME").since("5.0.0").optional(),
+    Arg::integer("frequency").token("FREQ").since("5.0.0").optional(),
+];
+
+const fn restore_spec(name: &'static str, since: &'static str, summary: &'static str) -> Spec {
+    const KEYS: &[KeySpec] = &[KeySpec::at(1, &[Ow, Update])];
+    Spec::new(name, -4, ExecKind::Slot(dump::restore))
+        .flags(&[Write, Denyoom, BuildsCollection], DANGEROUS)
+        .keys(KEYS)
+        .docs(CommandGroup::Generic, since, PER_SIZE, summary)
+        .args(RESTORE_ARGS)
+}
+
 /// The command specs.
 pub const SPECS: &[Spec] = &[
     counting_spec("del", &[Write], key::del_part, DELETE_KEYS)
@@ -217,22 +236,11 @@ pub const SPECS: &[Spec] = &[
             CommandGroup::Generic,
             "2.6.0",
             PER_SIZE,
-            "Serializes a value for RESTORE, in Kvorum's own format, which is not Redis's",
+            "Serializes a value for RESTORE, here or in Redis",
         )
         .args(ONLY_KEY),
-    Spec::new("restore", -4, ExecKind::Slot(dump::restore))
-        .flags(&[Write, Denyoom, BuildsCollection], DANGEROUS)
-        .keys(&[KeySpec::at(1, &[Ow, Update])])
-        .docs(CommandGroup::Generic, "2.6.0", PER_SIZE, "Writes a key from a DUMP payload")
-        .args(&[
-            KEY,
-            Arg::integer("ttl"),
-            Arg::string("serialized-value"),
-            Arg::pure_token("replace", "REPLACE").since("3.0.0").optional(),
-            Arg::pure_token("absttl", "ABSTTL").since("5.0.0").optional(),
-            Arg::integer("seconds").token("IDLETIME").since("5.0.0").optional(),
-            Arg::integer("frequency").token("FREQ").since("5.0.0").optional(),
-        ]),
+    restore_spec("restore", "2.6.0", "Writes a key from a DUMP payload"),
+    restore_spec("restore-asking", "3.0.0", "Is RESTORE, as MIGRATE in a Redis Cluster sends it"),
     // Redis's tips tell cluster clients to send the next six commands to every shard and combine
     // the replies. Here any node replies for the whole cluster, so these specs omit those tips.
     key_spec("randomkey", 1, &[Readonly], ExecKind::FanOut(FanOutCommand::RandomKey))

@@ -6,10 +6,11 @@ use crate::base::time::UnixMs;
 use crate::command::spec::CommandFn;
 use crate::command::tests::model::{Model, invoke};
 use crate::command::{key, string};
+use crate::rdb::payload::append_footer;
 use crate::resp::reply::Protocol;
 use crate::value::element::Element;
 use crate::value::mutation::{Edit, Expire, Mutation};
-use crate::value::view::{KeyReader, ValueKind};
+use crate::value::view::{KeyReader, KeyView, ValueKind};
 
 use super::dump;
 
@@ -137,24 +138,86 @@ fn restore_skips_expired_values() {
 #[test]
 fn payload_matches_golden_bytes() {
     let model = populated_model();
-    let body = |name: &[u8]| {
+    let summed = |name: &[u8]| {
         let payload = dump_payload(&model, name);
         payload[..payload.len() - 8].to_vec()
     };
-    assert_eq!(body(b"string"), b"KV\x01\x00text\0\xff");
-    assert_eq!(body(b"list"), b"KV\x01\x01\x03\x01a\x01b\x01a");
-    let mut zset = b"KV\x01\x04\x02\x01n\0\0\0\0\0\0\xf0\xff\x01m".to_vec();
-    zset.extend_from_slice(&1.5f64.to_le_bytes());
-    assert_eq!(body(b"zset"), zset);
+    assert_eq!(summed(b"string"), b"\x00\x06text\0\xff\x06\0");
+    assert_eq!(summed(b"list"), b"\x01\x03\x01a\x01b\x01a\x06\0");
+    assert_eq!(
+        summed(b"zset"),
+        b"\x05\x02\x01n\0\0\0\0\0\0\xf0\xff\x01m\0\0\0\0\0\0\xf8\x3f\x08\0"
+    );
     // Field order is unspecified.
-    let hash = body(b"hash");
+    let hash = summed(b"hash");
+    assert_eq!(hash[..10], [&[24][..], &AT.0.to_le_bytes(), &[3]].concat());
+    for field in [&b"\x00\x01f\x011"[..], b"\x01\x04late\x01v"] {
+        assert!(hash.windows(field.len()).any(|window| window == field), "{field:?} in {hash:?}");
+    }
+}
+
+/// The keys of a model, on a node that has a peer of an earlier release.
+struct WithOutdatedPeer<'m>(&'m Model);
+
+impl KeyReader for WithOutdatedPeer<'_> {
+    fn view(&self, key: &[u8]) -> Option<KeyView<'_>> {
+        self.0.view(key)
+    }
+
+    fn has_outdated_peer(&self) -> bool {
+        true
+    }
+}
+
+#[test]
+fn native_payloads_are_written_for_outdated_peers_and_restored() {
+    let mut model = populated_model();
+    let payloads = KINDS.map(|(name, _)| {
+        let (views, request) = (WithOutdatedPeer(&model), [b"DUMP", name]);
+        let (reply, _) = invoke(&views, model.now, Protocol::Resp2, dump::dump_key, &request);
+        let start = reply.iter().position(|&byte| byte == b'\n').expect("a length") + 1;
+        reply[start..reply.len() - 2].to_vec()
+    });
+    for ((name, kind), payload) in KINDS.iter().zip(&payloads) {
+        assert_eq!(model.run(&[b"RESTORE", b"copy", b"0", payload, b"REPLACE"]), b"+OK\r\n");
+        assert_eq!(key_state(&model, b"copy"), key_state(&model, name), "{kind:?}");
+    }
+    assert_eq!(payloads[0][10..], [75, 161, 80, 51, 29, 41, 91, 242]);
+    let [string, list, hash, set, zset] = payloads.each_ref().map(|all| &all[..all.len() - 8]);
+    assert_eq!(string, b"KV\x01\x00text\0\xff");
+    assert_eq!(list, b"KV\x01\x01\x03\x01a\x01b\x01a");
+    assert_eq!(zset, b"KV\x01\x04\x02\x01n\0\0\0\0\0\0\xf0\xff\x01m\0\0\0\0\0\0\xf8\x3f");
     assert_eq!(hash[..5], *b"KV\x01\x02\x03");
     for field in [&b"\x01f\x011\x00"[..], b"\x00\x00\x00", b"\x04late\x01v\x81\xb0\x8f\xe6\xb2w"] {
         assert!(hash.windows(field.len()).any(|window| window == field), "{field:?} in {hash:?}");
     }
-    let set = body(b"set");
     assert!(set == b"KV\x01\x03\x02\x01m\x01n" || set == b"KV\x01\x03\x02\x01n\x01m");
-    assert_eq!(dump_payload(&model, b"string")[10..], [75, 161, 80, 51, 29, 41, 91, 242]);
+}
+
+#[test]
+fn restored_score_loses_the_sign_of_zero() {
+    let mut model = Model::new();
+    model.run(&[b"RESTORE", b"k", b"0", &append_footer(b"\x03\x01\x01m\x02-0".to_vec(), 9)]);
+    assert!(key_state(&model, b"k").unwrap().2[0].score.is_sign_positive());
+}
+
+#[test]
+fn invalid_rdb_value_with_valid_checksum_is_rejected() {
+    let bodies: [&[u8]; 7] = [
+        b"",
+        b"\x01\x00",
+        b"\x00\x01ab",
+        b"\x02\x02\x01m\x01m",
+        b"\x04\x02\x01f\x01v\x01f\x01w",
+        b"\x03\x01\x01m\xfd",
+        b"\x07\x01\x00",
+    ];
+    for body in bodies {
+        let payload = append_footer(body.to_vec(), 9);
+        let request: [&[u8]; 4] = [b"RESTORE", b"k", b"0", &payload];
+        let (reply, changes) = invoke_as_text(&Model::new(), dump::restore, &request);
+        assert_eq!((&reply[..], changes), ("-ERR Bad data format", vec![]), "{body:?}");
+    }
 }
 
 #[test]
@@ -176,7 +239,7 @@ fn corrupt_payload_is_rejected() {
         }
     }
     // The number 1, as redis-server 7.0.15 dumps it.
-    assert_eq!(restore(b"\0\xc0\x01\n\0\x8f\x99\x43\x1e\x85\x5a\x9f\x4b"), PAYLOAD_ERROR);
+    assert_eq!(restore(b"\x00\xc0\x01\x0a\x00\x26\x78\xe7\xb6\xd1\x01\x11\xfc"), "+OK");
 }
 
 #[test]

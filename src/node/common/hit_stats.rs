@@ -117,6 +117,10 @@ impl<V: KeyReader> KeyReader for CountingViews<'_, V> {
         found
     }
 
+    fn has_outdated_peer(&self) -> bool {
+        self.views.has_outdated_peer()
+    }
+
     fn allows_siblings(&self) -> bool {
         self.views.allows_siblings()
     }

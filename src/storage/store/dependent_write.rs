@@ -49,6 +49,10 @@ impl Store {
             [usize::from(self.peer_formats.load(Ordering::Relaxed))]
     }
 
+    pub(super) fn has_outdated_peer(&self) -> bool {
+        self.peer_formats() == PeerFormats::Outdated
+    }
+
     /// Whether adding `added` bytes to a collection of `size` would make it too large for a member
     /// that can only receive it whole.
     #[inline]

@@ -590,6 +590,7 @@ impl Store {
         let tracks_access = self.sweep.has_budget();
         read_fn(&VnodeRead {
             table: locked.table(),
+            has_outdated_peer: self.has_outdated_peer(),
             seed: self.seed,
             token_signer: &self.token_signer,
             now,

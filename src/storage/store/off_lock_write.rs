@@ -38,6 +38,7 @@ pub struct KeySnapshot {
     seed: HashSeed,
     token_signer: TokenSigner,
     allows_siblings: bool,
+    has_outdated_peer: bool,
     now: UnixMs,
     /// Whether a key outside the snapshot was requested.
     is_incomplete: Cell<bool>,
@@ -131,6 +132,10 @@ impl KeyReader for KeySnapshot {
         self.find(key).cloned()
     }
 
+    fn has_outdated_peer(&self) -> bool {
+        self.has_outdated_peer
+    }
+
     fn allows_siblings(&self) -> bool {
         self.allows_siblings
     }
@@ -176,6 +181,7 @@ impl Store {
             seed: self.seed(),
             token_signer: *self.token_signer(),
             allows_siblings: self.allows_siblings(),
+            has_outdated_peer: self.has_outdated_peer(),
             now: self.clamp_now(now),
             is_incomplete: Cell::new(false),
         })

@@ -242,6 +242,7 @@ impl TxnGuard<'_> {
         let locked = self.locked.iter().find(|locked| locked.vnode == vnode)?;
         Some(VnodeRead {
             table: locked.table.table(),
+            has_outdated_peer: self.store.has_outdated_peer(),
             seed: self.store.seed(),
             token_signer: self.store.token_signer(),
             now: locked.now,
@@ -555,6 +556,10 @@ impl KeyReader for TxnGuard<'_> {
 
     fn can_read_any_key(&self) -> bool {
         self.sees_all
+    }
+
+    fn has_outdated_peer(&self) -> bool {
+        self.store.has_outdated_peer()
     }
 
     fn allows_siblings(&self) -> bool {

@@ -136,6 +136,10 @@ impl KeyReader for VnodeWrite<'_> {
         self.vnode.is_only_replica
     }
 
+    fn has_outdated_peer(&self) -> bool {
+        self.store.has_outdated_peer()
+    }
+
     fn allows_siblings(&self) -> bool {
         self.store.allows_siblings()
     }
@@ -150,6 +154,7 @@ impl VnodeWrite<'_> {
     pub fn read(&self) -> VnodeRead<'_> {
         VnodeRead {
             table: self.table.read(),
+            has_outdated_peer: self.store.has_outdated_peer(),
             seed: self.seed(),
             token_signer: self.store.token_signer(),
             now: self.now,

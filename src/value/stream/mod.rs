@@ -14,6 +14,7 @@ pub mod edits;
 pub mod export;
 pub mod id;
 pub(super) mod name;
+pub mod rdb;
 pub mod record;
 
 use std::borrow::Cow;

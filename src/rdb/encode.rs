@@ -1,0 +1,103 @@
+//! Writes values in the oldest encoding that holds them, without compression.
+
+use super::value::{HashField, RdbValue};
+use super::{Dialect, VALKEY_VERSION, stream, type_byte as t};
+
+/// The latest deadline of a hash field that every Redis from 7.4 loads, in the year 4199.
+const REDIS_FIELD_DEADLINE_MAX: u64 = (1 << 46) - 1;
+
+pub(super) fn put_length(out: &mut Vec<u8>, length: u64) {
+    match length {
+        0..0x40 => out.push(length as u8),
+        0x40..0x4000 => out.extend((0x4000 | length as u16).to_be_bytes()),
+        0x4000..=0xffff_ffff => {
+            out.push(0x80);
+            out.extend((length as u32).to_be_bytes());
+        }
+        _ => {
+            out.push(0x81);
+            out.extend(length.to_be_bytes());
+        }
+    }
+}
+
+pub(super) fn put_string(out: &mut Vec<u8>, bytes: &[u8]) {
+    put_length(out, bytes.len() as u64);
+    out.extend_from_slice(bytes);
+}
+
+fn earliest_deadline(fields: &[HashField<'_>]) -> Option<u64> {
+    fields.iter().filter_map(|field| field.expire_at).min()
+}
+
+/// The type byte under which `value` is written, and the first RDB version that has it.
+pub(super) fn type_and_version(value: &RdbValue<'_>, dialect: Dialect) -> (u8, u16) {
+    match value {
+        RdbValue::String(_) => (t::STRING, 6),
+        RdbValue::List(_) => (t::LIST, 6),
+        RdbValue::Set(_) => (t::SET, 6),
+        RdbValue::Zset(_) => (t::ZSET, 8),
+        RdbValue::Hash(fields) => match (earliest_deadline(fields), dialect) {
+            (None, _) => (t::HASH, 6),
+            (Some(_), Dialect::Redis) => (t::HASH_EXPIRY, 12),
+            (Some(_), Dialect::Valkey) => (t::HASH_EXPIRY_EARLY, VALKEY_VERSION),
+        },
+        RdbValue::Stream(..) => (t::STREAM_COUNTERS, 10),
+    }
+}
+
+/// Brings the deadlines of a hash's fields into the range that Redis loads.
+pub fn clamp_field_deadlines(value: &mut RdbValue<'_>) {
+    if let RdbValue::Hash(fields) = value {
+        for at in fields.iter_mut().filter_map(|field| field.expire_at.as_mut()) {
+            *at = REDIS_FIELD_DEADLINE_MAX.min(*at);
+        }
+    }
+}
+
+/// Whether `value` is a stream with a string at the upper edge of a listpack's size encoding. Redis
+/// 7.0 encodes that edge otherwise than Redis 8.8 and Valkey 9, whose form is written.
+pub fn has_listpack_edge_size(value: &RdbValue<'_>) -> bool {
+    let is_at_edge = |text: &Vec<u8>| [14, 21, 28].iter().any(|bits| text.len() + 6 == 1 << bits);
+    matches!(value, RdbValue::Stream(entries, _)
+        if entries.iter().flat_map(|entry| &entry.fields).any(is_at_edge))
+}
+
+/// Writes `value` without its type byte.
+pub(super) fn put_value(out: &mut Vec<u8>, value: &RdbValue<'_>, dialect: Dialect) {
+    match value {
+        RdbValue::String(string) => put_string(out, string),
+        RdbValue::List(elements) | RdbValue::Set(elements) => {
+            put_length(out, elements.len() as u64);
+            elements.iter().for_each(|element| put_string(out, element));
+        }
+        RdbValue::Zset(members) => {
+            put_length(out, members.len() as u64);
+            for (member, score) in members {
+                put_string(out, member);
+                out.extend(score.to_le_bytes());
+            }
+        }
+        RdbValue::Hash(fields) => put_hash(out, fields, dialect),
+        RdbValue::Stream(entries, metadata) => stream::write(out, entries, metadata),
+    }
+}
+
+fn put_hash(out: &mut Vec<u8>, fields: &[HashField<'_>], dialect: Dialect) {
+    let earliest = earliest_deadline(fields);
+    let redis_base = earliest.filter(|_| dialect == Dialect::Redis);
+    if let Some(base) = redis_base {
+        out.extend(base.to_le_bytes());
+    }
+    put_length(out, fields.len() as u64);
+    for field in fields {
+        if let Some(base) = redis_base {
+            put_length(out, field.expire_at.map_or(0, |at| at - base + 1));
+        }
+        put_string(out, &field.name);
+        put_string(out, &field.value);
+        if earliest.is_some() && dialect == Dialect::Valkey {
+            out.extend(field.expire_at.unwrap_or(u64::MAX).to_le_bytes());
+        }
+    }
+}
