@@ -11,7 +11,7 @@
 //! | 9 | [`cli`]: the command line |
 //! | 8 | [`server`]: the client listener, sessions and their command handlers |
 //! | 7 | [`node`]: request execution, replication, repair and topology changes · `simulation`\*: whole clusters in one thread, for tests |
-//! | 6 | [`peer`]: the framed protocol and the links between nodes |
+//! | 6 | [`peer`]: the framed protocol and the links between nodes · [`transfer`]: import from Redis, and export |
 //! | 5 | [`command`]\*: Redis commands · [`coordinator`]\*: routing and quorums · [`handoff`]\*: hinted handoff · [`linear`]\*: strong consistency · [`storage`]: the write-ahead log and the store |
 //! | 4 | [`value`]\*: the CRDTs |
 //! | 3 | [`config`]: settings · [`meta`]\*: the metadata Raft group · [`script`]\*: Lua |
@@ -42,6 +42,7 @@ pub(crate) mod linear;
 pub mod storage;
 
 pub(crate) mod peer;
+pub(crate) mod transfer;
 
 pub mod node;
 #[cfg(test)]

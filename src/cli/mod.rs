@@ -1,7 +1,7 @@
 //! The `kvorum` command line: `server` runs a node and `dev` a local cluster; `health` and `status`
 //! query a node; `log` inspects the data on disk; `repair` runs anti-entropy repair; `cluster`
 //! changes the membership; `keyspace` gives a prefix its own contract; `give-up` declares a member
-//! dead.
+//! dead; `import` and `export` move data from and to Redis.
 
 use std::process::ExitCode;
 
@@ -14,13 +14,16 @@ mod client;
 mod client_tls;
 mod cluster;
 mod dev;
+mod export;
 mod give_up;
 mod health;
+mod import;
 mod join;
 mod keyspace;
 mod log;
 mod ports;
 mod pre_join;
+mod progress;
 mod recover;
 mod repair;
 mod serve;
@@ -48,6 +51,8 @@ pub fn main() -> ExitCode {
         Some(("log", flags)) => log::run_log(flags),
         Some(("give-up", flags)) => give_up::run_give_up(flags),
         Some(("repair", flags)) => repair::run_repair(flags),
+        Some(("import", flags)) => import::run_import(flags),
+        Some(("export", flags)) => export::run_export(flags),
         _ => unreachable!("clap demands a subcommand and knows no other"),
     }
 }
@@ -67,6 +72,8 @@ fn command() -> Command {
         .subcommand(log::log_command())
         .subcommand(give_up::give_up_command())
         .subcommand(repair::repair_command())
+        .subcommand(import::import_command())
+        .subcommand(export::export_command())
 }
 
 /// The parser quotes the argument that it rejects, which may be a secret or a part of one.

@@ -39,6 +39,7 @@ pub(crate) const MODULES: &[Module] = &[
     module(5, "linear", SANS_IO),
     module(5, "storage", DOES_IO),
     module(6, "peer", DOES_IO),
+    module(6, "transfer", DOES_IO),
     module(7, "node", DOES_IO),
     module(7, "simulation", SANS_IO),
     module(8, "server", DOES_IO),

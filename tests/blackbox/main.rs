@@ -6,6 +6,7 @@ mod commands;
 mod durability;
 mod faults;
 mod linear;
+mod moving;
 mod operations;
 mod released;
 mod replication;

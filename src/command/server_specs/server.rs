@@ -225,6 +225,30 @@ pub const SPECS: &[Spec] = &[
         Arg::pure_token("force", "FORCE").since("7.0.0").optional(),
         Arg::pure_token("abort", "ABORT").since("7.0.0").optional(),
     ]),
+    server_spec(
+        "replconf",
+        -1,
+        SessionCommand::Persistence(PersistenceCommand::ReplConf),
+        &[Admin, Noscript, Loading, Stale, AllowBusy],
+    )
+    .docs(
+        CommandGroup::Server,
+        "3.0.0",
+        CONSTANT,
+        "Takes the options that `redis-cli --rdb` sends before SYNC",
+    ),
+    server_spec(
+        "sync",
+        1,
+        SessionCommand::Persistence(PersistenceCommand::Sync),
+        &[Admin, Noscript, NoAsyncLoading, NoMulti],
+    )
+    .docs(
+        CommandGroup::Server,
+        "1.0.0",
+        "O(N) in the size of all data",
+        "Sends an RDB file of the whole cluster to `redis-cli --rdb`; replicas are rejected",
+    ),
     server_spec("time", 1, SessionCommand::Info(Info::Time), &[Loading, Stale, Fast])
         .tips(&["nondeterministic_output"])
         .docs(

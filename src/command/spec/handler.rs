@@ -92,7 +92,7 @@ command_names! {
 }
 command_names! {
     /// Persistence commands and SHUTDOWN.
-    PersistenceCommand { BgRewriteAof BgSave LastSave Save Shutdown }
+    PersistenceCommand { BgRewriteAof BgSave LastSave ReplConf Save Shutdown Sync }
 }
 command_names! {
     /// `KV.*` commands that the session runs.

@@ -43,6 +43,8 @@ pub(in crate::server) fn run(
         PersistenceCommand::BgSave => bgsave(server, args, out),
         PersistenceCommand::Save => save(server, session, out),
         PersistenceCommand::Shutdown => shut_down(server, session, args, out),
+        PersistenceCommand::ReplConf => super::sync::replconf(session, args, out),
+        PersistenceCommand::Sync => super::sync::sync(server, session, out),
         PersistenceCommand::LastSave => {
             out.integer((server.node.engine.last_save().0 / 1_000) as i64)
         }

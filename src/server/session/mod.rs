@@ -96,6 +96,13 @@ pub(super) enum ReplyMode {
     Skip,
 }
 
+/// What a connection has asked for with REPLCONF.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct SyncOptions {
+    pub(super) is_file_only: bool,
+    pub(super) reads_end_mark: bool,
+}
+
 /// The state of one client connection.
 #[derive(Debug)]
 pub(super) struct Session {
@@ -115,6 +122,7 @@ pub(super) struct Session {
     pub(super) multi: MultiState,
     pub(super) script_fetch: ScriptFetch,
     pub(super) subscriptions: Subscriptions,
+    pub(super) sync_options: SyncOptions,
     /// Whether it may receive pushes at any time.
     pub(super) accepts_pushes: bool,
     /// Whether it has published to other nodes.
@@ -303,6 +311,7 @@ impl Session {
             multi: MultiState::default(),
             script_fetch: ScriptFetch::default(),
             subscriptions: Subscriptions::default(),
+            sync_options: SyncOptions::default(),
             accepts_pushes: false,
             may_publish: false,
             publishes_remotely: false,

@@ -111,6 +111,7 @@ impl Session {
             [name, ..] if is_keyword(name, "function") => {
                 !self.multi.is_open() && resolve(args).is_ok_and(reads_libraries)
             }
+            [name] if is_keyword(name, "sync") => !self.multi.is_open(),
             [name] if is_keyword(name, "exec") => {
                 let calls = self.multi.commands().filter(|queued| is_function_call(queued.spec));
                 let mut functions = calls.map(|queued| queued.args()[1]).peekable();

@@ -15,6 +15,7 @@ pub(crate) mod machine;
 pub(crate) mod permits;
 pub(crate) mod poll;
 pub(crate) mod pubsub_load;
+pub(crate) mod redis;
 pub(crate) mod single_node;
 pub(crate) mod transcript;
 pub(crate) mod volume;

@@ -1,0 +1,63 @@
+//! Shows the progress of `kvorum import` and `kvorum export` on standard error, and connects both
+//! to their cluster.
+
+use std::io::{self, IsTerminal, Write};
+use std::time::Duration;
+
+use clap::ArgMatches;
+
+use crate::transfer::connection::ServerAddress;
+use crate::transfer::report::ProgressDisplay;
+use crate::transfer::target::TargetCluster;
+
+use super::client::{node_address, password};
+
+/// Returns to the start of the line, and clears it.
+const CLEAR_LINE: &str = "\r\x1b[K";
+
+/// On a terminal each status replaces the last. Elsewhere they are lines, and rarer.
+pub(super) struct ConsoleProgress {
+    is_terminal: bool,
+}
+
+impl ConsoleProgress {
+    pub(super) fn new() -> ConsoleProgress {
+        ConsoleProgress { is_terminal: io::stderr().is_terminal() }
+    }
+
+    /// Removes the last status, so that other output can follow.
+    pub(super) fn clear(&self) {
+        if self.is_terminal {
+            let _ = write!(io::stderr(), "{CLEAR_LINE}");
+        }
+    }
+}
+
+// A closed standard error must not end a transfer.
+impl ProgressDisplay for ConsoleProgress {
+    fn interval(&self) -> Duration {
+        Duration::from_millis(if self.is_terminal { 200 } else { 2_000 })
+    }
+
+    fn status(&mut self, line: &str) {
+        match self.is_terminal {
+            true => _ = write!(io::stderr(), "{CLEAR_LINE}{line}"),
+            false => self.notice(line),
+        }
+    }
+
+    fn notice(&mut self, line: &str) {
+        self.clear();
+        let _ = writeln!(io::stderr(), "{line}");
+    }
+}
+
+/// Contacts the node that `--host` and `--port` name.
+pub(super) fn discover_cluster(flags: &ArgMatches, client_name: &str) -> io::Result<TargetCluster> {
+    let (host, port) = node_address(flags);
+    TargetCluster::discover(
+        ServerAddress { host: host.into(), port },
+        password(),
+        client_name.into(),
+    )
+}

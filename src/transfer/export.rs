@@ -1,0 +1,71 @@
+//! Writes all keys and function libraries of a cluster as one RDB file.
+//!
+//! Each key is read at one instant, but the keys are read one after another.
+
+use std::io::{self, Write};
+
+use crate::rdb::Dialect;
+use crate::rdb::encode::{clamp_field_deadlines, has_listpack_edge_size};
+use crate::rdb::file::{KeyHeader, RdbWriter};
+
+use super::connection::Requester;
+use super::key_scan::{database_sizes, drop_repeated_entries, dump_keys, for_each_page, libraries};
+use super::report::TransferReport;
+use super::target::TargetCluster;
+use super::{about, describe_key};
+
+/// Exports `cluster` to `out`.
+pub fn export_cluster(
+    cluster: &TargetCluster,
+    dialect: Dialect,
+    out: impl Write,
+    report: &mut TransferReport,
+) -> io::Result<()> {
+    export(&mut cluster.scan_connections()?, dialect, out, report)
+}
+
+/// Exports the keys of `nodes`, whose SCANs must together cover every key once.
+pub fn export(
+    nodes: &mut [impl Requester],
+    dialect: Dialect,
+    out: impl Write,
+    report: &mut TransferReport,
+) -> io::Result<()> {
+    let (libraries, mut total) = (libraries(&mut nodes[0])?, 0);
+    for node in &mut *nodes {
+        total += database_sizes(node)?.iter().map(|(_, size)| size).sum::<u64>();
+    }
+    report.begin_step(Some(total));
+    report.libraries = libraries.len() as u64;
+    let mut writer = RdbWriter::create(out, dialect, &libraries)?;
+    for node in nodes {
+        for_each_page(node, |node, database, keys| {
+            for (name, dumped) in keys.iter().zip(dump_keys(node, keys)?) {
+                let Some(dumped) = dumped else { continue };
+                let describe = || describe_key(database, name);
+                let mut value = dumped.value().map_err(|why| about(describe(), why))?;
+                if drop_repeated_entries(&mut value) {
+                    let what = "of the entries that share an id, only the first was exported";
+                    report.remark(format!("{}: {what}", describe()));
+                }
+                if has_listpack_edge_size(&value) {
+                    let what = "a string has a length that Redis 7.0 misreads; use Redis 8.8";
+                    report.remark(format!("warning: {}: {what} or Valkey 9", describe()));
+                }
+                clamp_field_deadlines(&mut value);
+                let key = KeyHeader { database, name: name.to_vec(), expire_at: dumped.expire_at };
+                writer.write_key(&key, &value)?;
+                report.count_key(value.type_name());
+            }
+            report.advance(keys.len());
+            Ok(())
+        })?;
+    }
+    report.remark(match (dialect, writer.version_needed()) {
+        (Dialect::Valkey, _) => "the file needs Valkey 9 or later",
+        (Dialect::Redis, ..=9) => "the file needs Redis 5 or later, or any Valkey",
+        (Dialect::Redis, 10..=11) => "the file needs Redis 7 or later, or any Valkey",
+        (Dialect::Redis, _) => "the file needs Redis 7.4 or later, because hash fields expire",
+    });
+    writer.finish()
+}

@@ -1,0 +1,58 @@
+//! Moves data between Redis and Kvorum. All of it runs as a blocking client of both.
+//!
+//! ```text
+//!  RDB file, PSYNC snapshot, SCAN and DUMP ──▶ loader ──────▶ whole keys ─────┐
+//!  append-only file, replication stream ─────▶ replay ──────▶ transactions ───┴─▶ Kvorum
+//!  Kvorum ──▶ SCAN and DUMP ──▶ export ──▶ RDB file
+//! ```
+
+mod bulk_writer;
+mod command_stream;
+pub mod connection;
+mod deadline;
+pub mod export;
+pub mod file;
+pub mod follow;
+mod key_scan;
+pub mod live;
+mod loader;
+mod progress_marker;
+mod psync;
+mod receiver;
+mod replay;
+pub mod report;
+pub mod source;
+mod spool;
+pub mod target;
+pub mod verify;
+
+use std::fmt::Display;
+use std::io;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+fn now_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+}
+
+/// Puts `subject` in front of an error's message.
+pub fn about(subject: impl Display, why: io::Error) -> io::Error {
+    io::Error::new(why.kind(), format!("{subject}: {why}"))
+}
+
+/// Bytes from outside, as a message may show them.
+fn printable(bytes: &[u8]) -> String {
+    const SIZE_MAX: usize = 200;
+    let text = bytes[..bytes.len().min(SIZE_MAX)].escape_ascii().to_string().replace("\\'", "'");
+    if bytes.len() > SIZE_MAX { text + "..." } else { text }
+}
+
+fn describe_key(database: u64, name: &[u8]) -> String {
+    match database {
+        0 => format!("key \"{}\"", printable(name)),
+        _ => format!("key \"{}\" of database {database}", printable(name)),
+    }
+}
+
+fn parse_number<T: std::str::FromStr>(text: &[u8]) -> Option<T> {
+    str::from_utf8(text).ok()?.parse().ok()
+}

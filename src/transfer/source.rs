@@ -1,0 +1,220 @@
+//! A running Redis, Valkey or Redis Cluster that data is taken from.
+
+use std::io::{self, ErrorKind};
+
+use parking_lot::Mutex;
+
+use crate::base::limits::SLOTS;
+use crate::resp::value::RespValue;
+use crate::ring::slot::slot_of;
+
+use super::about;
+use super::connection::{Requester, RespConnection, ServerAddress};
+
+/// Sorted ranges of hash slots, with both ends included.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct SlotRanges(pub(super) Vec<(u16, u16)>);
+
+impl SlotRanges {
+    pub(super) fn all() -> SlotRanges {
+        SlotRanges(vec![(0, SLOTS - 1)])
+    }
+
+    pub(super) fn has_key(&self, key: &[u8]) -> bool {
+        let slot = slot_of(key).0;
+        self.0.iter().any(|&(first, last)| (first..=last).contains(&slot))
+    }
+}
+
+/// A primary and its slots. A server that is not in a cluster has all slots.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Shard {
+    pub(super) address: ServerAddress,
+    pub(super) slots: SlotRanges,
+}
+
+/// A line of CLUSTER NODES.
+pub(super) struct ClusterNode {
+    pub(super) id: String,
+    pub(super) is_failed: bool,
+    pub(super) is_myself: bool,
+    pub(super) shard: Shard,
+}
+
+/// Runs CLUSTER NODES on a connection to `asked`.
+pub(super) fn cluster_nodes(
+    connection: &mut RespConnection,
+    asked: &ServerAddress,
+) -> io::Result<Vec<ClusterNode>> {
+    let reply = connection.call(&[b"CLUSTER", b"NODES"])?;
+    let text = String::from_utf8_lossy(reply.as_bytes().unwrap_or_default());
+    Ok(text.lines().filter_map(|line| parse_node(line, asked)).collect())
+}
+
+fn parse_node(line: &str, asked: &ServerAddress) -> Option<ClusterNode> {
+    let words: Vec<&str> = line.split(' ').collect();
+    let has_flag = |flag| words.get(2).is_some_and(|all| all.split(',').any(|one| one == flag));
+    let (host, port) = words.get(1)?.split(['@', ',']).next()?.rsplit_once(':')?;
+    let address = match has_flag("myself") {
+        true => asked.clone(),
+        false => {
+            ServerAddress { host: host.trim_matches(['[', ']']).into(), port: port.parse().ok()? }
+        }
+    };
+    // A slot that is being migrated is listed again in brackets, which do not parse.
+    let ranges = words.iter().skip(8).filter_map(|range| {
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        Some((first.parse().ok()?, last.parse().ok()?))
+    });
+    let shard = Shard { address, slots: SlotRanges(ranges.collect()) };
+    let (is_failed, is_myself) = (has_flag("fail") || has_flag("fail?"), has_flag("myself"));
+    Some(ClusterNode { id: words[0].to_owned(), is_failed, is_myself, shard })
+}
+
+/// The server that a `redis://` URL names. It is not `Debug`, because it holds a password.
+pub struct LiveSource {
+    address: ServerAddress,
+    user: Option<Vec<u8>>,
+    password: Option<Vec<u8>>,
+    /// The other nodes of its cluster, which are asked if it is down.
+    other_nodes: Mutex<Vec<ServerAddress>>,
+}
+
+impl LiveSource {
+    /// Parses `redis://[[USER]:PASSWORD@]HOST[:PORT]`. `password` applies if the URL has none.
+    /// Errors do not quote the URL.
+    pub fn parse(url: &str, password: Option<Vec<u8>>) -> Result<LiveSource, &'static str> {
+        const INVALID: &str = "the URL is not of the form redis://[[USER]:PASSWORD@]HOST[:PORT]";
+        let rest = match url.split_once("://").ok_or(INVALID)? {
+            ("redis" | "valkey", rest) => rest,
+            ("rediss" | "valkeys", _) => {
+                return Err("TLS is not supported; use a tunnel, or import a snapshot file");
+            }
+            _ => return Err(INVALID),
+        };
+        let (credentials, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
+        let (user, own_password) = credentials.split_once(':').unwrap_or(("", credentials));
+        let (authority, database) = rest.split_once('/').unwrap_or((rest, ""));
+        if !matches!(database, "" | "0") {
+            return Err("all databases are copied, so the URL must not name one");
+        }
+        let (host, port) = match authority.rsplit_once(':').filter(|_| !authority.ends_with(']')) {
+            Some((host, port)) => (host, port.parse().map_err(|_| INVALID)?),
+            None => (authority, 6379),
+        };
+        let host = Some(host.trim_matches(['[', ']'])).filter(|host| !host.is_empty());
+        let given = |text: &str| Some(percent_decode(text)).filter(|text| !text.is_empty());
+        Ok(LiveSource {
+            address: ServerAddress { host: host.ok_or(INVALID)?.to_owned(), port },
+            user: given(user),
+            password: given(own_password).or(password),
+            other_nodes: Mutex::default(),
+        })
+    }
+
+    /// The address in the URL.
+    pub fn address(&self) -> &ServerAddress {
+        &self.address
+    }
+
+    /// Connects to one of its servers, and authenticates.
+    pub(super) fn connect(&self, address: &ServerAddress) -> io::Result<RespConnection> {
+        let connect = || {
+            let mut connection = RespConnection::open(address)?;
+            if let Some(password) = &self.password {
+                connection.authenticate(self.user.as_deref(), password)?;
+            }
+            match connection.ask(&[b"PING"])? {
+                RespValue::Error(text) if text.starts_with(b"NOAUTH") => Err(io::Error::new(
+                    ErrorKind::PermissionDenied,
+                    "a password is needed; give it in the URL or in REDISCLI_AUTH",
+                )),
+                _ => Ok(connection),
+            }
+        };
+        connect().map_err(|why| about(format_args!("source {address}"), why))
+    }
+
+    /// Its current primaries, in the order of their slots.
+    pub(super) fn shards(&self) -> io::Result<Vec<Shard>> {
+        let others = self.other_nodes.lock().clone();
+        let first = self.shards_known_to(&self.address);
+        first.or_else(|why| others.iter().find_map(|one| self.shards_known_to(one).ok()).ok_or(why))
+    }
+
+    fn shards_known_to(&self, address: &ServerAddress) -> io::Result<Vec<Shard>> {
+        let mut connection = self.connect(address)?;
+        let is_cluster =
+            connection.info_field("cluster", "cluster_enabled")?.as_deref() == Some("1");
+        // A node of Kvorum answers for its whole cluster.
+        if !is_cluster || connection.info_field("cluster", "cluster_layout")?.is_some() {
+            return Ok(vec![Shard { address: address.clone(), slots: SlotRanges::all() }]);
+        }
+        let nodes = cluster_nodes(&mut connection, address)?;
+        *self.other_nodes.lock() = nodes.iter().map(|node| node.shard.address.clone()).collect();
+        let shards = nodes.into_iter().map(|node| node.shard);
+        let mut shards: Vec<Shard> = shards.filter(|shard| !shard.slots.0.is_empty()).collect();
+        shards.sort_by(|one, other| one.slots.cmp(&other.slots));
+        if shards.is_empty() {
+            return Err(io::Error::other(format!("the cluster of {address} has no slots")));
+        }
+        Ok(shards)
+    }
+
+    /// Connects to the current primary of these slots.
+    pub(super) fn connect_to_primary(&self, slots: &SlotRanges) -> io::Result<RespConnection> {
+        let shard = self.shards()?.into_iter().find(|shard| shard.slots == *slots);
+        self.connect(&shard.ok_or_else(|| io::Error::other("the slots have moved"))?.address)
+    }
+}
+
+/// Decodes `%XX`. Any other `%` stands for itself.
+fn percent_decode(text: &str) -> Vec<u8> {
+    let (mut decoded, mut rest) = (Vec::new(), text.as_bytes());
+    let digit = |byte: Option<&u8>| char::from(*byte?).to_digit(16);
+    while let Some(&byte) = rest.split_off_first() {
+        match (byte, digit(rest.first()), digit(rest.get(1))) {
+            (b'%', Some(high), Some(low)) => {
+                decoded.push((high * 16 + low) as u8);
+                rest = &rest[2..];
+            }
+            _ => decoded.push(byte),
+        }
+    }
+    decoded
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn urls_give_address_and_credentials() {
+        for (url, expected) in [
+            ("redis://db", "db:6379 / fallback"),
+            ("valkey://[::1]:7000/0", "[::1]:7000 / fallback"),
+            ("redis://[::1]", "[::1]:6379 / fallback"),
+            ("redis://:p%40ss%@db:1/", "db:1 / p@ss%"),
+            ("redis://secret@db", "db:6379 / secret"),
+            ("redis://ann:a@b/c@db", "db:6379 ann/ a@b/c"),
+            ("redis://ann:@db", "db:6379 ann/ fallback"),
+        ] {
+            let source = LiveSource::parse(url, Some(b"fallback".to_vec())).expect(url);
+            let [user, password] = [source.user, source.password]
+                .map(|text| String::from_utf8(text.unwrap_or_default()).unwrap());
+            assert_eq!(format!("{} {user}/ {password}", source.address), expected);
+        }
+        for url in ["redis://", "redis://db:x", "rediss://db", "http://db", "redis://db/3"] {
+            assert!(LiveSource::parse(url, None).is_err(), "{url}");
+        }
+    }
+
+    #[test]
+    fn cluster_nodes_line_gives_owned_slots_only() {
+        let asked = ServerAddress { host: "seed".into(), port: 1 };
+        let line = "id 10.0.0.2:7001@17001,name master,fail? - 0 0 2 connected 0-9 12 [13-<-x]";
+        let node = parse_node(line, &asked).unwrap();
+        assert_eq!(node.shard.address.to_string(), "10.0.0.2:7001");
+        assert_eq!((node.shard.slots.0, node.is_failed), (vec![(0, 9), (12, 12)], true));
+    }
+}

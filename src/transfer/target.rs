@@ -1,0 +1,240 @@
+//! The Kvorum cluster that an import writes to or an export reads from.
+
+use std::cell::Cell;
+use std::io::{self, ErrorKind};
+use std::net::IpAddr;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use crate::base::limits::KEY_SIZE_MAX;
+use crate::resp::value::RespValue;
+use crate::ring::database::HEADER_SIZE;
+
+use super::about;
+use super::connection::{
+    Requester, RespConnection, ServerAddress, is_temporary, is_uncertain, successful,
+};
+use super::key_scan::call_patiently;
+use super::source::cluster_nodes;
+
+/// How long a transfer waits for an unavailable cluster, unless it is told otherwise.
+pub(super) const OUTAGE_MAX: Duration = Duration::from_secs(60);
+
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The number of databases that a node has by default.
+const DATABASES_DEFAULT: u64 = 16;
+
+/// Paces the attempts at one operation.
+pub(super) struct RetryTimer {
+    deadline: Option<Instant>,
+}
+
+impl RetryTimer {
+    pub(super) fn new(limit: Duration) -> RetryTimer {
+        RetryTimer { deadline: Instant::now().checked_add(limit) }
+    }
+
+    /// Waits for the next attempt, or returns `why` if the time is up.
+    pub(super) fn wait(&self, why: io::Error) -> io::Result<()> {
+        if self.deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+            return Err(why);
+        }
+        thread::sleep(RETRY_DELAY);
+        Ok(())
+    }
+}
+
+/// An error after which the cluster may hold a write twice or not at all, so that only a new copy
+/// is certain to be right.
+pub(super) fn diverged(text: impl Into<String>) -> io::Error {
+    io::Error::new(DIVERGED, text.into())
+}
+
+/// The kind of a [`diverged`] error. No socket or file returns it here.
+pub const DIVERGED: ErrorKind = ErrorKind::Deadlock;
+
+/// How to reach a cluster. It is not `Debug`, because it holds a password.
+pub struct TargetCluster {
+    address: ServerAddress,
+    password: Option<String>,
+    client_name: String,
+    /// The id and address of each member. They take over if the given node fails.
+    members: Vec<(String, ServerAddress)>,
+    /// The index of the member that new connections try first.
+    preferred: Cell<usize>,
+    databases: u64,
+    pub(super) outage_max: Duration,
+}
+
+impl TargetCluster {
+    /// Contacts the node at `address`. Its connections will be named `client_name`.
+    pub fn discover(
+        address: ServerAddress,
+        password: Option<String>,
+        client_name: String,
+    ) -> io::Result<TargetCluster> {
+        let (members, preferred, outage_max) = (Vec::new(), Cell::new(0), OUTAGE_MAX);
+        let mut target = TargetCluster {
+            address,
+            password,
+            client_name,
+            members,
+            preferred,
+            databases: 1,
+            outage_max,
+        };
+        target.learn_members().map_err(|why| about(&target.address, why))?;
+        Ok(target)
+    }
+
+    fn learn_members(&mut self) -> io::Result<()> {
+        let mut connection = self.open(&self.address)?;
+        // The default address is also Redis's, and an import must never write to its source.
+        match connection.ask(&[b"KV.READY"])? {
+            RespValue::Error(text) if text.starts_with(b"ERR") => {
+                return Err(io::Error::other("this is not a Kvorum node; check --host and --port"));
+            }
+            _ => {}
+        }
+        self.databases = connection.count_databases()?;
+        let is_local = connection.socket().peer_addr()?.ip().is_loopback();
+        let is_reachable = |host: &str| {
+            is_local
+                || host != "localhost" && !host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+        };
+        let mut nodes = cluster_nodes(&mut connection, &self.address)?;
+        nodes.retain(|node| node.is_myself || is_reachable(&node.shard.address.host));
+        nodes.sort_by_key(|node| !node.is_myself);
+        self.members = nodes.into_iter().map(|node| (node.id, node.shard.address)).collect();
+        Ok(())
+    }
+
+    fn open(&self, address: &ServerAddress) -> io::Result<RespConnection> {
+        let mut connection = RespConnection::open(address)?;
+        if let Some(password) = &self.password {
+            connection.authenticate(None, password.as_bytes())?;
+        }
+        match connection.ask(&[b"CLIENT", b"SETNAME", self.client_name.as_bytes()])? {
+            RespValue::Error(text) if text.starts_with(b"NOAUTH") => Err(io::Error::new(
+                ErrorKind::PermissionDenied,
+                "a password is needed; give it in KVORUM_REQUIREPASS",
+            )),
+            reply => successful(reply).map(|_| connection),
+        }
+    }
+
+    fn open_member(&self, (id, address): &(String, ServerAddress)) -> io::Result<RespConnection> {
+        let open = || {
+            let mut connection = self.open(address)?;
+            let answering = connection.call(&[b"CLUSTER", b"MYID"])?;
+            let is_member = |id: &[u8]| self.members.iter().any(|one| one.0.as_bytes() == id);
+            // The given address may be a load balancer's.
+            match answering.as_bytes() {
+                Some(found) if found == id.as_bytes() || is_member(found) => Ok(connection),
+                _ => Err(io::Error::other("this is not a member of the cluster")),
+            }
+        };
+        open().map_err(|why| about(address, why))
+    }
+
+    /// Connects to any member, waiting while none answers.
+    pub(super) fn connect(&self) -> io::Result<RespConnection> {
+        let timer = self.retry_timer();
+        loop {
+            let member = self.members.get(self.preferred.get());
+            match self.open_member(member.ok_or_else(|| io::Error::other("no member is known"))?) {
+                Ok(connection) => return Ok(connection),
+                Err(why) if why.kind() == ErrorKind::PermissionDenied => return Err(why),
+                Err(why) => timer.wait(why)?,
+            }
+            self.prefer_next_member();
+        }
+    }
+
+    /// Makes new connections avoid the member that the last ones went to.
+    pub(super) fn prefer_next_member(&self) {
+        self.preferred.set((self.preferred.get() + 1) % self.members.len().max(1));
+    }
+
+    pub(super) fn retry_timer(&self) -> RetryTimer {
+        RetryTimer::new(self.outage_max)
+    }
+
+    /// Runs an idempotent request until it is answered. Returns the reply, even if it is an error.
+    pub(super) fn ask_until_answered(
+        &self,
+        database: u64,
+        args: &[&[u8]],
+    ) -> io::Result<RespValue> {
+        let timer = self.retry_timer();
+        loop {
+            let mut connection = self.connect()?;
+            match connection.select(database).and_then(|()| connection.ask(args)) {
+                Ok(RespValue::Error(text)) if is_temporary(&text) || is_uncertain(&text) => {
+                    timer.wait(io::Error::other(super::printable(&text)))?;
+                }
+                Ok(reply) => return Ok(reply),
+                Err(why) => timer.wait(why)?,
+            }
+            self.prefer_next_member();
+        }
+    }
+
+    /// The same in database 0, but an error reply is an error.
+    pub fn call_until_answered(&self, args: &[&[u8]]) -> io::Result<RespValue> {
+        successful(self.ask_until_answered(0, args)?)
+    }
+
+    /// Connections whose SCANs together cover every key once.
+    pub(super) fn scan_connections(&self) -> io::Result<Vec<RespConnection>> {
+        let mut connection = self.connect()?;
+        let setting = connection.call(&[b"CONFIG", b"GET", b"scan-own-slots"])?;
+        let value = setting.as_items().and_then(|pair| pair.get(1)?.as_bytes());
+        if value != Some(b"yes") || !is_spread(&mut connection)? {
+            return Ok(vec![connection]);
+        }
+        if cluster_nodes(&mut connection, &self.address)?.len() != self.members.len() {
+            return Err(io::Error::other("with scan-own-slots, every member must be reachable"));
+        }
+        self.members.iter().map(|member| self.open_member(member)).collect()
+    }
+
+    /// Whether no database has a key.
+    pub(super) fn is_empty(&self) -> io::Result<bool> {
+        for mut connection in self.scan_connections()? {
+            for database in 0..self.databases {
+                connection.select(database)?;
+                if call_patiently(&mut connection, &[b"DBSIZE"])? != RespValue::Integer(0) {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// Whether the node that answers misses another member.
+    pub(super) fn has_failed_member(&self) -> io::Result<bool> {
+        let nodes = cluster_nodes(&mut self.connect()?, &self.address)?;
+        Ok(nodes.iter().any(|node| node.is_failed))
+    }
+}
+
+/// Whether a transaction must stay within one slot.
+pub(super) fn is_spread(connection: &mut RespConnection) -> io::Result<bool> {
+    Ok(connection.info_field("cluster", "cluster_layout")?.as_deref() == Some("spread"))
+}
+
+/// Why `target` cannot hold a key of this name, if it cannot. Without one, the defaults apply.
+pub(super) fn key_misfit(
+    target: Option<&TargetCluster>,
+    database: u64,
+    name: &[u8],
+) -> Option<String> {
+    let databases = target.map_or(DATABASES_DEFAULT, |target| target.databases);
+    let size_max = KEY_SIZE_MAX - if database == 0 { 0 } else { HEADER_SIZE };
+    if database >= databases {
+        return Some(format!("the cluster has {databases} databases (--databases)"));
+    }
+    (name.len() > size_max).then(|| format!("its name is longer than {size_max} bytes"))
+}

@@ -1,0 +1,321 @@
+//! Compares a running source with a cluster: types, contents, deadlines and function libraries.
+//!
+//! What Redis leaves unspecified is ignored: the order within hashes and sets, the encoding of a
+//! HyperLogLog, and the times and counters of streams.
+
+use std::borrow::Cow;
+use std::io::{self, ErrorKind};
+use std::thread;
+use std::time::Duration;
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_128;
+
+use crate::command::string::hyperloglog_sketch::{HllRegisters, HllSketch, SketchEncoding};
+use crate::rdb::encode::clamp_field_deadlines;
+use crate::rdb::value::{RdbConsumer, RdbGroup, RdbValue};
+use crate::rdb::{Dialect, payload};
+use crate::resp::value::RespValue;
+
+use super::connection::{Requester, RespConnection, successful};
+use super::deadline::release;
+use super::key_scan::{DumpedKey, PAGE_KEYS_MAX, ask_each, dump_keys, for_each_page, libraries};
+use super::progress_marker::is_marker;
+use super::report::{TransferReport, counted};
+use super::source::{LiveSource, Shard};
+use super::target::{TargetCluster, key_misfit};
+use super::{about, describe_key, now_ms};
+
+/// A key that differs is compared this often again, in case a command was on its way.
+const RECHECKS: usize = 10;
+const RECHECK_DELAY: Duration = Duration::from_millis(200);
+
+/// The most differing keys that are remembered for that.
+const SUSPECTS_MAX: usize = 100_000;
+
+/// The most differences that are listed.
+const LISTED_MAX: usize = 20;
+
+/// How much a deadline that was computed from a TTL may be off.
+const ESTIMATE_ERROR_MAX_MS: u64 = 2_000;
+
+/// What is compared of a key.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Fingerprint {
+    Absent,
+    Unsupported,
+    Present { type_name: &'static str, digest: u128, expire_at: Option<u64>, tolerance_ms: u64 },
+}
+
+impl Fingerprint {
+    fn of(dumped: Option<&DumpedKey>, now_ms: u64) -> io::Result<Fingerprint> {
+        let Some(dumped) = dumped else { return Ok(Fingerprint::Absent) };
+        let mut value = match dumped.value() {
+            Err(why) if why.kind() == ErrorKind::Unsupported => {
+                return Ok(Fingerprint::Unsupported);
+            }
+            value => value?,
+        };
+        normalize(&mut value, now_ms);
+        let expire_at = dumped.expire_at.map(release);
+        if expire_at.is_some_and(|at| at <= now_ms) || value == RdbValue::Hash(Vec::new()) {
+            return Ok(Fingerprint::Absent);
+        }
+        let digest = xxh3_128(&payload::encode(&value, Dialect::Redis));
+        let tolerance_ms = if dumped.is_deadline_estimated { ESTIMATE_ERROR_MAX_MS } else { 0 };
+        Ok(Fingerprint::Present { type_name: value.type_name(), digest, expire_at, tolerance_ms })
+    }
+
+    /// How `other` differs from this fingerprint of the source's key, if it does.
+    fn difference(self, other: Fingerprint) -> Option<&'static str> {
+        use Fingerprint::{Absent, Present, Unsupported};
+        match (self, other) {
+            (Absent, Absent) => None,
+            (Unsupported, _) | (_, Unsupported) => Some("Kvorum cannot hold it"),
+            (Absent, _) => Some("it is only in Kvorum"),
+            (_, Absent) => Some("it is missing in Kvorum"),
+            (
+                Present { type_name, digest, expire_at, tolerance_ms },
+                Present {
+                    type_name: other_type, digest: other_digest, expire_at: other_at, ..
+                },
+            ) => match expire_at.zip(other_at) {
+                _ if type_name != other_type => Some("the types differ"),
+                _ if digest != other_digest => Some("the values differ"),
+                Some((one, other)) if one.abs_diff(other) <= tolerance_ms => None,
+                _ => (expire_at != other_at).then_some("the deadlines differ"),
+            },
+        }
+    }
+}
+
+fn normalize(value: &mut RdbValue<'_>, now_ms: u64) {
+    clamp_field_deadlines(value);
+    match value {
+        RdbValue::String(string) => {
+            if let Ok(sketch) = HllSketch::parse(string) {
+                let mut registers = HllRegisters::new();
+                registers.merge(&sketch);
+                *string = Cow::Owned(registers.encode(SketchEncoding::Dense));
+            }
+        }
+        RdbValue::List(_) => {}
+        RdbValue::Set(members) => members.sort_unstable(),
+        RdbValue::Zset(members) => {
+            members.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+            // Turns -0 into 0.
+            members.iter_mut().for_each(|(_, score)| *score += 0.0);
+        }
+        RdbValue::Hash(fields) => {
+            fields.iter_mut().for_each(|field| field.expire_at = field.expire_at.map(release));
+            fields.retain(|field| field.expire_at.is_none_or(|at| at > now_ms));
+            fields.sort_unstable();
+        }
+        RdbValue::Stream(_, metadata) => {
+            (metadata.entries_added, metadata.max_deleted_id) = (0, (0, 0));
+            metadata.groups.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+            metadata.groups.iter_mut().for_each(normalize_group);
+        }
+    }
+}
+
+/// Leaves a group's position, and the owner and count of each pending delivery.
+fn normalize_group(group: &mut RdbGroup) {
+    let owner =
+        |delivery| RdbConsumer { name: group.owner_of(delivery).into(), ..Default::default() };
+    group.consumers = group.pending.iter().map(owner).collect();
+    for (nth, delivery) in group.pending.iter_mut().enumerate() {
+        (delivery.consumer, delivery.delivered_at) = (Some(nth), 0);
+    }
+    group.entries_read = None;
+}
+
+/// A key that differs.
+pub(super) struct KeyDifference {
+    pub(super) database: u64,
+    pub(super) key: Bytes,
+    /// The source's key, if it has one.
+    pub(super) dumped: Option<DumpedKey>,
+    source: Fingerprint,
+    reason: &'static str,
+}
+
+/// Connections to both sides.
+pub(super) struct Comparison<'a> {
+    source: &'a LiveSource,
+    target: &'a TargetCluster,
+    shards: Vec<(Shard, RespConnection)>,
+    node: RespConnection,
+    skips_unsupported: bool,
+}
+
+impl<'a> Comparison<'a> {
+    pub(super) fn open(
+        source: &'a LiveSource,
+        target: &'a TargetCluster,
+        skips_unsupported: bool,
+    ) -> io::Result<Comparison<'a>> {
+        let connect = |shard: Shard| source.connect(&shard.address).map(|link| (shard, link));
+        let shards = source.shards()?.into_iter().map(connect).collect::<io::Result<_>>()?;
+        Ok(Comparison { source, target, shards, node: target.connect()?, skips_unsupported })
+    }
+
+    /// The source's function libraries, if the cluster has others.
+    pub(super) fn differing_libraries(&mut self) -> io::Result<Option<Vec<Vec<u8>>>> {
+        let mut texts = Vec::new();
+        for (_, connection) in &mut self.shards {
+            texts.extend(libraries(connection)?);
+        }
+        texts.sort();
+        texts.dedup();
+        Ok((texts != libraries(&mut self.node)?).then_some(texts))
+    }
+
+    /// Compares every key of either side. `visit` gets the number of the source's keys that were
+    /// compared since its last call, and the differences.
+    pub(super) fn compare_all(
+        &mut self,
+        mut visit: impl FnMut(usize, Vec<KeyDifference>) -> io::Result<()>,
+    ) -> io::Result<()> {
+        for address in
+            self.shards.iter().map(|(shard, _)| shard.address.clone()).collect::<Vec<_>>()
+        {
+            for_each_page(&mut self.source.connect(&address)?, |_, database, keys| {
+                visit(keys.len(), self.compare(database, keys)?)
+            })?;
+        }
+        for mut node in self.target.scan_connections()? {
+            for_each_page(&mut node, |_, database, keys| {
+                let mut extra: Vec<Bytes> = keys.to_vec();
+                for (shard, connection) in &mut self.shards {
+                    let own = keys_of(shard, connection, database, keys)?;
+                    for (key, reply) in own.iter().zip(ask_each(connection, "EXISTS", &own)?) {
+                        if successful(reply)? != RespValue::Integer(0) {
+                            extra.retain(|other| other != key);
+                        }
+                    }
+                }
+                visit(0, self.compare(database, &extra)?)
+            })?;
+        }
+        Ok(())
+    }
+
+    fn compare(&mut self, database: u64, keys: &[Bytes]) -> io::Result<Vec<KeyDifference>> {
+        let keys: Vec<Bytes> =
+            keys.iter().filter(|key| !is_marker(database, key)).cloned().collect();
+        let mut originals = std::collections::HashMap::new();
+        for (shard, connection) in &mut self.shards {
+            let own = keys_of(shard, connection, database, &keys)?;
+            originals.extend(own.iter().cloned().zip(dump_keys(connection, &own)?));
+        }
+        let (fitting, misfits): (Vec<Bytes>, Vec<Bytes>) = keys
+            .into_iter()
+            .partition(|key| key_misfit(Some(self.target), database, key).is_none());
+        if !fitting.is_empty() {
+            self.node.select(database)?;
+        }
+        let copies = dump_keys(&mut self.node, &fitting)?.into_iter().map(Some);
+        let (now_ms, mut differences) = (now_ms(), Vec::new());
+        for (key, copy) in
+            fitting.into_iter().zip(copies).chain(misfits.into_iter().map(|it| (it, None)))
+        {
+            let fingerprint = |dumped: &Option<DumpedKey>| {
+                let fingerprint = Fingerprint::of(dumped.as_ref(), now_ms);
+                fingerprint.map_err(|why| about(describe_key(database, &key), why))
+            };
+            let dumped = originals.remove(&key).flatten();
+            let source = fingerprint(&dumped)?;
+            let copy = copy.as_ref().map_or(Ok(Fingerprint::Unsupported), fingerprint)?;
+            if self.skips_unsupported && [source, copy].contains(&Fingerprint::Unsupported) {
+                continue;
+            }
+            if let Some(reason) = source.difference(copy) {
+                differences.push(KeyDifference { database, key, dumped, source, reason });
+            }
+        }
+        Ok(differences)
+    }
+}
+
+/// Selects `database` at a shard, and returns those of `keys` that it may have there.
+fn keys_of(
+    shard: &Shard,
+    connection: &mut RespConnection,
+    database: u64,
+    keys: &[Bytes],
+) -> io::Result<Vec<Bytes>> {
+    let own: Vec<Bytes> = keys.iter().filter(|key| shard.slots.has_key(key)).cloned().collect();
+    let select: [&[u8]; 2] = [b"SELECT", &database.to_string().into_bytes()];
+    let lacks_database = !own.is_empty() && matches!(connection.ask(&select)?, RespValue::Error(_));
+    Ok(if lacks_database { Vec::new() } else { own })
+}
+
+/// Compares both sides. Returns a line that says they are equal, or an error that lists the
+/// differences.
+pub fn verify(
+    source: &LiveSource,
+    target: &TargetCluster,
+    report: &mut TransferReport,
+) -> io::Result<String> {
+    let mut comparison = Comparison::open(source, target, report.skips_unsupported())?;
+    let (mut suspects, mut compared, mut overflow) = (Vec::new(), 0, 0);
+    comparison.compare_all(|count, differences| {
+        for difference in differences {
+            match suspects.len() < SUSPECTS_MAX {
+                true => suspects.push(KeyDifference { dumped: None, ..difference }),
+                false => overflow += 1,
+            }
+        }
+        compared += count as u64;
+        report.show_status(|_| format!("compared {}", counted(compared, "key")));
+        Ok(())
+    })?;
+    suspects.sort_by(|one, other| (one.database, &one.key).cmp(&(other.database, &other.key)));
+    suspects.dedup_by(|one, other| (one.database, &one.key) == (other.database, &other.key));
+    for _ in 0..RECHECKS {
+        if suspects.is_empty() || overflow > 0 {
+            break;
+        }
+        thread::sleep(RECHECK_DELAY);
+        suspects = recheck(&mut comparison, &suspects)?;
+    }
+    let line = |one: &KeyDifference| {
+        format!("\n  {}: {}", describe_key(one.database, &one.key), one.reason)
+    };
+    let mut list: String = suspects.iter().take(LISTED_MAX).map(line).collect();
+    if comparison.differing_libraries()?.is_some() {
+        list += "\n  the function libraries differ";
+    }
+    let compared = format!("compared {}", counted(compared, "key"));
+    if list.is_empty() {
+        return Ok(format!("{compared}: no difference"));
+    }
+    let differing = suspects.len() as u64 + overflow;
+    Err(io::Error::other(format!(
+        "{compared}: {} found{list}",
+        counted(differing.max(1), "difference")
+    )))
+}
+
+/// Those of `suspects` that still differ.
+fn recheck(
+    comparison: &mut Comparison<'_>,
+    suspects: &[KeyDifference],
+) -> io::Result<Vec<KeyDifference>> {
+    let mut remaining = Vec::new();
+    let databases = suspects.chunk_by(|one, other| one.database == other.database);
+    for page in databases.flat_map(|all| all.chunks(PAGE_KEYS_MAX)) {
+        let keys: Vec<Bytes> = page.iter().map(|one| one.key.clone()).collect();
+        for mut now in comparison.compare(page[0].database, &keys)? {
+            let before = page.iter().find(|before| before.key == now.key);
+            if before.is_some_and(|before| before.source.difference(now.source).is_some())
+                && now.source != Fingerprint::Unsupported
+            {
+                now.reason = "it keeps changing at the source; pause the writers to compare it";
+            }
+            remaining.push(KeyDifference { dumped: None, ..now });
+        }
+    }
+    Ok(remaining)
+}

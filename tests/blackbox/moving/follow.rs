@@ -1,0 +1,272 @@
+//! `kvorum import --follow` under load, with crashes on the way.
+
+use std::fs::{self, File};
+use std::process::Child;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
+
+use super::{assert_equal, fail, fill, run_all};
+use crate::support::client::Value;
+use crate::support::cluster::{Cluster, Options, program};
+use crate::support::divergence::await_equal;
+use crate::support::poll;
+use crate::support::redis::Redis;
+
+const TIMEOUT: Duration = Duration::from_secs(90);
+
+/// The importer's process, with a directory for its spool and its output.
+struct Importer {
+    process: Child,
+    dir: TempDir,
+    args: Vec<String>,
+}
+
+impl Importer {
+    fn start(source: &Redis, cluster: &Cluster) -> Importer {
+        let port = cluster.address(1).port().to_string();
+        let args =
+            ["import", &source.url(), "--follow", "--port", &port].map(String::from).to_vec();
+        let dir = tempfile::tempdir().unwrap();
+        let importer = Importer { process: Importer::spawn(&dir, &args), dir, args };
+        importer.await_output("in sync");
+        importer
+    }
+
+    fn spawn(dir: &TempDir, args: &[String]) -> Child {
+        let output = File::options().create(true).append(true).open(dir.path().join("output"));
+        let (output, mut command) = (output.unwrap(), program());
+        command.args(args).current_dir(dir).stdout(output.try_clone().unwrap()).stderr(output);
+        command.spawn().unwrap()
+    }
+
+    fn output(&self) -> String {
+        fs::read_to_string(self.dir.path().join("output")).unwrap()
+    }
+
+    fn await_output(&self, text: &str) {
+        poll::until(text, TIMEOUT, || {
+            Some(self.output()).filter(|all| !all.contains(text)).map_or(Ok(()), Err)
+        });
+    }
+
+    fn kill(&mut self) {
+        self.process.kill().and_then(|()| self.process.wait()).unwrap();
+    }
+
+    fn resume(&mut self) {
+        fs::remove_file(self.dir.path().join("output")).unwrap();
+        self.process = Importer::spawn(&self.dir, &self.args);
+    }
+
+    /// Waits until the cluster has applied all that `source` has done so far.
+    fn await_applied(&self, source: &Redis, cluster: &Cluster, node: usize, key: &str) {
+        let count = Value::bulk(match source.run(&format!("INCR {key}")) {
+            Value::Integer(count) => count.to_string(),
+            other => panic!("{other:?}"),
+        });
+        poll::until("a write is applied", TIMEOUT, || {
+            match cluster.client(node).call(&["GET", key]) {
+                Ok(found) if found == count => Ok(()),
+                other => Err(format!("{other:?}\n{}", self.output())),
+            }
+        });
+    }
+
+    /// Returns its output.
+    fn cut_over(mut self) -> String {
+        self.await_output("in sync");
+        kill_process(Pid::from_child(&self.process), Signal::TERM).unwrap();
+        let status = poll::until("the importer exits", TIMEOUT, || {
+            self.process.try_wait().unwrap().ok_or_else(|| self.output())
+        });
+        assert!(status.success(), "{}", self.output());
+        assert!(!self.dir.path().join("kvorum-import").exists());
+        self.output()
+    }
+}
+
+impl Drop for Importer {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+/// Runs `work` while a client writes to `source` with commands that must not be repeated. `work`
+/// gets a function that allows more writes, and returns in their midst. So the load is bounded, and
+/// even a slow cluster catches up.
+fn under_load(source: &Redis, work: impl FnOnce(&dyn Fn())) {
+    struct StopOnDrop<'a>(&'a AtomicBool);
+    impl Drop for StopOnDrop<'_> {
+        fn drop(&mut self) {
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+    let (is_stopped, rounds) = (AtomicBool::new(false), AtomicU64::new(0));
+    let allowed = AtomicU64::new(0);
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            let mut client = source.client();
+            while !is_stopped.load(Ordering::Relaxed) {
+                run_all(&mut client, "BLPOP nothing 0.01");
+                if rounds.load(Ordering::Relaxed) >= allowed.load(Ordering::Relaxed) {
+                    continue;
+                }
+                let round = rounds.fetch_add(1, Ordering::Relaxed);
+                let lines = format!(
+                    "INCR count\nLPUSH queue {round}\nXADD events * round {round}\n\
+                     SET brief:{round} x PX 50\nMSET a {round} b {round}\n\
+                     MULTI\nSELECT 2\nINCR count\nSELECT 0\nEXEC"
+                );
+                run_all(&mut client, &lines);
+            }
+        });
+        let _stop = StopOnDrop(&is_stopped);
+        work(&|| {
+            let goal = rounds.load(Ordering::Relaxed) + 10;
+            allowed.store(goal + 10, Ordering::Relaxed);
+            let is_reached = || rounds.load(Ordering::Relaxed) >= goal;
+            poll::until("the load goes on", TIMEOUT, || {
+                is_reached().then_some(()).ok_or(String::new())
+            });
+        });
+    });
+}
+
+#[track_caller]
+fn assert_moved(source: &Redis, cluster: &Cluster) {
+    assert_equal(cluster, &source.url());
+    for query in ["GET count", "LLEN queue", "XLEN events", "PEXPIRETIME number"] {
+        assert_eq!(cluster.client(1).run(query).unwrap(), source.run(query), "{query}");
+    }
+    assert_eq!(cluster.client(1).run("KEYS kvorum:*").unwrap(), Value::Array(Vec::new()));
+}
+
+#[test]
+fn each_command_is_applied_once_although_importer_link_and_node_are_killed() {
+    let source = Redis::start("hz 500");
+    let mut cluster = Cluster::with(Options::new(3, 3, 2, 2).args("--vnodes 16"));
+    fill(&mut source.client());
+    let mut importer = Importer::start(&source, &cluster);
+    under_load(&source, |await_writes| {
+        await_writes();
+        importer.kill();
+        await_writes();
+        importer.resume();
+        importer.await_applied(&source, &cluster, 1, "step");
+        await_writes();
+        source.run("CLIENT KILL TYPE replica");
+        importer.await_applied(&source, &cluster, 1, "step");
+        assert_eq!(source.client().info("stats", "sync_full").unwrap(), "1");
+        await_writes();
+        cluster.kill(1);
+        importer.await_applied(&source, &cluster, 2, "step");
+        cluster.restart(1);
+        cluster.await_settled();
+        await_writes();
+    });
+    // What the killed node alone had logged must have spread, so that the importer can see it.
+    importer.await_applied(&source, &cluster, 1, "step");
+    await_equal(&cluster, 16, TIMEOUT);
+    importer.cut_over();
+    assert_moved(&source, &cluster);
+}
+
+#[test]
+fn sharded_cluster_resumes_from_the_markers_of_its_slots() {
+    let source = Redis::start("hz 500\nrepl-diskless-sync no");
+    let cluster = Cluster::start(2, 1, 1, 1);
+    assert_eq!(cluster.client(1).info("cluster", "cluster_layout").unwrap(), "spread");
+    let mut importer = Importer::start(&source, &cluster);
+    under_load(&source, |await_writes| {
+        importer.await_applied(&source, &cluster, 1, "step");
+        await_writes();
+        importer.kill();
+        importer.resume();
+        await_writes();
+    });
+    importer.cut_over();
+    assert_moved(&source, &cluster);
+}
+
+#[test]
+fn key_outlives_a_deadline_that_was_lifted_while_the_importer_was_down() {
+    let (source, cluster) = (Redis::start(""), Cluster::start(1, 1, 1, 1));
+    let mut importer = Importer::start(&source, &cluster);
+    run_all(&mut source.client(), "SET session x PX 100000\nFUNCTION FLUSH");
+    importer.await_applied(&source, &cluster, 1, "step");
+    importer.kill();
+    run_all(&mut source.client(), "MULTI\nPEXPIRE session 200\nPERSIST session\nEXEC");
+    source.run("SET witness x PX 200");
+    let is_gone = || source.run("GET witness").is_nil().then_some(()).ok_or(String::new());
+    poll::until("the deadline passes", TIMEOUT, is_gone);
+    importer.resume();
+    importer.cut_over();
+    assert_eq!(cluster.client(1).run("TTL session").unwrap(), Value::Integer(-1));
+    assert_equal(&cluster, &source.url());
+}
+
+#[test]
+fn everything_is_copied_again_if_the_stream_cannot_go_on_or_a_batch_came_twice() {
+    let (source, cluster) = (Redis::start(""), Cluster::start(1, 1, 1, 1));
+    run_all(&mut cluster.client(1), "SET own 1");
+    let spool = source.path("spool");
+    let args = ["import", &source.url(), "--follow", "--spool", spool.to_str().unwrap()];
+    fail(&cluster, &args, &["needs an empty cluster"]);
+    run_all(&mut cluster.client(1), "FLUSHALL");
+    source.run("SET gone 1");
+    let mut importer = Importer::start(&source, &cluster);
+    importer.kill();
+    run_all(&mut source.client(), "DEL gone\nDEBUG CHANGE-REPL-ID");
+    importer.resume();
+    importer.await_output("cannot continue its replication stream; copying everything again");
+    importer.await_output("in sync");
+    importer.await_applied(&source, &cluster, 1, "count");
+    importer.kill();
+    // What a node brings back if it alone had logged a transaction.
+    run_all(&mut cluster.client(1), "INCR count\nHSET kvorum:import 2.0:lost 0-99999999");
+    importer.resume();
+    importer.await_output("applied again meanwhile; copying everything again");
+    importer.await_applied(&source, &cluster, 1, "step");
+    run_all(&mut source.client(), "FLUSHALL\nINCR count");
+    importer.await_applied(&source, &cluster, 1, "last");
+    importer.cut_over();
+    assert_moved(&source, &cluster);
+}
+
+#[test]
+fn redis_cluster_is_followed_and_a_flush_clears_only_its_own_shard() {
+    let [low, high] = [(); 2].map(|()| Redis::start("cluster-enabled yes"));
+    let cluster = Cluster::start(1, 1, 1, 1);
+    low.run("CLUSTER ADDSLOTSRANGE 0 8191");
+    high.run("CLUSTER ADDSLOTSRANGE 8192 16383");
+    low.run(&format!("CLUSTER MEET 127.0.0.1 {} {}", high.port, high.bus_port));
+    for node in [&low, &high] {
+        poll::until("the cluster forms", TIMEOUT, || {
+            let info = node.run("CLUSTER INFO").text();
+            if info.contains("cluster_state:ok") { Ok(()) } else { Err(info) }
+        });
+    }
+    low.run("SET {b}early 1");
+    high.run("SET {a}early 1");
+    let importer = Importer::start(&low, &cluster);
+    run_all(&mut low.client(), "FLUSHALL\nRPUSH {b}list 1");
+    high.run("RPUSH {a}list 1");
+    importer.cut_over();
+    assert_eq!(cluster.client(1).run("DBSIZE").unwrap(), Value::Integer(3));
+    assert_equal(&cluster, &high.url());
+}
+
+#[test]
+fn source_without_psync_is_followed_by_scanning() {
+    let (source, cluster) = (Redis::start("rename-command PSYNC \"\""), Cluster::start(1, 1, 1, 1));
+    fill(&mut source.client());
+    let importer = Importer::start(&source, &cluster);
+    run_all(&mut source.client(), "DEL text\nINCR count\nLPUSH queue a\nFUNCTION FLUSH");
+    assert!(importer.cut_over().contains("SCAN and DUMP"));
+    assert_moved(&source, &cluster);
+}

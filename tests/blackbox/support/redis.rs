@@ -1,0 +1,84 @@
+//! A real `redis-server` for one test. `scripts/test.sh` installs it.
+
+use std::fs;
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use tempfile::TempDir;
+
+use super::client::{Client, Value};
+use super::cluster::free_ports;
+use super::poll;
+
+/// A running server with its own directory. It is killed when dropped.
+pub(crate) struct Redis {
+    process: Child,
+    dir: TempDir,
+    pub(crate) port: u16,
+    /// The port of the cluster bus, if the server is in cluster mode.
+    pub(crate) bus_port: u16,
+}
+
+impl Redis {
+    /// Starts a server with these settings, one on each line.
+    pub(crate) fn start(settings: &str) -> Redis {
+        Redis::launch(tempfile::tempdir().expect("a directory"), settings)
+    }
+
+    /// Starts a server that loads an RDB file.
+    pub(crate) fn load(file: &Path) -> Redis {
+        let dir = tempfile::tempdir().expect("a directory");
+        fs::copy(file, dir.path().join("dump.rdb")).expect("a copy");
+        Redis::launch(dir, "sanitize-dump-payload yes")
+    }
+
+    fn launch(dir: TempDir, settings: &str) -> Redis {
+        let [port, bus_port] = free_ports(2)[..] else { unreachable!() };
+        let config = format!(
+            "port {port}\ncluster-port {bus_port}\nbind 127.0.0.1\nsave \"\"\nlogfile log\n\
+             enable-debug-command local\nrepl-diskless-sync-delay 0\n{settings}\n"
+        );
+        fs::write(dir.path().join("redis.conf"), config).expect("a file");
+        let mut command = Command::new("redis-server");
+        command.arg("redis.conf").current_dir(dir.path()).stdin(Stdio::null());
+        let process = command.spawn().expect("redis-server 7 or later is installed");
+        let redis = Redis { process, dir, port, bus_port };
+        poll::until("redis-server answers", Duration::from_secs(30), || {
+            let address = (Ipv4Addr::LOCALHOST, port).into();
+            match Client::connect(address).and_then(|mut client| client.run("DBSIZE")) {
+                Ok(reply) if reply.error_code() != Some("LOADING") => Ok(()),
+                other => Err(format!("{other:?}, {:?}", fs::read_to_string(redis.path("log")))),
+            }
+        });
+        redis
+    }
+
+    pub(crate) fn client(&self) -> Client {
+        Client::connect((Ipv4Addr::LOCALHOST, self.port).into()).expect("a connection")
+    }
+
+    /// Runs a command on a new connection. An error reply fails the test.
+    pub(crate) fn run(&self, words: &str) -> Value {
+        let reply = self.client().run(words).expect("a reply");
+        assert_eq!(reply.error_code(), None, "{words}: {reply:?}");
+        reply
+    }
+
+    pub(crate) fn url(&self) -> String {
+        format!("redis://127.0.0.1:{}", self.port)
+    }
+
+    /// A file in its directory.
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+}
+
+impl Drop for Redis {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
