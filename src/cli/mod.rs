@@ -25,6 +25,7 @@ mod ports;
 mod pre_join;
 mod progress;
 mod recover;
+mod redis_files;
 mod repair;
 mod serve;
 mod status;

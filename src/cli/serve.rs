@@ -36,6 +36,7 @@ use tracing_subscriber::EnvFilter;
 use super::client_tls;
 use super::join;
 use super::pre_join::{self, PreJoinState};
+use super::redis_files::StartupImport;
 
 /// How many ready tasks a thread polls before it checks for new I/O events. Two for each of sixty
 /// sessions: one to run a command and one to reply.
@@ -176,6 +177,7 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
     };
     let mut peers = if is_private { Vec::new() } else { listen_for_peers()? };
     let secrets = secrets(settings);
+    let import = StartupImport::find(settings, clients.plain_address())?;
     let (node_state, log) = open_data_dir(settings, &secrets)?;
     let is_together_requested =
         settings.is_layout_given && settings.layout == layout::Layout::Together;
@@ -217,6 +219,7 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
         node.cluster.require_together();
     }
     let server = Server::new(node.clone(), settings.clone(), tls);
+    let import = import.map(|import| import.run(&server));
     let (stop, stopping) = watch::channel(false);
     let stop_reason = stop_requested(server.clone(), signals);
     join::spawn_address_discovery(settings, &node);
@@ -236,7 +239,7 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
     tokio::pin!(stop_reason);
     let why = tokio::select! {
         why = &mut stop_reason => why,
-        started = start(&node, peers) => {
+        started = start(&node, peers, import) => {
             started?;
             let contracts = node.cluster.contracts();
             let contracts: Vec<String> = contracts.iter().map(ToString::to_string).collect();
@@ -388,8 +391,12 @@ fn load_moved_addresses(
     Ok(moved)
 }
 
-/// Replays the log and connects to the peers.
-async fn start(node: &Arc<Node>, peers: Vec<TcpListener>) -> io::Result<()> {
+/// Replays the log, connects to the peers, and loads Redis's files if there are any.
+async fn start(
+    node: &Arc<Node>,
+    peers: Vec<TcpListener>,
+    import: Option<impl Future<Output = io::Result<()>>>,
+) -> io::Result<()> {
     let loading = node.clone();
     let losses = tokio::task::spawn_blocking(move || loading.engine.load());
     let losses = losses.await.map_err(io::Error::other)??;
@@ -399,7 +406,11 @@ async fn start(node: &Arc<Node>, peers: Vec<TcpListener>) -> io::Result<()> {
             "the data directory has keys of another level, which --level linear would hide",
         ));
     }
-    node.start(peers, &losses).await
+    node.start(peers, &losses).await?;
+    match import {
+        Some(import) => import.await,
+        None => Ok(()),
+    }
 }
 
 /// Handlers for Ctrl-C and SIGTERM. Once they are installed, neither signal ends the process by

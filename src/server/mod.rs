@@ -9,6 +9,7 @@ mod client_pause;
 pub(crate) mod client_registry;
 pub(crate) mod fd_limit;
 pub(crate) mod handlers;
+mod import_gate;
 pub(crate) mod linger;
 mod listener;
 pub(crate) mod output_limit;
@@ -32,6 +33,7 @@ use crate::node::cluster::advertised_address::ListenerPorts;
 
 use client_pause::ClientPause;
 use client_registry::ClientRegistry;
+use import_gate::ImportGate;
 use slot_map_cache::SlotMapCache;
 use stats::latency::LatencyMonitor;
 use stats::rates::ThroughputSampler;
@@ -67,6 +69,7 @@ pub(crate) struct Server {
     pub(super) clients: ClientRegistry,
     /// Set if the node has a TLS port.
     tls: Option<Arc<TlsAcceptor>>,
+    pub(crate) import_gate: ImportGate,
     slowlog: Slowlog,
     latency: LatencyMonitor,
     pauses: ClientPause,
@@ -113,6 +116,7 @@ impl Server {
             config_file_lock: Mutex::default(),
             clients,
             tls,
+            import_gate: ImportGate::default(),
             slowlog: Slowlog::default(),
             latency: LatencyMonitor::default(),
             pauses: ClientPause::default(),

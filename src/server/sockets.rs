@@ -82,6 +82,18 @@ impl ClientListeners {
         self.all.iter().filter_map(address).collect::<Vec<_>>().join(", ")
     }
 
+    /// An address of the client port without TLS, preferably one that loopback reaches.
+    pub(crate) fn plain_address(&self) -> Option<SocketAddr> {
+        let address = |listener: &ClientListener| match listener {
+            ClientListener::Tcp { listener, role: ListenerRole::Client, is_tls: false } => {
+                listener.local_addr().ok()
+            }
+            _ => None,
+        };
+        let is_remote = |at: &SocketAddr| !at.ip().is_loopback() && !at.ip().is_unspecified();
+        self.all.iter().filter_map(address).min_by_key(is_remote)
+    }
+
     /// Waits for a connection on any socket; a TLS one still needs its handshake. Cancel-safe.
     pub(crate) async fn accept(&mut self) -> io::Result<(Transport, ConnectionOrigin)> {
         poll_fn(|context| {

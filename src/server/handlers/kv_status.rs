@@ -54,7 +54,7 @@ pub(in crate::server) fn run(server: &Server, out: &mut Reply) {
 /// not.
 pub(in crate::server) fn ready(server: &Server, is_authenticated: bool, out: &mut Reply) {
     match server.node.repair.unready_reason() {
-        _ if server.node.engine.is_loading() => {
+        _ if server.node.engine.is_loading() || server.import_gate.is_closed() => {
             out.error("LOADING Redis is loading the dataset in memory")
         }
         None => out.simple("READY"),

@@ -89,7 +89,9 @@ impl Session {
                 return Err(SessionRejection::NoAuth);
             }
         }
-        if server.node.engine.is_loading() && !spec.flags.has(Flag::Loading) {
+        let is_loading =
+            server.node.engine.is_loading() || server.import_gate.rejects(&self.client);
+        if is_loading && !spec.flags.has(Flag::Loading) {
             return Err(SessionRejection::Loading);
         }
         Ok(())

@@ -4,6 +4,7 @@ mod export;
 mod files;
 mod follow;
 mod payloads;
+mod startup;
 
 use crate::support::client::{Client, Value};
 use crate::support::cluster::Cluster;
