@@ -21,7 +21,7 @@ from dataclasses import dataclass
 import bench
 from chaos.resp import encode
 from jobs.leadership import await_leader, await_stable
-from jobs.servers import ask, info_number
+from jobs.servers import ask, await_reply, info_number
 from traffic import cache, large, patterns, recording, sweep, tail
 from traffic.load import VALUE, Load, Operation
 
@@ -346,21 +346,25 @@ def steady_eviction(options: argparse.Namespace, out: list[str]) -> None:
     port, ports = contestant.port, contestant.servers.ports
     for node in ports:
         ask(node, "CONFIG", "SET", "maxmemory", "64mb", "maxmemory-policy", "allkeys-lru")
-    ask(port, "KV.KEYSPACE", "CREATE", "job:", "POLICY", "noeviction")
+    await_reply(port, re.compile("OK"), "KV.KEYSPACE", "CREATE", "job:", "POLICY", "noeviction")
     names = [f"job:{number}" for number in range(jobs)]
     large.Client(port).call([["SET", name, VALUE] for name in names])
     load = Load("SET", [[["SET", patterns.KEY, VALUE]]], keys=1_000_000_000)
-    rows, began = [], time.monotonic()
+    rows, began, count = [], time.monotonic(), 20_000 * period
     for seconds in range(period, 11 * period, period):
-        while time.monotonic() - began < seconds:
-            contestant.play(load, load.operations, 10_000 * period)
+        started = time.monotonic()
+        contestant.play(load, load.operations, count)
+        # Each run is sized to end with its period, so that the load hardly pauses.
+        rate = count / (time.monotonic() - started)
+        elapsed = round(time.monotonic() - began)
+        count = round(rate * max(seconds + period - elapsed, 1))
         files = (path for path in contestant.servers.dir.rglob("*") if path.is_file())
         disk = sum(path.stat().st_blocks for path in files) // 2_048 // len(ports)
         evicted = sum(info_number(node, "evicted_keys") for node in ports)
-        figures = (seconds, evicted, cache.key_count(port), resident_megabytes(contestant), disk)
+        figures = (elapsed, evicted, cache.key_count(port), resident_megabytes(contestant), disk)
         rows.append(list(map(str, figures)))
         bench.progress(rows[-1])
-    left = ask(port, "EXISTS", *names).lstrip(":")
+    left = ask(port, "EXISTS", *names).strip(":\r\n")
     bench.stop_all()
     bench.table(out, ["seconds", "evicted", "keys", "RSS, MB", "disk per node, MB"], rows)
     out.append(f"{left} of the {jobs} keys of a `noeviction` keyspace are left.\n")
