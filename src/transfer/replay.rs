@@ -34,7 +34,7 @@ const BATCH_SIZE_MAX: usize = 1 << 20;
 
 /// Batches shrink if one takes longer. A node that spends seconds on one transaction is taken for
 /// dead, and each retry would end the same way.
-const BATCH_TIME_MAX: Duration = Duration::from_millis(250);
+const BATCH_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// How long an acknowledged transaction may take to reach a new coordinator.
 const CATCH_UP_MAX: Duration = Duration::from_secs(15);

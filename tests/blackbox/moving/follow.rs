@@ -149,7 +149,7 @@ fn assert_moved(source: &Redis, cluster: &Cluster) {
 #[test]
 fn each_command_is_applied_once_although_importer_link_and_node_are_killed() {
     let source = Redis::start("hz 500");
-    let mut cluster = Cluster::with(Options::new(3, 3, 2, 2).args("--vnodes 16"));
+    let mut cluster = Cluster::with(Options::new(3, 3, 2, 2).together().args("--vnodes 16"));
     fill(&mut source.client());
     let mut importer = Importer::start(&source, &cluster);
     under_load(&source, |await_writes| {
