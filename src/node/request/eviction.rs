@@ -59,7 +59,11 @@ impl Executor {
         if let Some(victim) = self.victims.lock().pop() {
             return Some(victim);
         }
-        let vnodes = self.cluster.vnodes().filter(|&vnode| self.evicts_from(vnode));
+        let mut vnodes = self.cluster.vnodes().filter(|&vnode| self.evicts_from(vnode)).peekable();
+        if vnodes.peek().is_none() {
+            self.engine.store.pause_eviction();
+            return None;
+        }
         let mut chosen =
             self.engine.store.choose_victims(vnodes, batch.now, policy_of, &mut batch.random);
         let first = chosen.pop();

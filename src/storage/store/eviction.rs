@@ -119,7 +119,7 @@ impl EvictionState {
         self.tombstones.fetch_add(if is_added { 1 } else { -1 }, Relaxed);
     }
 
-    fn tombstone_bytes(&self) -> usize {
+    pub(super) fn tombstone_bytes(&self) -> usize {
         self.tombstones.load(Relaxed).max(0) as usize * self.tombstone_size.load(Relaxed)
     }
 }
@@ -164,6 +164,11 @@ impl Store {
     pub fn record_eviction_attempt(&self, has_victim: bool) {
         self.eviction.has_failed.store(!has_victim, Relaxed);
         self.eviction.may_sample.fetch_and(has_victim, Relaxed);
+    }
+
+    /// Leaves eviction to other nodes until the limit is set again.
+    pub fn pause_eviction(&self) {
+        self.eviction.may_sample.store(false, Relaxed);
     }
 
     /// Keeps the access statistics of about `keys` keys from now on.

@@ -139,10 +139,13 @@ impl SpillState {
 
 impl Store {
     /// The memory above which values are spilled; 0 if unlimited. Where eviction keeps the budget,
-    /// that is only for what it has not removed yet.
+    /// that is only for what it has not removed yet, and its tombstones displace no values.
     fn spill_limit(&self) -> usize {
-        match self.eviction.replaces_spilling() {
-            true => self.sweep.budget().saturating_add(self.sweep.budget() / OVERHEAD_DIVISOR),
+        match self.eviction.replaces_spilling() && self.sweep.has_budget() {
+            true => {
+                let budget = self.sweep.budget();
+                budget.saturating_add(budget / OVERHEAD_DIVISOR + self.eviction.tombstone_bytes())
+            }
             false => self.sweep.limit(),
         }
     }

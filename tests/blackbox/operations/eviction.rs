@@ -146,6 +146,18 @@ fn small_keys_are_accepted_faster_than_tombstones_are_purged() {
 }
 
 #[test]
+fn tombstones_of_evicted_keys_displace_no_values() {
+    let cluster = Cluster::with(Options::new(3, 3, 1, 2).together().args(LRU));
+    let mut client = cluster.client(1);
+    assert_eq!(try_fill(&mut client, ("k", 0..50_000), 100, &[]), []);
+    assert!(info(&mut client, "stats", "evicted_keys") > 15_000);
+    for node in 1..=3 {
+        let cold = info(&mut cluster.client(node), "memory", "cold_keys");
+        assert!(cold < 5_000, "node {node} has {cold} cold keys");
+    }
+}
+
+#[test]
 fn volatile_policies_evict_only_keys_with_a_ttl() {
     for policy in ["volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl"] {
         let args = format!("--maxmemory 4mb --maxmemory-policy {policy}");
