@@ -1,5 +1,5 @@
 //! Applies `maxmemory`, `maxdisk` and the eviction policies: measures the node's stores, and gives
-//! each the limit above which its executor [evicts](super::request::eviction).
+//! each the limit above which its executor evicts.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! Geo commands on individual members: GEOADD, GEOPOS, GEODIST and GEOHASH.
 //!
-//! A geo index is a sorted set whose scores are [geohashes](geohash). It has no type or merge rule
-//! of its own, and every sorted set command works on it.
+//! A geo index is a sorted set whose scores are [geohashes](mod@geohash). It has no type or merge
+//! rule of its own, and every sorted set command works on it.
 
 mod area;
 mod geohash;

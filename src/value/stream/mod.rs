@@ -1,4 +1,4 @@
-//! Streams: a collection whose elements are ordered by [name](name). They are the entries, and
+//! Streams: a collection whose elements are ordered by [name]. They are the entries, and
 //! before them a few [records](record) of the stream and its consumer groups.
 //!
 //! So a stream merges, pages and is repaired like a list. Every element is added and removed on its
