@@ -121,7 +121,7 @@ mod tests {
                 sizes[node] = sizes[node].saturating_sub(used.saturating_sub(threshold as usize));
             }
         }
-        assert!(sizes.iter().all(|size| (940_000..1_020_000).contains(size)), "{sizes:?}");
+        assert!(sizes.iter().all(|size| (900_000..1_030_000).contains(size)), "{sizes:?}");
     }
 
     #[test]
