@@ -30,6 +30,8 @@ use super::sloppy_quorum::{QuorumPlan, pick_fallbacks, widen_read};
 pub struct RequestTraits<B> {
     /// Whether the request may modify data.
     pub writes: bool,
+    /// Whether it may wait for a write, which only the coordinator sees at once.
+    pub blocks: bool,
     /// R and W as requested by the client.
     pub requested: QuorumOverride,
     /// Whether any replica may serve the request from its local data.
@@ -130,7 +132,7 @@ impl Admission<'_> {
         request: &RequestTraits<impl Fn() -> bool>,
     ) -> RouteDecision {
         let me = self.routes.me();
-        match self.executing_node(vnode, request.writes) {
+        match self.executing_node(vnode, request.writes || request.blocks) {
             Some(peer) if peer == me => RouteDecision::Local,
             _ if self.can_read_locally(vnode, request) => RouteDecision::ReplicaRead,
             Some(peer) if !self.routes.reachability(peer).is_linked() => {
@@ -159,7 +161,7 @@ impl Admission<'_> {
         let (me, routes) = (self.routes.me(), self.routes);
         let is_eligible = routes.reachability(me).is_quorum_eligible();
         // At level `quorum` any replica may run a read.
-        if (request.writes || !self.quorum.is_strict())
+        if (request.writes || request.blocks || !self.quorum.is_strict())
             && reason != ForwardReason::AsFallback
             && let Some(to) = routes.route(vnode).coordinator
             && to != me
@@ -289,6 +291,7 @@ impl Admission<'_> {
         let me = self.routes.me();
         request.readonly
             && !request.writes
+            && !request.blocks
             && request.requested.r.unwrap_or(self.quorum.r) <= 1
             && self.routes.is_serving(vnode, me)
             && self.routes.reachability(me).is_quorum_eligible()
@@ -364,6 +367,7 @@ mod tests {
     fn request(writes: bool, blind: bool) -> RequestTraits<impl Fn() -> bool> {
         RequestTraits {
             writes,
+            blocks: false,
             requested: QuorumOverride::default(),
             readonly: false,
             is_blind: move || blind,

@@ -33,11 +33,13 @@ pub struct DataLimits {
 
 impl DataLimits {
     /// Lowers the limits that are set, so that a peer stays within `its` limits too. The two store
-    /// `own_vnodes` and `its_vnodes` vnodes.
+    /// `own_vnodes` and `its_vnodes` vnodes. Having fewer does not lower a limit further: a few
+    /// vnodes, as on a joining node, say little about the size of the others.
     #[must_use]
     pub fn within(self, own_vnodes: usize, its: DataLimits, its_vnodes: usize) -> DataLimits {
-        let lower = |own: u64, its: u64| match its > 0 && own_vnodes > 0 && its_vnodes > 0 {
-            true => own.min((its.saturating_mul(own_vnodes as u64) / its_vnodes as u64).max(1)),
+        let own_vnodes = own_vnodes.max(its_vnodes);
+        let lower = |own: u64, its: u64| match its > 0 && its_vnodes > 0 {
+            true => own.min(its.saturating_mul(own_vnodes as u64) / its_vnodes as u64),
             false => own,
         };
         DataLimits { memory: lower(self.memory, its.memory), disk: lower(self.disk, its.disk) }
@@ -93,6 +95,7 @@ mod tests {
         let own = DataLimits { memory: 1_000, disk: 0 };
         let peer = DataLimits { memory: 600, disk: 5_000 };
         assert_eq!(own.within(10, peer, 10), DataLimits { memory: 600, disk: 0 });
+        assert_eq!(own.within(1, peer, 10), own.within(10, peer, 10));
         assert_eq!(own.within(10, peer, 5), own);
         assert_eq!(own.within(10, peer, 0), own);
         assert_eq!(own.within(10, DataLimits::default(), 10), own);

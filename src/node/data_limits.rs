@@ -56,7 +56,11 @@ impl Node {
         let (memory_max, log_max) = limits.eviction_thresholds(paged, self.head_start(&topology));
         let is_stalled = limits.memory > 0
             && total(|size| size.tombstones) > limits.memory / TOMBSTONES_DIVISOR
-            && self.repair.tombstone_backlog().is_some();
+            && (self
+                .cluster
+                .peers()
+                .any(|peer| !self.cluster.routes.reachability(peer).is_linked())
+                || self.repair.tombstone_backlog().is_some());
         let has_order = |order| policies.iter().any(|policy| policy.order(true) == Some(order));
         let (has_lru, has_lfu) = (has_order(EvictionOrder::Lru), has_order(EvictionOrder::Lfu));
         for (store, size) in stores.iter().zip(&sizes) {

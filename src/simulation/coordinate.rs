@@ -63,6 +63,7 @@ impl Simulation {
             move || matches!(ask, ClientOp::Set(_) | ClientOp::SetFor(..) | ClientOp::Increment(_));
         RequestTraits {
             writes: ask.is_write(),
+            blocks: false,
             requested: QuorumOverride::default(),
             readonly: false,
             is_blind,

@@ -173,6 +173,7 @@ impl Request<'_> {
         let is_blind = || self.spec.is_blind(self.args);
         RequestTraits {
             writes: self.writes(),
+            blocks: self.can_block(),
             requested: self.quorum_override,
             readonly: self.readonly,
             is_blind,

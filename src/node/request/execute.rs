@@ -127,9 +127,6 @@ impl Executor {
                 self.queue_for_coordinator(batch, task, mode, reply_to())
             }
             RouteDecision::Local => self.coordinate(batch, task, out, reply_to),
-            RouteDecision::ReplicaRead if request.can_block() => {
-                self.coordinate(batch, task, out, reply_to)
-            }
             RouteDecision::ReplicaRead => {
                 let once = |batch: &mut Batch, out: &mut Reply| {
                     self.run_read(batch, task, out).map(|()| DONE)

@@ -43,9 +43,13 @@ fn blocked(cluster: &Cluster, nodes: usize, node: usize, words: &str) -> Client 
     client
 }
 
+#[track_caller]
+fn received(client: &mut Client) -> Value {
+    client.receive().expect("an answer")
+}
+
 fn check_blocking_reads(options: Options, nodes: usize) {
     let cluster = Cluster::with(options.together());
-    let received = |client: &mut Client| client.receive().expect("an answer");
     for node in 1..=nodes {
         let mut writer = cluster.client(node % nodes + 1);
         let blocked = |words: &str| blocked(&cluster, nodes, node, words);
@@ -56,6 +60,9 @@ fn check_blocking_reads(options: Options, nodes: usize) {
         let mut at_end = blocked("XREAD BLOCK 0 STREAMS other s $ $");
         let mut consumers =
             [1, 2, 3].map(|nth| blocked(&format!("XREADGROUP GROUP g c{nth} BLOCK 0 STREAMS s >")));
+
+        let waits_at = |node| cluster.client(node).info("clients", "coordinated_waits").unwrap();
+        assert_eq!((1..=nodes).filter(|&node| waits_at(node) != "0").count(), 1, "one coordinator");
 
         // A reader that stays blocked holds up no other.
         run(&mut writer, "XADD s 2 f new");
