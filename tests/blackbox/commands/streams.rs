@@ -67,13 +67,21 @@ fn check_blocking_reads(options: Options, nodes: usize) {
         // A reader that stays blocked holds up no other.
         run(&mut writer, "XADD s 2 f new");
         assert_eq!(values(&received(&mut at_end)), ["new"]);
-        assert_eq!(values(&received(&mut consumers[0])), ["new"]);
         writer.call(&["EVAL", "redis.call('XADD', 's', '10', 'f', 'last')", "0"]).unwrap();
         assert_eq!(values(&received(&mut far)), ["last"]);
-        assert_eq!(values(&received(&mut consumers[1])), ["last"]);
+        until("both entries are delivered", SOON, || match run(&mut writer, "XPENDING s g") {
+            Value::Array(summary) if summary[0] == Value::Integer(2) => Ok(()),
+            other => Err(format!("{other:?}")),
+        });
         assert!(run(&mut writer, "XINFO CONSUMERS s g").text().contains("c3"));
         run(&mut writer, "XGROUP DESTROY s g");
-        assert_eq!(received(&mut consumers[2]).error_code(), Some("NOGROUP"));
+        let outcome = |reply: Value| reply.error_code().map_or(values(&reply).concat(), Into::into);
+        let mut outcomes = consumers.each_mut().map(|consumer| outcome(received(consumer)));
+        // A consumer whose last attempt still waits for replicas may be overtaken.
+        if nodes > 1 {
+            outcomes.sort_by(|one, other| other.cmp(one));
+        }
+        assert_eq!(outcomes, ["new", "last", "NOGROUP"]);
 
         // Without BLOCK, or in a transaction, nothing waits; with a timeout, not for ever.
         assert_eq!(run(&mut far, "XREAD STREAMS s other $ $"), Value::NilArray);
