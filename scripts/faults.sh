@@ -13,8 +13,8 @@
 #   FAULT_CLUSTERS=2              how many clusters run at once (default: 4)
 #   FAULT_SKIP=clock,power        no faults whose name contains one of these: partition, kill,
 #                                 pause, restart, disk, join, replacement, power, clock, transfer
-#   FAULT_UPGRADE_FROM=BINARY     start on that build, and upgrade node by node under load first
-#                                 (not with linear)
+#   FAULT_UPGRADE_FROM=BINARY     start on that build, and upgrade node by node under load first,
+#                                 then require encrypted links (not with linear)
 #   KVORUM_BIN=BINARY             test that build instead of this tree's
 set -euo pipefail
 cd "$(dirname "$0")/.."

@@ -13,6 +13,7 @@ use crate::meta::persistent_state::PersistentState;
 use crate::node::cluster::config_fingerprint::flags_of;
 use crate::node::common::options::Options;
 use crate::node::{self, Node};
+use crate::peer::encryption::LinkEncryption;
 use crate::peer::keyring::Keyring;
 use crate::peer::options::ClusterSecret;
 use crate::peer::stream::BacklogLimits;
@@ -198,6 +199,7 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
         layout: settings.layout,
         secrets,
         keyring,
+        encryption: link_encryption(settings, tls.clone()),
         transition_contract: settings.contract_also(),
         request_timeout_ms: u32::try_from(settings.request_timeout.as_millis()).unwrap_or(u32::MAX),
         accept_damage: settings.accept_damage,
@@ -281,6 +283,11 @@ fn keyring(settings: &Settings) -> Keyring {
     let password = settings.requirepass.as_ref().map(|password| password.reveal());
     let is_also_empty = settings.secret_also.as_ref().is_some_and(|also| also.reveal().is_empty());
     Keyring::new(secrets(settings), password, settings.secret.is_none() && is_also_empty)
+}
+
+fn link_encryption(settings: &Settings, tls: Option<Arc<TlsAcceptor>>) -> Arc<LinkEncryption> {
+    let certificates = Box::new(move || tls.as_ref()?.peer_config());
+    Arc::new(LinkEncryption::new(settings.peer_encryption, certificates))
 }
 
 /// Locks the data directory for this process and opens its write-ahead log.

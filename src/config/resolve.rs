@@ -20,6 +20,7 @@ use super::members::address_text;
 use super::parse::{DEFAULT_PORT, peer_port_of};
 use super::settings::{LANES_MAX, SETTINGS, Settings};
 use super::source::SettingSources;
+use super::tls::PeerEncryption;
 
 impl Settings {
     /// Reads the settings from the flags (of [`super::descriptor::server_command`]), the
@@ -49,6 +50,9 @@ impl Settings {
         let founders = settings.split_off_founders(sources);
         settings.resolve_identity(sources)?;
         settings.check_listeners(sources)?;
+        if settings.tls.is_for_peers && sources.get("peer-encryption").is_none() {
+            settings.peer_encryption = PeerEncryption::Require;
+        }
         settings.resolve_contract(sources)?;
         settings.resolve_layout(sources, &founders);
         settings.resolve_sizes(sources, &founders);
@@ -138,21 +142,23 @@ impl Settings {
         Ok(())
     }
 
-    /// Rejects a TLS port that lacks its files, or that the peer port would undermine.
+    /// Rejects TLS that lacks its files, or that the peer port would undermine.
     fn check_tls(&self, sources: &SettingSources) -> Result<(), ConfigError> {
-        let is_peer_port_exposed = self.peer_bind().is_some_and(|bind| bind.exposed().is_some());
         let allowed = match &self.tls {
-            tls if tls.port == 0 => return Ok(()),
+            tls if !tls.is_enabled() => return Ok(()),
             tls if tls.cert_file.is_none() || tls.key_file.is_none() => {
                 "needs tls-cert-file and tls-key-file"
             }
-            _ if is_peer_port_exposed && self.secret.is_none() => {
-                "needs a secret, because other machines can reach the peer port, which has no \
-                 TLS: set KVORUM_SECRET or secret-file"
+            _ if self.is_peer_port_open() => {
+                "needs a secret, because other machines can reach the peer port: set \
+                 KVORUM_SECRET or secret-file, and no empty secret-also"
             }
             _ => return Ok(()),
         };
-        Err(given_or(sources, "tls-port", self.tls.port).reject(allowed))
+        Err(match self.tls.port {
+            0 => given_or(sources, "tls-cluster", "yes").reject(allowed),
+            port => given_or(sources, "tls-port", port).reject(allowed),
+        })
     }
 
     /// Resolves the advertised addresses, which this node sends to other nodes during a join.

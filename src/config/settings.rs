@@ -37,7 +37,7 @@ use super::parse::{
 };
 use super::redis_conf::RedisFiles;
 use super::secret::{Secret, read_secret_file, secret, secret_also};
-use super::tls::{ClientAuth, TlsProtocols, TlsSettings, user_field};
+use super::tls::{ClientAuth, PeerEncryption, TlsProtocols, TlsSettings, user_field};
 
 /// The complete configuration of a node.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -80,6 +80,8 @@ pub struct Settings {
     pub secret: Option<Secret>,
     /// A second secret that is accepted during a rotation.
     pub secret_also: Option<Secret>,
+    /// Whether the links between nodes are encrypted.
+    pub peer_encryption: PeerEncryption,
     /// The number of vnodes, a power of two.
     pub vnodes: u16,
     /// Which nodes coordinate, unless the cluster has recorded a layout.
@@ -205,7 +207,7 @@ impl Settings {
         !self.is_port_closed || self.replica_port != 0 || self.tls.port != 0
     }
 
-    /// Whether TLS replaces plain TCP: on the Sentinel and replica ports, and for `--join`.
+    /// Whether TLS replaces plain TCP: on the Sentinel and replica ports, and for all of `--join`.
     pub(crate) fn is_tls_only(&self) -> bool {
         self.is_port_closed && self.tls.port != 0
     }
@@ -227,6 +229,14 @@ impl Settings {
             true => self.bind.loopback_only(),
             false => Some(self.bind.clone()),
         }
+    }
+
+    /// Whether other machines can use the peer port without a secret. A peer reads and writes all
+    /// keys, so that would undermine whatever guards the client ports.
+    pub(crate) fn is_peer_port_open(&self) -> bool {
+        let is_also_empty = self.secret_also.as_ref().is_some_and(|also| also.reveal().is_empty());
+        (self.secret.is_none() || is_also_empty)
+            && self.peer_bind().is_some_and(|bind| bind.exposed().is_some())
     }
 
     /// N, R and W as configured; the topology caps them by the number of members.
@@ -407,6 +417,16 @@ pub static SETTINGS: &[SettingDescriptor] = &[
     SettingDescriptor { name: "secret-also-file", value: "FILE",
         help: "A file that holds the second secret",
         read: |to, text| read_secret_file(text, "secret-also", &mut to.secret_also, secret_also), ..CLUSTER },
+    SettingDescriptor { name: "peer-encryption", value: "off|prefer|require", default: Described("prefer; require with --tls-cluster"), is_mutable: true,
+        help: "Whether the links between nodes use TLS, which the secret authenticates. prefer: \
+             with every node that can, for a rolling change. require: other nodes are rejected",
+        read: |to, text| set(&mut to.peer_encryption, PeerEncryption::parse(text)),
+        print: |of| of.peer_encryption.name().to_owned(), ..CLUSTER },
+    SettingDescriptor { name: "tls-cluster", value: "yes|no", default: Value("no"),
+        help: "Whether those links use --tls-cert-file and --tls-ca-cert-file at both ends, \
+             instead of temporary keys",
+        read: |to, text| set(&mut to.tls.is_for_peers, yes_no(text)),
+        print: |of| yes_or_no(of.tls.is_for_peers), ..CLUSTER },
     SettingDescriptor { name: "vnodes", value: "COUNT", default: Described("256, or 1024 for more than 16 initial members"),
         help: "Number of partitions of the keys, a power of two up to 4096. It cannot be changed \
              later",
@@ -649,7 +669,8 @@ pub static SETTINGS: &[SettingDescriptor] = &[
         read: |to, text| set(&mut to.tls.protocols, TlsProtocols::parse(text)),
         print: |of| of.tls.protocols.name().to_owned(), ..TLS },
     SettingDescriptor { name: "tls-client-cert-file", value: "FILE", is_mutable: false,
-        help: "The certificate that this node presents for --join, if not --tls-cert-file",
+        help: "The certificate that this node presents for --join and --tls-cluster, if not \
+             --tls-cert-file",
         read: |to, text| { to.tls.client_cert_file = optional_path(text); Ok(()) },
         print: |of| path_or_empty(&of.tls.client_cert_file), ..TLS },
     SettingDescriptor { name: "tls-client-key-file", value: "FILE", is_mutable: false,

@@ -3,7 +3,7 @@
 use crate::base::invisible_chars;
 
 use super::settings::Settings;
-use super::tls::ClientAuth;
+use super::tls::{ClientAuth, PeerEncryption};
 
 impl Settings {
     /// Warnings about these settings, one log line each.
@@ -60,9 +60,9 @@ impl Settings {
         if self.sentinel_password.is_some() && self.sentinel_port == 0 {
             warnings.push("sentinel-password has no effect without sentinel-port".to_owned());
         }
-        if self.tls.port != 0 && (self.members.len() > 1 || self.join.is_some()) {
-            warnings
-                .push("TLS covers only clients: traffic between nodes is not encrypted".to_owned());
+        if self.tls.is_enabled() && self.peer_encryption == PeerEncryption::Off {
+            let warning = "peer-encryption is off: traffic between nodes is not encrypted";
+            warnings.push(warning.to_owned());
         }
         if self.accept_damage {
             warnings

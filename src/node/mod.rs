@@ -199,7 +199,8 @@ impl Node {
             secrets[0].0.clone(),
             peer_addresses(&topology),
         );
-        let options = peer::options::Options { keyring: self.cluster.keyring.clone(), ..options };
+        let (keyring, encryption) = (self.cluster.keyring.clone(), self.cluster.encryption.clone());
+        let options = peer::options::Options { keyring, encryption, ..options };
         self.linear.apply_topology();
         self.replication.update_peer_formats(&self.engine);
         let inbox = Arc::new(peer_handler::NodePeerHandler::new(self.clone()));

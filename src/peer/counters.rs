@@ -26,7 +26,7 @@ impl LinkCounter {
 /// The counters of one peer, over all of its links.
 #[derive(Debug, Default)]
 pub struct PeerCounters {
-    /// Bytes received after the handshake.
+    /// Bytes received after the handshake, with TLS's overhead.
     pub bytes_in: LinkCounter,
     /// Bytes sent after the handshake.
     pub bytes_out: LinkCounter,

@@ -16,8 +16,8 @@
 //! Invariants:
 //!
 //! - Gossip messages never queue. One that the socket does not accept at once is dropped, since the
-//!   next one supersedes it; only the remainder of a partly written one is kept. The socket buffers
-//!   are small for the same reason.
+//!   next one supersedes it; only one that is partly written or already encrypted is kept. The
+//!   socket buffers are small for the same reason.
 //! - A connection whose data is not acknowledged is closed and reopened, because TCP's
 //!   retransmission backoff would wait ever longer.
 //! - While a peer's [`LinkSlot`] has a data link, gossip from any other process with its id is
@@ -25,7 +25,7 @@
 //!   declared dead.
 
 use std::collections::BTreeMap;
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, IoSlice};
 use std::net::TcpStream as StdStream;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
@@ -34,7 +34,6 @@ use std::time::Duration;
 use bytes::{Buf, BytesMut};
 use parking_lot::{Mutex, RwLock};
 use socket2::SockRef;
-use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{mpsc, watch};
@@ -54,7 +53,12 @@ use super::inbox::PeerHandler;
 use super::link_slot::LinkSlot;
 use super::local_identity::LocalIdentity;
 use super::message::Message;
+use super::negotiation;
 use super::options::Options;
+use super::protection::ChannelBinding;
+use super::socket::PeerSocket;
+use super::state::DownReason;
+use super::tls_session::TlsSession;
 
 /// Socket buffer size in each direction, in bytes: a few messages, not minutes of them.
 const SOCKET_BUFFER_SIZE: usize = 8 << 10;
@@ -115,13 +119,15 @@ struct AcceptedGossip {
     slot: Arc<LinkSlot>,
     /// The connecting node and its run id.
     remote: RemoteIdentity,
-    socket: StdStream,
+    tcp: StdStream,
+    tls: Option<Arc<TlsSession>>,
+    binding: ChannelBinding,
 }
 
 /// This node's outgoing gossip connection to a peer.
 #[derive(Debug)]
 struct OutgoingGossip {
-    socket: Arc<TcpStream>,
+    socket: Arc<PeerSocket>,
     /// The newest protocol format that both ends support.
     format: u16,
     /// The remainder of a partly written message.
@@ -220,10 +226,11 @@ impl GossipLinks {
     }
 
     /// Takes over an authenticated incoming gossip connection from `remote`, the peer of `slot`.
-    pub(super) fn accept(&self, slot: Arc<LinkSlot>, remote: RemoteIdentity, socket: TcpStream) {
+    pub(super) fn accept(&self, slot: Arc<LinkSlot>, remote: RemoteIdentity, socket: PeerSocket) {
+        let PeerSocket { tcp, tls, binding } = socket;
         // A socket that cannot be moved to another runtime is dropped; the peer reconnects.
-        if let Ok(socket) = socket.into_std() {
-            let _ = self.accepted.send(AcceptedGossip { slot, remote, socket });
+        if let Ok(tcp) = tcp.into_std() {
+            let _ = self.accepted.send(AcceptedGossip { slot, remote, tcp, tls, binding });
         }
     }
 
@@ -289,7 +296,13 @@ impl OutgoingGossip {
         }
         let mut frame_bytes = BytesMut::new();
         Message::Gossip { body }.encode(&mut frame_bytes);
-        self.unsent.extend_from_slice(&frame::envelope_header(&frame_bytes));
+        let header = frame::envelope_header(&frame_bytes);
+        if let Some(tls) = &self.socket.tls {
+            tls.encrypt(&[IoSlice::new(&header), IoSlice::new(&frame_bytes)], &mut self.unsent)?;
+            // TLS numbers its records, so this one can no longer be dropped.
+            return self.write().map(|()| GossipSendResult::Queued);
+        }
+        self.unsent.extend_from_slice(&header);
         self.unsent.extend_from_slice(&frame_bytes);
         let whole = self.unsent.len();
         self.write()?;
@@ -302,7 +315,7 @@ impl OutgoingGossip {
 
     fn write(&mut self) -> io::Result<()> {
         while !self.unsent.is_empty() {
-            match self.socket.try_write(&self.unsent) {
+            match self.socket.tcp.try_write(&self.unsent) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
                 Ok(count) => self.unsent.advance(count),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),
@@ -352,7 +365,8 @@ async fn connect_loop(shared: Arc<GossipShared>, peer: Arc<GossipPeer>) {
                 let sending = OutgoingGossip { socket: Arc::clone(&socket), format, unsent };
                 *peer.outgoing.lock() = Some(sending);
                 tokio::select! {
-                    () = wait_for_close(&socket) => {}
+                    () = wait_for_close(&socket.tcp) => {}
+                    () = shared.options.encryption.supervise(socket.binding) => {}
                     // Only a new handshake lets both ends prove the new password.
                     _ = password_changes.changed() => {}
                 }
@@ -362,13 +376,13 @@ async fn connect_loop(shared: Arc<GossipShared>, peer: Arc<GossipPeer>) {
                 wait = reconnect_min;
                 continue;
             }
-            Err(HandshakeError::Io(ErrorKind::ConnectionRefused)) => {
+            Err(DownReason::ConnectionRefused) => {
                 peer.counters.refused.add(1);
                 shared.inbox.on_connection_refused(peer.node);
             }
             Err(reason) => {
                 tracing::debug!(peer = %peer.node, %reason, "gossip connection failed");
-                if reason == HandshakeError::RejectedByPeer(RejectReason::UnknownNode) {
+                if reason == rejected(RejectReason::UnknownNode) {
                     shared.inbox.on_not_member(peer.node);
                 }
             }
@@ -382,21 +396,20 @@ async fn connect_loop(shared: Arc<GossipShared>, peer: Arc<GossipPeer>) {
 async fn connect(
     shared: &GossipShared,
     peer: &GossipPeer,
-) -> Result<(TcpStream, u16), HandshakeError> {
-    let is_refused =
-        |why: &HandshakeError| *why == HandshakeError::Io(ErrorKind::ConnectionRefused);
+) -> Result<(PeerSocket, u16), DownReason> {
+    let is_refused = |why: &DownReason| *why == DownReason::ConnectionRefused;
     let mut failed = None;
     for (nth, at) in shared.addresses.candidates(peer.node).into_iter().enumerate() {
         if !shared.addresses.is_candidate(peer.node, &at) {
             continue;
         }
         let attempt = |me| connect_at(shared, me, peer, &at, nth == 0);
-        let wrong_secret = HandshakeError::RejectedByPeer(RejectReason::WrongSecret);
+        let wrong_secret = rejected(RejectReason::WrongSecret);
         let handshake_result =
             shared.identity.connect_with_each_key(peer.node, wrong_secret, attempt);
         match timeout(shared.options.handshake_timeout, handshake_result)
             .await
-            .unwrap_or(Err(HandshakeError::Timeout))
+            .unwrap_or(Err(DownReason::Handshake(HandshakeError::Timeout)))
         {
             Ok(connected) => return Ok(connected),
             // The process is gone only if every address refuses the connection.
@@ -404,7 +417,11 @@ async fn connect(
             Err(_) => {}
         }
     }
-    Err(failed.unwrap_or(HandshakeError::UnknownNode(peer.node)))
+    Err(failed.unwrap_or(DownReason::Untried))
+}
+
+fn rejected(reason: RejectReason) -> DownReason {
+    DownReason::Handshake(HandshakeError::RejectedByPeer(reason))
 }
 
 /// Connects to one address; `is_primary` means that it is the peer's primary address.
@@ -414,15 +431,17 @@ async fn connect_at(
     peer: &GossipPeer,
     at: &str,
     is_primary: bool,
-) -> Result<(TcpStream, u16), HandshakeError> {
-    let broken = |error: io::Error| HandshakeError::Io(error.kind());
-    let mut socket = TcpStream::connect(at).await.map_err(broken)?;
-    configure_socket(&socket, shared.options.gossip_ack_timeout).map_err(broken)?;
+) -> Result<(PeerSocket, u16), DownReason> {
+    let Options { handshake_timeout, gossip_ack_timeout, .. } = shared.options;
+    let mut socket =
+        negotiation::connect(&shared.identity, peer.node, at, handshake_timeout).await?;
+    configure_socket(&socket.tcp, gossip_ack_timeout)
+        .map_err(|error| DownReason::Broken(error.kind()))?;
     let nonce = shared.identity.nonce();
     let ours = shared.inbox.gossip_hello(peer.node, Some(at).filter(|_| !is_primary));
     let connected =
         handshake::initiate(&mut socket, &me, peer.node, LinkChannel::Gossip, nonce, &ours);
-    let (remote, theirs) = connected.await?;
+    let (remote, theirs) = connected.await.map_err(DownReason::Handshake)?;
     let moved = shared.addresses.record_found(peer.node, at, remote.run_id);
     let introduction = shared.inbox.on_gossip_hello(&remote, None, &theirs);
     introduction.hints.into_iter().for_each(|hint| shared.addresses.add_hint(hint));
@@ -430,14 +449,13 @@ async fn connect_at(
         shared.inbox.on_peer_moved(peer.node, at);
     }
     match introduction.is_not_member {
-        true => Err(HandshakeError::RejectedByPeer(RejectReason::UnknownNode)),
+        true => Err(rejected(RejectReason::UnknownNode)),
         false => Ok((socket, remote.format)),
     }
 }
 
-/// Sets small buffers, disables Nagle's algorithm, and sets a timeout for unacknowledged data.
+/// Sets small buffers, and a timeout for unacknowledged data.
 fn configure_socket(socket: &TcpStream, ack_timeout: Duration) -> io::Result<()> {
-    socket.set_nodelay(true)?;
     let socket = SockRef::from(socket);
     socket.set_send_buffer_size(SOCKET_BUFFER_SIZE)?;
     socket.set_recv_buffer_size(SOCKET_BUFFER_SIZE)?;
@@ -461,20 +479,27 @@ async fn wait_for_close(socket: &TcpStream) {
 }
 
 async fn read_all(shared: Arc<GossipShared>, peer: Arc<GossipPeer>, accepted: AcceptedGossip) {
-    let AcceptedGossip { slot, remote, socket } = accepted;
-    let Ok(mut socket) = TcpStream::from_std(socket) else { return };
-    if configure_socket(&socket, shared.options.gossip_ack_timeout).is_err() {
+    let AcceptedGossip { slot, remote, tcp, tls, binding } = accepted;
+    let Ok(tcp) = TcpStream::from_std(tcp) else { return };
+    if configure_socket(&tcp, shared.options.gossip_ack_timeout).is_err() {
         return;
     }
+    let (mut socket, _writing) = PeerSocket { tcp, tls, binding }.split(SOCKET_BUFFER_SIZE);
     let mut buffer = BytesMut::with_capacity(SOCKET_BUFFER_SIZE);
-    while let Ok(Ok(count)) = timeout(IDLE_MAX, socket.read_buf(&mut buffer)).await {
-        // Another process may have established the data link after this connection.
-        if count == 0 || slot.check_duplicate(&remote).is_err() {
-            break;
+    let reading = async {
+        while let Ok(Ok(count)) = timeout(IDLE_MAX, socket.read_buf(&mut buffer)).await {
+            // Another process may have established the data link after this connection.
+            if count == 0 || slot.check_duplicate(&remote).is_err() {
+                break;
+            }
+            if deliver(&shared, &peer, &mut buffer).is_none() {
+                break;
+            }
         }
-        if deliver(&shared, &peer, &mut buffer).is_none() {
-            break;
-        }
+    };
+    tokio::select! {
+        () = reading => {}
+        () = shared.options.encryption.supervise(binding) => {}
     }
 }
 

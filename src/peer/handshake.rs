@@ -3,30 +3,31 @@
 //! It has no timeouts of its own: the caller puts the whole handshake under one deadline.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use crate::base::id::NodeId;
 
 use super::handshake_error::HandshakeError;
 use super::hello::{Acceptor, Initiator};
 use super::identity::{HandshakeIdentity, LinkChannel, ProofKey, RemoteIdentity};
-use super::packet::{self, PACKET_HEADER_SIZE};
+use super::packet;
+use super::socket::PeerSocket;
 
 /// Runs the handshake as the side that connected to `to` for `channel`. Returns the peer's identity
 /// and handshake payload.
 pub async fn initiate(
-    socket: &mut TcpStream,
+    socket: &mut PeerSocket,
     me: &HandshakeIdentity,
     to: NodeId,
     channel: LinkChannel,
     nonce: [u8; 32],
     payload: &[u8],
 ) -> Result<(RemoteIdentity, Vec<u8>), HandshakeError> {
-    let initiator = Initiator::new(me, to, channel, nonce);
-    send(socket, initiator.hello()).await?;
-    let proving = initiator.on_hello(&receive(socket).await?)?;
-    send(socket, &proving.proof(payload)).await?;
-    proving.on_proof(&receive(socket).await?)
+    let me = HandshakeIdentity { binding: socket.binding, ..me.clone() };
+    let initiator = Initiator::new(&me, to, channel, nonce);
+    socket.send_packet(initiator.hello()).await?;
+    let proving = initiator.on_hello(&socket.receive_packet().await?)?;
+    socket.send_packet(&proving.proof(payload)).await?;
+    proving.on_proof(&socket.receive_packet().await?)
 }
 
 /// An initiator that has authenticated and is waiting for our proof.
@@ -41,15 +42,16 @@ pub struct AuthenticatedPeer {
 
 /// Runs the acceptor's side of the handshake, up to verifying the initiator's proof.
 pub async fn authenticate(
-    socket: &mut TcpStream,
+    socket: &mut PeerSocket,
     me: &HandshakeIdentity,
     is_allowed: impl FnOnce(&RemoteIdentity) -> bool,
     nonce: [u8; 32],
 ) -> Result<AuthenticatedPeer, HandshakeError> {
-    let packet = receive(socket).await?;
-    let mut acceptor = Acceptor::on_hello(me, is_allowed, nonce, &packet)?;
-    send(socket, acceptor.hello()).await?;
-    let (remote, payload) = acceptor.on_proof(&receive(socket).await?)?;
+    let packet = socket.receive_packet().await?;
+    let me = HandshakeIdentity { binding: socket.binding, ..me.clone() };
+    let mut acceptor = Acceptor::on_hello(&me, is_allowed, nonce, &packet)?;
+    socket.send_packet(acceptor.hello()).await?;
+    let (remote, payload) = acceptor.on_proof(&socket.receive_packet().await?)?;
     Ok(AuthenticatedPeer { acceptor, remote, payload })
 }
 
@@ -62,30 +64,21 @@ impl AuthenticatedPeer {
     /// Sends this node's proof, which completes the handshake.
     pub async fn accept(
         &self,
-        socket: &mut TcpStream,
+        socket: &mut PeerSocket,
         payload: &[u8],
     ) -> Result<(), HandshakeError> {
-        send(socket, &self.acceptor.proof(payload)).await
+        socket.send_packet(&self.acceptor.proof(payload)).await
     }
 }
 
 /// Sends the reason for a rejection, if the other end would understand it. Best effort.
-pub async fn send_rejection(socket: &mut TcpStream, error: &HandshakeError) {
+pub async fn send_rejection(socket: &mut PeerSocket, error: &HandshakeError) {
     if let Some(reason) = error.reject_reason() {
-        let _ = send(socket, &packet::rejection_packet(reason)).await;
+        let _ = socket.send_packet(&packet::rejection_packet(reason)).await;
+    } else if matches!(error, HandshakeError::Tls(_)) {
+        // Closing with unread input would reset the connection, and discard TLS's alert.
+        let _ = socket.tcp.shutdown().await;
+        let _ =
+            tokio::io::copy(&mut (&mut socket.tcp).take(64 << 10), &mut tokio::io::sink()).await;
     }
-}
-
-async fn send(socket: &mut TcpStream, packet: &[u8]) -> Result<(), HandshakeError> {
-    socket.write_all(packet).await.map_err(|error| HandshakeError::Io(error.kind()))
-}
-
-async fn receive(socket: &mut TcpStream) -> Result<Vec<u8>, HandshakeError> {
-    let broken = |error: std::io::Error| HandshakeError::Io(error.kind());
-    let mut header = [0; PACKET_HEADER_SIZE];
-    socket.read_exact(&mut header).await.map_err(broken)?;
-    let mut whole = header.to_vec();
-    whole.resize(packet::packet_size(&header)?, 0);
-    socket.read_exact(&mut whole[PACKET_HEADER_SIZE..]).await.map_err(broken)?;
-    Ok(whole)
 }

@@ -1,12 +1,14 @@
 //! Handshake errors, and the reasons that are sent to a rejected peer.
 
 use std::fmt;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 
 use crate::base::id::NodeId;
 use crate::base::wire::WireError;
+use crate::config::tls::explain::explain;
 
 use super::format::{FORMAT, FORMAT_MIN};
+use super::protection::Protection;
 
 /// Why a handshake failed. No link was established, and none was reported to the handler.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -24,6 +26,14 @@ pub enum HandshakeError {
     WrongCluster,
     /// The other end does not know the secret.
     WrongSecret,
+    /// The other end does not offer this protection, which this node requires.
+    Unprotected(Protection),
+    /// The connection has less protection than both ends offer.
+    Downgraded,
+    /// The other end asked for a kind of TLS that this node does not offer. It may fall back.
+    TlsDeclined,
+    /// TLS failed, with the reason.
+    Tls(String),
     /// A packet was corrupted in transit.
     BadChecksum,
     /// A packet declares more than
@@ -56,6 +66,9 @@ pub enum HandshakeError {
     Io(ErrorKind),
 }
 
+const DOWNGRADED: &str = "the connection has less encryption than both nodes offer; if this \
+    repeats, something between them blocks TLS";
+
 impl fmt::Display for HandshakeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -67,8 +80,19 @@ impl fmt::Display for HandshakeError {
             HandshakeError::WrongCluster => f.write_str("the peer belongs to another cluster"),
             HandshakeError::WrongSecret => f.write_str(
                 "the peer does not know the cluster's secret, or has a space or line end around it \
-                 (without a secret, nodes must have the same password)",
+                 (without a secret, nodes must have the same password), or a proxy terminates TLS",
             ),
+            HandshakeError::Unprotected(Protection::Certificate) => f.write_str(
+                "the peer does not use certificates, which this node requires; set tls-cluster \
+                 there, or peer-encryption prefer here",
+            ),
+            HandshakeError::Unprotected(_) => f.write_str(
+                "the peer does not encrypt, which this node requires; upgrade it and check its \
+                 peer-encryption, or set peer-encryption prefer here",
+            ),
+            HandshakeError::Downgraded => f.write_str(DOWNGRADED),
+            HandshakeError::TlsDeclined => f.write_str("this node does not offer that kind of TLS"),
+            HandshakeError::Tls(why) => f.write_str(why),
             HandshakeError::BadChecksum => f.write_str("handshake packet has a bad checksum"),
             HandshakeError::TooLarge => f.write_str("handshake packet exceeds the size limit"),
             HandshakeError::Malformed(error) => write!(f, "malformed handshake packet: {error}"),
@@ -101,6 +125,15 @@ impl From<WireError> for HandshakeError {
     }
 }
 
+impl From<io::Error> for HandshakeError {
+    fn from(error: io::Error) -> HandshakeError {
+        match error.get_ref().is_some_and(|cause| cause.is::<rustls::Error>()) {
+            true => HandshakeError::Tls(explain(error, "peer").to_string()),
+            false => HandshakeError::Io(error.kind()),
+        }
+    }
+}
+
 /// The reason sent to a rejected node, so that its operator need not guess.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RejectReason {
@@ -120,11 +153,15 @@ pub enum RejectReason {
     WrongDirection,
     /// The node does not accept the link at the moment.
     Rejected,
+    /// The node requires more protection than the connection has.
+    Unprotected,
+    /// The connection has less protection than both ends offer.
+    Downgraded,
     /// Anything else.
     Other,
 }
 
-pub(super) const REJECT_REASONS: [RejectReason; 9] = [
+pub(super) const REJECT_REASONS: [RejectReason; 11] = [
     RejectReason::Other,
     RejectReason::UnsupportedFormat,
     RejectReason::WrongCluster,
@@ -134,6 +171,8 @@ pub(super) const REJECT_REASONS: [RejectReason; 9] = [
     RejectReason::SelfConnection,
     RejectReason::WrongDirection,
     RejectReason::Rejected,
+    RejectReason::Unprotected,
+    RejectReason::Downgraded,
 ];
 
 impl RejectReason {
@@ -153,13 +192,18 @@ impl fmt::Display for RejectReason {
             RejectReason::WrongCluster => "it belongs to another cluster",
             RejectReason::WrongSecret => {
                 "it has another secret, or one with a space or line end around it (without a \
-                 secret, nodes must have the same password)"
+                 secret, nodes must have the same password), or a proxy terminates TLS"
             }
             RejectReason::UnknownNode => "this node is not a member there",
             RejectReason::DuplicateNode => "another process is running with this node's id",
             RejectReason::SelfConnection => "it is the same node",
             RejectReason::WrongDirection => "the node with the lower id must open the connection",
             RejectReason::Rejected => "it is not accepting the link at the moment",
+            RejectReason::Unprotected => {
+                "it requires encryption that this node does not offer; compare peer-encryption \
+                 and tls-cluster"
+            }
+            RejectReason::Downgraded => DOWNGRADED,
             RejectReason::Other => "no reason given",
         })
     }
@@ -173,6 +217,8 @@ impl HandshakeError {
             HandshakeError::UnsupportedFormat { .. }
                 | HandshakeError::WrongCluster
                 | HandshakeError::WrongSecret
+                | HandshakeError::Unprotected(_)
+                | HandshakeError::Tls(_)
                 | HandshakeError::UnknownNode(_)
                 | HandshakeError::DuplicateNode(_)
                 | HandshakeError::Rejected(_)
@@ -186,6 +232,8 @@ impl HandshakeError {
             HandshakeError::UnsupportedFormat { .. } => RejectReason::UnsupportedFormat,
             HandshakeError::WrongCluster => RejectReason::WrongCluster,
             HandshakeError::WrongSecret => RejectReason::WrongSecret,
+            HandshakeError::Unprotected(_) => RejectReason::Unprotected,
+            HandshakeError::Downgraded => RejectReason::Downgraded,
             HandshakeError::UnknownNode(_) => RejectReason::UnknownNode,
             HandshakeError::DuplicateNode(_) => RejectReason::DuplicateNode,
             HandshakeError::SelfConnection => RejectReason::SelfConnection,
@@ -195,6 +243,8 @@ impl HandshakeError {
             | HandshakeError::Malformed(_)
             | HandshakeError::UnexpectedPacket => RejectReason::Other,
             HandshakeError::WrongMagic
+            | HandshakeError::TlsDeclined
+            | HandshakeError::Tls(_)
             | HandshakeError::TooLarge
             | HandshakeError::Timeout
             | HandshakeError::RejectedByPeer(_)

@@ -8,16 +8,18 @@
 //!     | <------- proof, payload ----------- |  or a rejection, at any step
 //!
 //!   hello:  | format u16 | format_min u16 | cluster u64 | node u16 | to u16 | boot u16
-//!           | run id u64 | nonce 32 bytes | channel u8 |
-//!   proof:  | keyed BLAKE3 of role, both hellos and the payload: 32 bytes | payload |
+//!           | run id u64 | nonce 32 bytes | channel u8 | offered protection u8, omitted if 0 |
+//!   proof:  | keyed BLAKE3 of role, TLS exporter, both hellos and payload: 32 bytes | payload |
 //! ```
 //!
 //! Each is sent as one packet ([`super::packet`]).
 //!
 //! The secret is never sent. Both proofs cover both nonces, which prevents replay, and the role,
 //! which prevents reflection. The initiator proves first, so merely connecting reveals nothing that
-//! depends on the secret. The link is not encrypted afterwards: the peer port belongs on a trusted
-//! network.
+//! depends on the secret.
+//!
+//! Over TLS the proofs also cover keying material of the session (channel binding, as in RFC 9266).
+//! A man in the middle has a different session with each node, so a proof that it relays fails.
 //!
 //! During secret rotation a node has two secrets. As initiator it proves with its first and accepts
 //! only that one in the response. As acceptor it accepts either and responds with the one that was
@@ -35,6 +37,7 @@ use super::format::{FORMAT, FORMAT_MIN};
 use super::handshake_error::HandshakeError;
 use super::identity::{ClusterNameHash, HandshakeIdentity, LinkChannel, ProofKey, RemoteIdentity};
 use super::packet::{HANDSHAKE_PAYLOAD_MAX, PROOF_SIZE, PacketKind, body_of, packet};
+use super::protection::{ChannelBinding, Protection};
 
 /// The first packet from either end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -48,6 +51,7 @@ struct HelloPacket {
     run_id: u64,
     nonce: [u8; 32],
     channel: LinkChannel,
+    offered: Protection,
 }
 
 impl HelloPacket {
@@ -58,8 +62,8 @@ impl HelloPacket {
         nonce: [u8; 32],
     ) -> HelloPacket {
         let HandshakeIdentity { cluster, node, boot, run_id, .. } = *me;
-        let (format, format_min) = (FORMAT, FORMAT_MIN);
-        HelloPacket { format, format_min, cluster, node, to, boot, run_id, nonce, channel }
+        let (format, format_min, offered) = (FORMAT, FORMAT_MIN, me.binding.policy.offered);
+        HelloPacket { format, format_min, cluster, node, to, boot, run_id, nonce, channel, offered }
     }
 
     fn packet(&self) -> Vec<u8> {
@@ -73,6 +77,9 @@ impl HelloPacket {
         body.put_u64(self.run_id);
         body.put(&self.nonce);
         body.put_u8(self.channel.code());
+        if self.offered != Protection::Plain {
+            body.put_u8(self.offered as u8);
+        }
         packet(PacketKind::Hello, &body)
     }
 
@@ -93,6 +100,7 @@ impl HelloPacket {
             run_id: at.u64()?,
             nonce: at.take(32)?.try_into().expect("32 bytes were taken"),
             channel: LinkChannel::from_code(at.u8()?)?,
+            offered: Protection::from_code(at.u8().unwrap_or(0)),
         };
         // Fields appended by later formats are ignored, but the proofs still cover them.
         Ok(hello)
@@ -114,8 +122,10 @@ impl HelloPacket {
         if self.to != me.node {
             return Err(HandshakeError::UnknownNode(self.to));
         }
-        let HelloPacket { node, boot, run_id, channel, .. } = *self;
-        Ok(RemoteIdentity { node, boot, run_id, format, channel })
+        me.binding.check(self.offered)?;
+        let (HelloPacket { node, boot, run_id, channel, .. }, protection) =
+            (*self, me.binding.protection);
+        Ok(RemoteIdentity { node, boot, run_id, format, channel, protection })
     }
 }
 
@@ -132,15 +142,20 @@ struct HandshakeTranscript {
     key: ProofKey,
     /// Further keys that the other end may use.
     alternate_keys: Vec<ProofKey>,
+    binding: ChannelBinding,
     initiator: Vec<u8>,
     acceptor: Vec<u8>,
 }
 
 impl HandshakeTranscript {
-    /// The hellos include their lengths, so the hashed input is unambiguous.
+    /// The first byte says whether an exporter follows, and the hellos include their lengths, so
+    /// the hashed input is unambiguous.
     fn hash(&self, key: &ProofKey, role: HandshakeRole, payload: &[u8]) -> blake3::Hash {
         let mut hasher = blake3::Hasher::new_keyed(&key.0);
-        hasher.update(&[role as u8]);
+        hasher.update(&[(self.binding.protection as u8) << 1 | role as u8]);
+        if self.binding.protection != Protection::Plain {
+            hasher.update(&self.binding.exporter);
+        }
         hasher.update(&self.initiator);
         hasher.update(&self.acceptor);
         hasher.update(payload);
@@ -201,6 +216,7 @@ impl Initiator {
         let transcript = HandshakeTranscript {
             key: self.me.key,
             alternate_keys: Vec::new(),
+            binding: self.me.binding,
             initiator: self.hello,
             acceptor: packet.to_vec(),
         };
@@ -258,8 +274,8 @@ impl Acceptor {
             .filter(|(only, _)| only.is_none_or(|only| only == remote.node));
         let (key, alternate_keys) =
             (me.key.clone(), applicable.map(|(_, key)| key.clone()).collect());
-        let transcript =
-            HandshakeTranscript { key, alternate_keys, initiator: packet.to_vec(), acceptor };
+        let (binding, initiator) = (me.binding, packet.to_vec());
+        let transcript = HandshakeTranscript { key, alternate_keys, binding, initiator, acceptor };
         Ok(Acceptor { remote, transcript })
     }
 
@@ -289,8 +305,10 @@ impl Acceptor {
 mod tests {
     use proptest::prelude::*;
 
+    use crate::config::tls::PeerEncryption::{self, Off, Prefer, Require};
     use crate::peer::handshake_error::REJECT_REASONS;
     use crate::peer::packet::{CRC_SIZE, PACKET_HEADER_SIZE, packet_size, rejection_packet};
+    use crate::peer::protection::ProtectionPolicy;
 
     use super::*;
 
@@ -302,7 +320,20 @@ mod tests {
             run_id: u64::from(id) + 100,
             key: ProofKey::from_secret(secret.as_bytes()),
             alternate_keys: Vec::new(),
+            binding: ChannelBinding::default(),
         }
+    }
+
+    /// The same node on a connection with `protection`. `session` stands for the TLS session.
+    fn over(
+        node: &HandshakeIdentity,
+        mode: PeerEncryption,
+        protection: Protection,
+        session: u8,
+    ) -> HandshakeIdentity {
+        let policy = ProtectionPolicy::new(mode, false);
+        let binding = ChannelBinding { policy, protection, exporter: [session; 32] };
+        HandshakeIdentity { binding, ..node.clone() }
     }
 
     /// The same node, accepting one more secret.
@@ -351,6 +382,47 @@ mod tests {
         let two = RemoteIdentity { node: NodeId(2), boot: Boot(12), run_id: 102, ..result };
         assert_eq!(at_acceptor, (one, b"from the dialer".to_vec()));
         assert_eq!(at_initiator, (two, b"from the acceptor".to_vec()));
+    }
+
+    #[test]
+    fn proof_from_another_tls_session_fails() {
+        let ((one, two), tls) = (pair(), Protection::TemporaryKey);
+        let run = |two| run_handshake(&over(&one, Prefer, tls, 1), &two, |_, _| ()).map(drop);
+        assert_eq!(run(over(&two, Prefer, tls, 1)), Ok(()));
+        assert_eq!(run(over(&two, Prefer, tls, 2)), Err(HandshakeError::WrongSecret));
+        assert_eq!(run(over(&two, Off, Protection::Plain, 1)), Err(HandshakeError::WrongSecret));
+    }
+
+    #[test]
+    fn plain_link_needs_one_end_without_encryption_and_none_that_requires_it() {
+        let (one, two) = pair();
+        let unprotected = Err(HandshakeError::Unprotected(Protection::TemporaryKey));
+        for (modes, expected) in [
+            ([Off, Off], Ok(())),
+            ([Off, Prefer], Ok(())),
+            ([Off, Require], unprotected),
+            ([Prefer, Prefer], Err(HandshakeError::Downgraded)),
+            ([Prefer, Require], Err(HandshakeError::Downgraded)),
+        ] {
+            for [a, b] in [modes, [modes[1], modes[0]]] {
+                let plain = |node, mode| over(node, mode, Protection::Plain, 0);
+                let outcome = run_handshake(&plain(&one, a), &plain(&two, b), |_, _| ());
+                assert_eq!(outcome.map(drop), expected, "{a:?} {b:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn offer_removed_in_transit_fails_proof() {
+        let (one, two) = pair();
+        let [one, two] = [one, two].map(|node| over(&node, Prefer, Protection::Plain, 0));
+        let strip = |step, wire: &mut Vec<u8>| {
+            if step < 2 {
+                let body = &wire[PACKET_HEADER_SIZE..wire.len() - CRC_SIZE - 1];
+                *wire = packet(PacketKind::Hello, body);
+            }
+        };
+        assert_eq!(run_handshake(&one, &two, strip), Err(HandshakeError::WrongSecret));
     }
 
     #[test]

@@ -5,6 +5,8 @@ use std::fmt;
 use crate::base::id::{Boot, NodeId};
 use crate::base::wire::{Cursor, WireError};
 
+use super::protection::{ChannelBinding, Protection};
+
 /// A hash of the cluster's name, by which the handshake detects nodes of other clusters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ClusterNameHash(pub u64);
@@ -50,6 +52,8 @@ pub struct HandshakeIdentity {
     /// Further keys that it accepts and then also responds with, each from any node or from one
     /// node only. Used while a secret or password is being rotated.
     pub alternate_keys: Vec<(Option<NodeId>, ProofKey)>,
+    /// The connection on which it is presented.
+    pub binding: ChannelBinding,
 }
 
 /// What a connection between two nodes is for.
@@ -91,4 +95,6 @@ pub struct RemoteIdentity {
     pub format: u16,
     /// The channel that the initiator requested.
     pub channel: LinkChannel,
+    /// What protects the connection.
+    pub protection: Protection,
 }

@@ -11,14 +11,13 @@
 //! interpreted not here but by the [`PeerHandler`].
 
 use std::collections::BTreeMap;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock};
-use tokio::net::tcp::OwnedWriteHalf;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -34,9 +33,12 @@ use super::identity::{HandshakeIdentity, LinkChannel, RemoteIdentity};
 use super::inbox::PeerHandler;
 use super::link_slot::{ActiveLink, LinkSlot, SlotGuard};
 use super::local_identity::LocalIdentity;
+use super::negotiation;
 use super::options::Options;
 use super::outbox::Outbox;
-use super::reader::LinkReadHalf;
+use super::protection::Protection;
+use super::reader::{self, LinkReadHalf};
+use super::socket::{PeerSocket, SocketWriteHalf};
 use super::state::{DownReason, LinkState};
 use super::writer;
 
@@ -174,6 +176,11 @@ impl PeerLinks {
         Some(self.slot(node)?.state())
     }
 
+    /// What protects the link to `node`, while there is one.
+    pub fn protection(&self, node: NodeId) -> Option<Protection> {
+        self.slot(node)?.protection()
+    }
+
     /// Link statistics for `node`; `None` for non-members and this node itself.
     pub fn counters(&self, node: NodeId) -> Option<Arc<PeerCounters>> {
         Some(Arc::clone(&self.slot(node)?.counters))
@@ -245,13 +252,19 @@ impl LinksShared {
     }
 
     /// Reads and writes a link until it is down. Returns whether anything was received.
-    async fn run(&self, link: ActiveLink, socket: TcpStream) -> bool {
-        let slot = link.slot();
-        tracing::info!(peer = %slot.node, "link up");
+    async fn run(&self, link: ActiveLink, socket: PeerSocket) -> bool {
+        let (slot, binding) = (link.slot(), socket.binding);
+        tracing::info!(peer = %slot.node, encryption = %binding.protection.name(), "link up");
         let bytes_before = slot.counters.bytes_in.read();
-        let (mut reading, writing) = socket.into_split();
-        // A join set, because it aborts the writer however this task ends.
-        let mut writer = JoinSet::new();
+        let (mut reading, writing) = socket.split(reader::BUFFER_SIZE);
+        // Join sets, because they abort their tasks however this one ends.
+        let (mut writer, mut supervisor) = (JoinSet::new(), JoinSet::new());
+        // A task of its own, so that the reader does not poll it at every wake-up.
+        let (encryption, outbox) = (Arc::clone(&self.options.encryption), Arc::clone(&link.outbox));
+        supervisor.spawn(async move {
+            encryption.supervise(binding).await;
+            outbox.close(DownReason::ClosedLocally);
+        });
         writer.spawn(write(writing, Arc::clone(slot), Arc::clone(&link.outbox)));
         let reader = LinkReadHalf {
             peer: slot.node,
@@ -272,7 +285,7 @@ impl LinksShared {
     }
 }
 
-async fn write(mut socket: OwnedWriteHalf, slot: Arc<LinkSlot>, outbox: Arc<Outbox>) {
+async fn write(mut socket: SocketWriteHalf, slot: Arc<LinkSlot>, outbox: Arc<Outbox>) {
     let written = writer::write_all(&mut socket, &outbox, &slot.counters).await;
     if let Err(error) = written {
         outbox.close(DownReason::Broken(error.kind()));
@@ -316,7 +329,7 @@ async fn connect_loop(shared: Arc<LinksShared>, slot: Arc<LinkSlot>) {
 async fn connect(
     shared: &LinksShared,
     slot: &Arc<LinkSlot>,
-) -> Result<(ActiveLink, TcpStream), DownReason> {
+) -> Result<(ActiveLink, PeerSocket), DownReason> {
     let is_refused = |why: &DownReason| *why == DownReason::ConnectionRefused;
     let mut failed = None;
     for at in shared.addresses.candidates(slot.node) {
@@ -341,16 +354,9 @@ async fn connect_at(
     me: HandshakeIdentity,
     slot: &Arc<LinkSlot>,
     at: &str,
-) -> Result<(ActiveLink, TcpStream), DownReason> {
+) -> Result<(ActiveLink, PeerSocket), DownReason> {
     let limit = shared.options.handshake_timeout;
-    let connected = timeout(limit, TcpStream::connect(at)).await;
-    let mut socket = match connected.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
-        Ok(socket) => socket,
-        Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
-            return Err(DownReason::ConnectionRefused);
-        }
-        Err(error) => return Err(DownReason::Unreachable(error.kind())),
-    };
+    let mut socket = negotiation::connect(&shared.identity, slot.node, at, limit).await?;
     let outcome = timeout(limit, initiate_handshake(shared, me, slot, at, &mut socket)).await;
     match outcome.unwrap_or(Err(HandshakeError::Timeout)) {
         Ok(link) => Ok((link, socket)),
@@ -368,9 +374,8 @@ async fn initiate_handshake(
     me: HandshakeIdentity,
     slot: &Arc<LinkSlot>,
     at: &str,
-    socket: &mut TcpStream,
+    socket: &mut PeerSocket,
 ) -> Result<ActiveLink, HandshakeError> {
-    socket.set_nodelay(true).map_err(|error| HandshakeError::Io(error.kind()))?;
     let nonce = shared.identity.nonce();
     let ours = shared.inbox.handshake_payload(slot.node);
     let (remote, theirs) =
@@ -404,13 +409,13 @@ async fn accept_loop(shared: Arc<LinksShared>, listener: TcpListener) {
         if *shared.stop.borrow() {
             return;
         }
-        tasks.spawn(accept(Arc::clone(&shared), socket, from, permit));
+        tasks.spawn(accept(Arc::clone(&shared), PeerSocket::new(socket), from, permit));
     }
 }
 
 async fn accept(
     shared: Arc<LinksShared>,
-    mut socket: TcpStream,
+    mut socket: PeerSocket,
     from: SocketAddr,
     permit: OwnedSemaphorePermit,
 ) {
@@ -464,11 +469,11 @@ enum AcceptedLink {
 /// not it authenticates.
 async fn accept_handshake(
     shared: &LinksShared,
-    socket: &mut TcpStream,
+    socket: &mut PeerSocket,
     from: SocketAddr,
     claimed_node: &mut Option<NodeId>,
 ) -> Result<AcceptedLink, HandshakeError> {
-    socket.set_nodelay(true).map_err(|error| HandshakeError::Io(error.kind()))?;
+    negotiation::accept(socket, &shared.identity).await?;
     let (me, nonce) = (shared.identity.identity(), shared.identity.nonce());
     let is_allowed = |remote: &RemoteIdentity| {
         *claimed_node = Some(remote.node);
@@ -505,7 +510,7 @@ async fn accept_data_link(
     shared: &LinksShared,
     slot: &Arc<LinkSlot>,
     peer: &AuthenticatedPeer,
-    socket: &mut TcpStream,
+    socket: &mut PeerSocket,
 ) -> Result<ActiveLink, HandshakeError> {
     let guard = slot.admit(&peer.remote).await?;
     let payload = shared.inbox.handshake_payload(slot.node);

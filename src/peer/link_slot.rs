@@ -24,6 +24,7 @@ use super::handshake_error::HandshakeError;
 use super::identity::RemoteIdentity;
 use super::inbox::{LinkRejection, PeerHandler};
 use super::outbox::Outbox;
+use super::protection::Protection;
 use super::state::{DownReason, LinkState};
 
 /// The exclusive right to run a link for one peer.
@@ -35,6 +36,8 @@ struct LinkSlotState {
     /// Incarnation and run id of the process whose link occupies the slot, or is about to.
     occupant: Option<(Boot, u64)>,
     outbox: Option<Arc<Outbox>>,
+    /// What protects the latest link.
+    protection: Protection,
     /// Whether this node is shutting down and admits no more links.
     stopped: bool,
 }
@@ -66,7 +69,9 @@ impl LinkSlot {
     /// An empty slot for `node`.
     pub fn new(node: NodeId) -> LinkSlot {
         let state = LinkState::Down { reason: DownReason::Untried, since: Instant::now() };
-        let inner = LinkSlotState { state, occupant: None, outbox: None, stopped: false };
+        let protection = Protection::Plain;
+        let inner =
+            LinkSlotState { state, occupant: None, outbox: None, protection, stopped: false };
         LinkSlot {
             node,
             counters: Arc::default(),
@@ -84,6 +89,11 @@ impl LinkSlot {
     /// The link's state, and since when.
     pub fn state(&self) -> LinkState {
         self.inner.lock().state.clone()
+    }
+
+    /// What protects the link, while there is one.
+    pub fn protection(&self) -> Option<Protection> {
+        self.is_up().then(|| self.inner.lock().protection)
     }
 
     /// The link's outbox, while there is one.
@@ -177,6 +187,7 @@ impl LinkSlot {
         let mut inner = self.inner.lock();
         inner.state = LinkState::Up { boot: remote.boot, since: Instant::now() };
         inner.occupant = Some((remote.boot, remote.run_id));
+        inner.protection = remote.protection;
         inner.outbox = Some(Arc::clone(&link.outbox));
         self.up.store(true, Ordering::Release);
         let stopped = inner.stopped;

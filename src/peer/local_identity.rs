@@ -6,10 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 
 use crate::base::id::{Boot, NodeId};
+use crate::config::tls::peer::PeerTlsConfig;
 
+use super::encryption::LinkEncryption;
 use super::identity::{ClusterNameHash, HandshakeIdentity, ProofKey};
 use super::keyring::Keyring;
 use super::options::Options;
+use super::protection::{ChannelBinding, Protection};
 
 /// Generates unpredictable, non-repeating nonces: a keyed hash of a counter, with a key from the
 /// system's random source.
@@ -37,6 +40,8 @@ pub struct LocalIdentity {
     node: NodeId,
     run_id: u64,
     keyring: Arc<Keyring>,
+    encryption: Arc<LinkEncryption>,
+    temporary_key: PeerTlsConfig,
     boot: AtomicU16,
     nonces: NonceGenerator,
 }
@@ -55,6 +60,8 @@ impl LocalIdentity {
             boot: AtomicU16::new(options.boot.0),
             run_id: u64::from_le_bytes([a, b, c, d, e, f, g, h]),
             keyring: Arc::clone(&options.keyring),
+            encryption: Arc::clone(&options.encryption),
+            temporary_key: PeerTlsConfig::with_temporary_key().map_err(io::Error::other)?,
             nonces,
         })
     }
@@ -62,6 +69,19 @@ impl LocalIdentity {
     /// This node.
     pub fn node(&self) -> NodeId {
         self.node
+    }
+
+    pub(super) fn encryption(&self) -> &LinkEncryption {
+        &self.encryption
+    }
+
+    /// What this node presents in a TLS handshake for `protection`, if it has that.
+    pub(super) fn tls_config(&self, protection: Protection) -> Option<PeerTlsConfig> {
+        match protection {
+            Protection::Plain => None,
+            Protection::TemporaryKey => Some(self.temporary_key.clone()),
+            Protection::Certificate => self.encryption.certificates(),
+        }
     }
 
     /// The identity in the current incarnation, with all accepted keys.
@@ -107,6 +127,7 @@ impl LocalIdentity {
             run_id: self.run_id,
             key,
             alternate_keys,
+            binding: ChannelBinding::default(),
         }
     }
 

@@ -5,6 +5,8 @@
 //! - [`message`]: the peer protocol's messages; [`frame`]: their framing on the wire.
 //! - [`hello`]: mutual authentication, with [`identity`], [`keyring`], [`packet`] and
 //!   [`handshake_error`].
+//! - [`protection`]: which encryption two nodes agree on; [`encryption`]: this node's policy;
+//!   [`tls_session`], [`socket`] and [`negotiation`]: connections with and without TLS.
 //! - [`stream`]: the outgoing replication stream, which outlives links; [`stream_receiver`]: the
 //!   receiving side; [`rate_limiter`]: the rate limit for catching up.
 //! - [`outbox`]: the send queue; [`inbox`]: the node's callbacks for incoming traffic.
@@ -15,6 +17,7 @@
 
 pub mod address_book;
 pub mod counters;
+pub mod encryption;
 pub mod format;
 pub mod frame;
 pub mod gossip_link;
@@ -28,13 +31,17 @@ pub mod link;
 pub mod link_slot;
 pub mod local_identity;
 pub mod message;
+pub mod negotiation;
 pub mod options;
 pub mod outbox;
 pub mod packet;
+pub mod protection;
 pub mod queue_depth;
 pub mod rate_limiter;
 pub mod reader;
+pub mod socket;
 pub mod state;
 pub mod stream;
 pub mod stream_receiver;
+pub mod tls_session;
 pub mod writer;

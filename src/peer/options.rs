@@ -8,6 +8,7 @@ use std::time::Duration;
 use crate::base::id::{Boot, NodeId};
 use crate::base::limits::PEER_FRAME_SIZE_MAX;
 
+use super::encryption::LinkEncryption;
 use super::keyring::Keyring;
 
 /// The cluster's shared secret. `Debug` does not show it.
@@ -31,10 +32,12 @@ pub struct Options {
     pub cluster: String,
     /// The secrets that this node proves and accepts.
     pub keyring: Arc<Keyring>,
+    /// Whether and how links are encrypted.
+    pub encryption: Arc<LinkEncryption>,
     /// Every node of the cluster with its peer address, `host:port`, which is resolved on every
     /// connection attempt. May include this node.
     pub members: BTreeMap<NodeId, String>,
-    /// Timeout for connecting, and separately for the whole handshake.
+    /// Timeout for each step of connecting, and for the whole of an acceptor's handshakes.
     pub handshake_timeout: Duration,
     /// Initial reconnect backoff. It doubles up to `reconnect_max`, minus random jitter.
     pub reconnect_min: Duration,
@@ -70,6 +73,7 @@ impl Options {
             boot,
             cluster: cluster.into(),
             keyring: Arc::new(Keyring::new(vec![ClusterSecret(secret.into())], None, false)),
+            encryption: Arc::default(),
             members,
             handshake_timeout: Duration::from_secs(2),
             reconnect_min: Duration::from_millis(50),

@@ -8,8 +8,6 @@ use std::mem;
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, BytesMut};
-use tokio::io::AsyncReadExt;
-use tokio::net::tcp::OwnedReadHalf;
 use tokio::time::MissedTickBehavior;
 
 use crate::base::id::NodeId;
@@ -19,10 +17,11 @@ use super::frame::{self, MessageBatch};
 use super::inbox::{PeerHandler, PersistFuture};
 use super::message::Message;
 use super::outbox::Outbox;
+use super::socket::SocketReadHalf;
 use super::state::DownReason;
 
 /// Initial size of the read buffer: a busy link's batch fits in one read.
-const BUFFER_SIZE: usize = 256 << 10;
+pub(super) const BUFFER_SIZE: usize = 256 << 10;
 
 /// Minimum free space for a read.
 const READ_SIZE_MIN: usize = 64 << 10;
@@ -50,7 +49,7 @@ pub struct LinkReadHalf<'a> {
 
 impl LinkReadHalf<'_> {
     /// Reads until the link is down, and returns the reason.
-    pub async fn read_all(self, socket: &mut OwnedReadHalf) -> DownReason {
+    pub async fn read_all(self, socket: &mut SocketReadHalf) -> DownReason {
         let started_at = Instant::now();
         let mut buffer = BytesMut::with_capacity(BUFFER_SIZE);
         let mut stream_seq = 0;

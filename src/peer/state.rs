@@ -17,7 +17,9 @@ pub enum DownReason {
     Untried,
     /// The connection was refused: the peer's process is gone.
     ConnectionRefused,
-    /// The peer's address could not be resolved or connected.
+    /// The peer's host name could not be resolved: its address and the resolver's reason.
+    Unresolved(String),
+    /// The peer's address could not be connected.
     Unreachable(ErrorKind),
     /// The peer was reached, but the handshake failed.
     Handshake(HandshakeError),
@@ -46,6 +48,7 @@ impl fmt::Display for DownReason {
             DownReason::ConnectionRefused => {
                 f.write_str("connection refused at the peer's address")
             }
+            DownReason::Unresolved(why) => write!(f, "cannot resolve {why}"),
             DownReason::Unreachable(kind) => write!(f, "the peer cannot be reached: {kind}"),
             DownReason::Handshake(error) => write!(f, "the handshake failed: {error}"),
             DownReason::Goodbye => f.write_str("the peer is shutting down"),

@@ -4,13 +4,12 @@ use std::io::{self, IoSlice};
 use std::time::{Duration, Instant};
 
 use smallvec::SmallVec;
-use tokio::io::AsyncWriteExt;
-use tokio::net::tcp::OwnedWriteHalf;
 use tokio::time::timeout;
 
 use super::counters::PeerCounters;
 use super::frame::{self, EnvelopeSplitter, HEADER_SIZE};
 use super::outbox::{Outbox, OutboxPoll};
+use super::socket::SocketWriteHalf;
 use super::stream::SendBuffers;
 
 /// Maximum envelopes per write. Their checksums are computed before the first byte is sent, so this
@@ -22,7 +21,7 @@ const BATCH_DELAY_MAX: Duration = Duration::from_micros(200);
 
 /// Sends what is appended to `outbox` until it is closed or the connection breaks.
 pub async fn write_all(
-    socket: &mut OwnedWriteHalf,
+    socket: &mut SocketWriteHalf,
     outbox: &Outbox,
     counters: &PeerCounters,
 ) -> io::Result<()> {
@@ -66,7 +65,7 @@ async fn wait_for_batch(outbox: &Outbox) {
 }
 
 async fn flush(
-    socket: &mut OwnedWriteHalf,
+    socket: &mut SocketWriteHalf,
     frames: &[u8],
     counters: &PeerCounters,
 ) -> io::Result<()> {
@@ -83,7 +82,7 @@ async fn flush(
 }
 
 async fn write_envelopes(
-    socket: &mut OwnedWriteHalf,
+    socket: &mut SocketWriteHalf,
     runs: &[&[u8]],
     counters: &PeerCounters,
 ) -> io::Result<()> {
@@ -97,9 +96,6 @@ async fn write_envelopes(
     let mut rest = &mut slices[..];
     while !rest.is_empty() {
         let written = socket.write_vectored(rest).await?;
-        if written == 0 {
-            return Err(io::ErrorKind::WriteZero.into());
-        }
         counters.bytes_out.add(written as u64);
         counters.flushes.add(1);
         IoSlice::advance_slices(&mut rest, written);

@@ -54,6 +54,7 @@ fn apply_settings(node: &Node, settings: &Settings) {
     let peers: Vec<_> = members.filter(|member| *member != node.cluster.id()).collect();
     let password = settings.requirepass.as_ref().map(|password| password.reveal());
     node.cluster.keyring.set_password(password, &peers);
+    node.cluster.encryption.set_mode(settings.peer_encryption);
 }
 
 /// The state that all client sessions of a node share.
@@ -67,7 +68,7 @@ pub(crate) struct Server {
     /// Held while CONFIG REWRITE changes the configuration file.
     config_file_lock: Mutex<()>,
     pub(super) clients: ClientRegistry,
-    /// Set if the node has a TLS port.
+    /// Set if the node has a TLS port, or `tls-cluster`.
     tls: Option<Arc<TlsAcceptor>>,
     pub(crate) import_gate: ImportGate,
     slowlog: Slowlog,

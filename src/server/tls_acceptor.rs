@@ -18,6 +18,7 @@ use crate::config::tls::TlsSettings;
 use crate::config::tls::certificate::CertificateInfo;
 use crate::config::tls::explain::explain;
 use crate::config::tls::files::ServerFiles;
+use crate::config::tls::peer::PeerTlsConfig;
 use crate::node::common::clock;
 
 use super::transport::tls_stream::{TlsStream, close_gently};
@@ -37,13 +38,16 @@ struct LoadedTls {
     settings: TlsSettings,
     files: ServerFiles,
     config: Arc<ServerConfig>,
+    peers: Option<PeerTlsConfig>,
     certificate: CertificateInfo,
 }
 
 impl LoadedTls {
     fn build(settings: &TlsSettings, files: ServerFiles) -> Result<LoadedTls, String> {
+        let peers = files.build_for_peers()?;
         let (config, certificate) = files.build(settings)?;
-        Ok(LoadedTls { settings: settings.clone(), files, config: Arc::new(config), certificate })
+        let (settings, config) = (settings.clone(), Arc::new(config));
+        Ok(LoadedTls { settings, files, config, peers, certificate })
     }
 
     fn name(&self) -> String {
@@ -64,7 +68,7 @@ impl LoadedTls {
     }
 
     fn warn_of_missing_names(&self) {
-        if !self.certificate.has_alternative_names {
+        if !self.certificate.has_alternative_names && self.settings.port != 0 {
             warn!(
                 "the certificate {} has no subject alternative name, so clients that check the \
                  host name reject it; issue it with subjectAltName",
@@ -94,10 +98,10 @@ impl fmt::Debug for TlsAcceptor {
 }
 
 impl TlsAcceptor {
-    /// Loads the files, and watches them from now on. `None` without a TLS port. An expired
+    /// Loads the files, and watches them from now on. `None` if nothing uses them. An expired
     /// certificate does not stop the start, because peers and other clients still need the node.
     pub(crate) fn start(settings: &TlsSettings) -> io::Result<Option<Arc<TlsAcceptor>>> {
-        if settings.port == 0 {
+        if !settings.is_enabled() {
             return Ok(None);
         }
         let loaded =
@@ -120,6 +124,11 @@ impl TlsAcceptor {
 
     fn current(&self) -> Arc<LoadedTls> {
         self.loaded.read().clone()
+    }
+
+    /// The current certificates for the links between nodes; `None` without `tls-cluster`.
+    pub(crate) fn peer_config(&self) -> Option<PeerTlsConfig> {
+        self.current().peers.clone()
     }
 
     /// Seconds until the certificate expires; negative afterwards.

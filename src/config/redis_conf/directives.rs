@@ -5,8 +5,7 @@ use crate::config::descriptor::find_setting;
 use crate::config::tuning::TUNING;
 
 use DirectiveKind::{
-    DataFile, Ignored, PeerSwitch, Refused, Remarked, Replication, Setting, Switch, Translated,
-    User,
+    DataFile, Enables, Ignored, Refused, Remarked, Replication, Setting, Switch, Translated, User,
 };
 
 /// Turns a directive's value into a setting's, or into none. An error follows the directive's name.
@@ -29,16 +28,14 @@ pub(super) enum DirectiveKind {
     Switch(&'static str),
     /// The same, but ignored on a node that has peers, whose replication replaces it.
     Replication(&'static str),
-    /// The same, but ignored on a node without peers.
-    PeerSwitch(&'static str),
+    /// Unless its last line turns it off, sets the setting of this name to `yes`.
+    Enables(&'static str),
     /// Ignored; unless it is off, with a log line of its own, because the operator would miss it.
     Remarked(&'static str),
     /// Ignored.
     Ignored,
 }
 
-const NO_PEER_TLS: &str = "is not supported: traffic between Kvorum's nodes is not encrypted. \
-    Remove the line only if their network is trusted";
 const REPLICA: &str = "would leave this node writable and unreplicated. Make it a member of a \
     Kvorum cluster with --members or --join, or remove the line";
 const ON_STDERR: &str = "Kvorum logs to standard error";
@@ -70,8 +67,7 @@ const SPECIAL: &[(&str, DirectiveKind)] = &[
         only if every client may do everything")),
     ("unixsocketgroup", Switch("is not supported. Put the socket in a directory of that group with \
         the setgid bit, and remove the line")),
-    ("tls-cluster", PeerSwitch(NO_PEER_TLS)),
-    ("tls-replication", PeerSwitch(NO_PEER_TLS)),
+    ("tls-replication", Enables("tls-cluster")),
     ("replicaof", Replication(REPLICA)),
     ("slaveof", Replication(REPLICA)),
     ("cluster-enabled", Replication("would make this shard a cluster of its own. Name the other \

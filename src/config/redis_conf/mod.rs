@@ -199,7 +199,9 @@ impl<'a> ConfReader<'a> {
                 _ if directives::is_off(&directive.args) => self.ignore(directive),
                 DirectiveKind::Switch(why) => return Err(directive.error(why)),
                 DirectiveKind::Replication(why) if !has_peers => return Err(directive.error(why)),
-                DirectiveKind::PeerSwitch(why) if has_peers => return Err(directive.error(why)),
+                DirectiveKind::Enables(name) => {
+                    self.set(name, directive.value()?.to_owned(), directive.source());
+                }
                 DirectiveKind::Remarked(what) => {
                     let remark =
                         format!("{}: {} is ignored: {what}", path.display(), directive.name);

@@ -114,7 +114,7 @@ fn restrictions_and_mistakes_are_refused_with_their_line_and_without_passwords()
         ("user default on >hunter2 >b ~* &* +@all", "user is supported only"),
         ("user default on #00 ~* &* +@all", "does not match requirepass"),
         ("tls-port 6380", "needs tls-cert-file"),
-        ("tls-replication yes\njoin a:1", "is not encrypted"),
+        ("tls-replication yes\ntls-cluster no", "needs tls-cert-file"),
         ("unixsocketgroup app", "unixsocketgroup is not supported"),
         ("slaveof 10.0.0.1 6379", "--members or --join"),
         ("cluster-enabled yes", "--members or --join"),

@@ -152,6 +152,20 @@ fn errors_name_setting_value_and_origin() {
         (&["--port", "0"], "unless unixsocket or tls-port is set"),
         (&["--tls-port", "7"], "needs tls-cert-file and tls-key-file"),
         (&["--tls-port=7", "--tls-cert-file=c", "--tls-key-file=k", "--bind=*"], "needs a secret"),
+        (&["--tls-cluster", "yes"], "needs tls-cert-file and tls-key-file"),
+        (&["--tls-cluster=yes", "--tls-cert-file=c", "--tls-key-file=k", "--bind=*"], "a secret"),
+        (
+            &[
+                "--tls-port=7",
+                "--tls-cert-file=c",
+                "--tls-key-file=k",
+                "--bind=*",
+                "--secret=s",
+                "--secret-also=",
+            ],
+            "no empty secret-also",
+        ),
+        (&["--peer-encryption", "yes"], "must be off, prefer or require"),
         (&["--tls-protocols", "TLSv1.1"], "must name TLSv1.2, TLSv1.3 or both"),
         (
             &["--protected-mode", "yes", "--bind", "::", "--join", "h:1"],

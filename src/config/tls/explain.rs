@@ -8,7 +8,7 @@ use rustls::{AlertDescription, CertificateError, Error};
 pub(super) const VERSION_1_ADVICE: &str = "is of X.509 version 1, which is not supported; issue \
     it again with an extension, such as subjectAltName (openssl x509 -req -extfile)";
 
-/// Rewords an error if it comes from TLS. `other` is the other end: "client" or "server".
+/// Rewords an error from TLS. `other` is the other end: "client", "server" or "peer".
 pub(crate) fn explain(error: io::Error, other: &str) -> io::Error {
     let Some(cause) = error.get_ref().and_then(|cause| cause.downcast_ref::<Error>()) else {
         return error;

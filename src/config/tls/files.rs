@@ -14,6 +14,7 @@ use rustls::{ClientConfig, Error, RootCertStore, ServerConfig};
 
 use super::certificate::CertificateInfo;
 use super::explain::VERSION_1_ADVICE;
+use super::peer::{self, CERTIFICATE_PROTOCOL, PeerTlsConfig};
 use super::{ClientAuth, TlsSettings};
 
 /// Maximum size of a file, in bytes; many times that of all public authorities.
@@ -77,6 +78,19 @@ impl IdentityFiles {
         Ok(IdentityFiles { chain: PemFile::read(chain)?, key: PemFile::read(key)? })
     }
 
+    /// What to present as a client: the client certificate, or else the node's, if any.
+    fn read_for_client(settings: &TlsSettings) -> Result<Option<IdentityFiles>, String> {
+        let pair = match (&settings.client_cert_file, &settings.client_key_file) {
+            (None, None) => (&settings.cert_file, &settings.key_file),
+            pair => pair,
+        };
+        match pair {
+            (None, None) => Ok(None),
+            (Some(chain), Some(key)) => IdentityFiles::read(chain, key).map(Some),
+            _ => Err("a client certificate and its key must be given together".to_owned()),
+        }
+    }
+
     fn info(&self) -> Result<CertificateInfo, String> {
         let path = self.chain.path.display();
         match CertificateInfo::parse(&self.chain.certificates()?[0]) {
@@ -138,7 +152,7 @@ fn root_store(files: &[PemFile]) -> Result<Arc<RootCertStore>, String> {
 }
 
 #[allow(deprecated, reason = "ring lacks post-quantum key exchange, but builds without cmake")]
-fn provider() -> Arc<CryptoProvider> {
+pub(super) fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
@@ -146,18 +160,35 @@ fn provider() -> Arc<CryptoProvider> {
 #[derive(PartialEq, Eq)]
 pub(crate) struct ServerFiles {
     identity: IdentityFiles,
+    /// What the node presents when it connects to a peer; `None` without `tls-cluster`.
+    peer_identity: Option<IdentityFiles>,
     authorities: Vec<PemFile>,
 }
 
 impl ServerFiles {
     pub(crate) fn read(settings: &TlsSettings) -> Result<ServerFiles, String> {
         let (Some(chain), Some(key)) = (&settings.cert_file, &settings.key_file) else {
-            return Err("tls-port needs tls-cert-file and tls-key-file".to_owned());
+            return Err("TLS needs tls-cert-file and tls-key-file".to_owned());
         };
         let identity = IdentityFiles::read(chain, key)?;
-        let is_needed = settings.auth_clients != ClientAuth::Off;
+        let is_needed = settings.auth_clients != ClientAuth::Off || settings.is_for_peers;
         let authorities = if is_needed { read_authorities(settings)? } else { Vec::new() };
-        Ok(ServerFiles { identity, authorities })
+        let peer_identity =
+            if settings.is_for_peers { IdentityFiles::read_for_client(settings)? } else { None };
+        Ok(ServerFiles { identity, peer_identity, authorities })
+    }
+
+    /// The configuration of the links between nodes; `None` without `tls-cluster`.
+    pub(crate) fn build_for_peers(&self) -> Result<Option<PeerTlsConfig>, String> {
+        let Some(as_initiator) = &self.peer_identity else { return Ok(None) };
+        let roots = root_store(&self.authorities)
+            .map_err(|_| "tls-cluster needs a certificate authority; set tls-ca-cert-file")?;
+        let (acceptor, initiator) = peer::builders(Some(roots)).map_err(|why| why.to_string())?;
+        Ok(Some(PeerTlsConfig::new(
+            self.identity.install(|chain, key| acceptor.with_single_cert(chain, key))?,
+            as_initiator.install(|chain, key| initiator.with_client_auth_cert(chain, key))?,
+            CERTIFICATE_PROTOCOL,
+        )))
     }
 
     /// The listener's configuration, and what its certificate says.
@@ -198,14 +229,8 @@ pub(crate) fn client_config(settings: &TlsSettings) -> Result<ClientConfig, Stri
         .with_protocol_versions(&settings.protocols.versions())
         .map_err(|why| why.to_string())?
         .with_root_certificates(root_store(&authorities)?);
-    let pair = match (&settings.client_cert_file, &settings.client_key_file) {
-        (None, None) => (&settings.cert_file, &settings.key_file),
-        pair => pair,
-    };
-    match pair {
-        (None, None) => Ok(builder.with_no_client_auth()),
-        (Some(chain), Some(key)) => IdentityFiles::read(chain, key)?
-            .install(|chain, key| builder.with_client_auth_cert(chain, key)),
-        _ => Err("a client certificate and its key must be given together".to_owned()),
+    match IdentityFiles::read_for_client(settings)? {
+        None => Ok(builder.with_no_client_auth()),
+        Some(files) => files.install(|chain, key| builder.with_client_auth_cert(chain, key)),
     }
 }

@@ -3,6 +3,7 @@
 pub(crate) mod certificate;
 pub(crate) mod explain;
 pub(crate) mod files;
+pub(crate) mod peer;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,6 +16,8 @@ use rustls::version::{TLS12, TLS13};
 pub struct TlsSettings {
     /// The TLS port; 0 if there is none.
     pub port: u16,
+    /// Whether the links between nodes use the certificates too.
+    pub is_for_peers: bool,
     /// The node's certificate chain.
     pub cert_file: Option<PathBuf>,
     /// Its private key.
@@ -37,6 +40,41 @@ pub struct TlsSettings {
     pub handshake_timeout: Duration,
     /// Maximum number of unfinished handshakes.
     pub handshakes_max: usize,
+}
+
+impl TlsSettings {
+    /// Whether the node uses its certificate.
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.port != 0 || self.is_for_peers
+    }
+}
+
+/// The values of `peer-encryption`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum PeerEncryption {
+    /// No link is encrypted.
+    Off,
+    /// Each link has the best protection that both its ends offer.
+    #[default]
+    Prefer,
+    /// A peer that offers less than this node is rejected.
+    Require,
+}
+
+impl PeerEncryption {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            PeerEncryption::Off => "off",
+            PeerEncryption::Prefer => "prefer",
+            PeerEncryption::Require => "require",
+        }
+    }
+
+    pub(super) fn parse(text: &str) -> Result<PeerEncryption, String> {
+        let all = [PeerEncryption::Off, PeerEncryption::Prefer, PeerEncryption::Require];
+        let found = all.into_iter().find(|mode| text.eq_ignore_ascii_case(mode.name()));
+        found.ok_or_else(|| "must be off, prefer or require".to_owned())
+    }
 }
 
 /// The values of `tls-auth-clients`.

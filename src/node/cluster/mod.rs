@@ -31,6 +31,7 @@ use crate::metrics::counters::Metrics;
 use crate::node::common::clock;
 use crate::node::common::options::Options;
 use crate::node::engine::Engine;
+use crate::peer::encryption::LinkEncryption;
 use crate::peer::keyring::Keyring;
 use crate::peer::options::ClusterSecret;
 use crate::ring::database::{name_of, vnode_of_key};
@@ -68,6 +69,8 @@ pub struct Cluster {
     pub(super) secrets: Vec<ClusterSecret>,
     /// Keys for peer authentication.
     pub keyring: Arc<Keyring>,
+    /// Whether and how the links to peers are encrypted.
+    pub encryption: Arc<LinkEncryption>,
     /// The seed of key hashes.
     seed: HashSeed,
     pub(super) config_check: ConfigCheck,
@@ -107,6 +110,7 @@ impl Cluster {
             layout_state: LayoutState::new(options.layout, node_state.is_together_required()),
             secrets: options.secrets.clone(),
             keyring: options.keyring.clone(),
+            encryption: options.encryption.clone(),
             seed: node_state.seed(),
             config_check: ConfigCheck::new(nodes.len()),
             advertised: AdvertisedAddresses::new(id, client_address),

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::base::id::NodeId;
+use crate::peer::encryption::LinkEncryption;
 use crate::peer::keyring::Keyring;
 use crate::peer::options::ClusterSecret;
 use crate::peer::stream::BacklogLimits;
@@ -27,6 +28,8 @@ pub struct Options {
     pub secrets: Vec<ClusterSecret>,
     /// Keys for peer authentication: the secrets, with the password replacing an empty one.
     pub keyring: Arc<Keyring>,
+    /// Whether and how the links to peers are encrypted.
+    pub encryption: Arc<LinkEncryption>,
     /// During a contract change, the contract that the topology's is changing to or from.
     pub transition_contract: Option<Contract>,
     /// How long a request may wait for peers, in milliseconds.

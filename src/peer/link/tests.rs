@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use bytes::BytesMut;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
 use crate::base::id::VnodeId;
 use crate::base::wire::WireWrite;
@@ -18,6 +19,7 @@ use crate::peer::keyring::Keyring;
 use crate::peer::message::Message;
 use crate::peer::options::ClusterSecret;
 use crate::peer::outbox::OutboxError;
+use crate::peer::protection::ChannelBinding;
 
 use super::*;
 
@@ -408,7 +410,8 @@ async fn raw_connect_for(
     run_id: u64,
     boot: Boot,
 ) -> Result<TcpStream, HandshakeError> {
-    let mut socket = TcpStream::connect(&pair.members[&B]).await.expect("B listens");
+    let tcp = TcpStream::connect(&pair.members[&B]).await.expect("B listens");
+    let mut socket = PeerSocket::new(tcp);
     let me = HandshakeIdentity {
         cluster: ClusterNameHash::from_name("test"),
         node: A,
@@ -416,9 +419,10 @@ async fn raw_connect_for(
         run_id,
         key: ProofKey::from_secret(b"secret"),
         alternate_keys: Vec::new(),
+        binding: ChannelBinding::default(),
     };
     handshake::initiate(&mut socket, &me, B, channel, [run_id as u8; 32], b"by hand").await?;
-    Ok(socket)
+    Ok(socket.tcp)
 }
 
 /// Waits until the other end closes, discarding any data.
@@ -495,9 +499,15 @@ async fn unauthenticated_connections_do_not_disturb_link() {
     let (a, _) = pair.start(pair.options(A)).await;
     until("link up", || a.is_up(B) && b.is_up(A)).await;
     let at = &pair.members[&B];
-    // Garbage, an oversized packet, an HTTP client.
-    for bytes in [&b"\x00\x01\x02\x03\x04\x05\x06\x07"[..], b"KVPR\x01\xFF\xFF", b"GET / HTTP/1.1"]
-    {
+    // Garbage, an oversized packet, an HTTP client, and oversized, empty and unfinished records.
+    for bytes in [
+        &b"\x00\x01\x02\x03\x04\x05\x06\x07"[..],
+        b"KVPR\x01\xFF\xFF",
+        b"GET / HTTP/1.1",
+        b"\x16\x03\x01\xFF\xFF",
+        b"\x16\x03\x01\x00\x00",
+        b"\x16\x03\x01\x01\x00",
+    ] {
         let mut socket = TcpStream::connect(at).await.expect("B listens");
         socket.write_all(bytes).await.expect("sent");
         wait_for_close(&mut socket).await;
@@ -512,7 +522,7 @@ async fn unauthenticated_connections_do_not_disturb_link() {
     for socket in &mut slow {
         wait_for_close(socket).await;
     }
-    assert!(b.rejected_connections() >= 23);
+    assert!(b.rejected_connections() >= 26);
     a.outbox(B).expect("still up").append(&reps([vec![1]]).0, 1).expect("room");
     until("a change", || events_b.reps() == 1).await;
     assert_eq!(events_b.count(|event| matches!(event, LinkEvent::Up(..))), 1);
@@ -546,6 +556,19 @@ async fn initiator_learns_rejection_reason() {
         assert!(!events_b.has(|event| matches!(event, LinkEvent::Up(..) | LinkEvent::Gossip(..))));
         assert!(!a.gossip().is_up(B), "gossip asks for the same proof");
     }
+}
+
+#[tokio::test]
+async fn name_that_does_not_resolve_is_reported_with_the_name() {
+    let mut pair = NodePair::bind().await;
+    // An empty label is invalid, so no name server is asked.
+    pair.members.insert(B, "no..such:1".to_owned());
+    let (a, _) = pair.start(pair.options(A)).await;
+    until("the reason", || {
+        let Some(LinkState::Down { reason, .. }) = a.state(B) else { return false };
+        reason.to_string().starts_with("cannot resolve no..such:1: ")
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -654,7 +677,7 @@ async fn duplicate_process_cannot_gossip_for_linked_member() {
 /// Accepts one gossip connection at B's address, and does not read from it.
 async fn accept_gossip(listener: &TcpListener) -> TcpStream {
     loop {
-        let (mut socket, _) = listener.accept().await.expect("a connection");
+        let mut socket = PeerSocket::new(listener.accept().await.expect("a connection").0);
         let me = HandshakeIdentity {
             cluster: ClusterNameHash::from_name("test"),
             node: B,
@@ -662,13 +685,14 @@ async fn accept_gossip(listener: &TcpListener) -> TcpStream {
             run_id: 1,
             key: ProofKey::from_secret(b"secret"),
             alternate_keys: Vec::new(),
+            binding: ChannelBinding::default(),
         };
         let Ok(proved) = handshake::authenticate(&mut socket, &me, |_| true, [3; 32]).await else {
             continue;
         };
         if proved.remote.channel == LinkChannel::Gossip {
             proved.accept(&mut socket, &[]).await.expect("proved");
-            return socket;
+            return socket.tcp;
         }
     }
 }

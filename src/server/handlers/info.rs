@@ -22,6 +22,7 @@ use crate::node::common::publish_batch::ChannelKind;
 use crate::node::engine::LoadingStats;
 use crate::node::engine::jobs::JobStats;
 use crate::node::request::txn::script::REDIS_VERSION;
+use crate::peer::protection::Protection;
 use crate::peer::state::LinkState;
 use crate::resp::reply::Reply;
 use crate::ring::database::Database;
@@ -640,6 +641,9 @@ fn write_peers(server: &Server, text: &mut InfoWriter) {
     let mut unproved = node.cluster.keyring.peers_on_previous_key();
     unproved.retain(|peer| topology.member(*peer).is_some());
     text.field("password_unproved_by", names(&unproved));
+    let open = |protection| node.cluster.encryption.open_connections(protection);
+    text.field("links_encrypted", open(Protection::TemporaryKey) + open(Protection::Certificate));
+    text.field("links_plain", open(Protection::Plain));
     let Some(links) = node.replication.running() else { return };
     for peer in links.peers() {
         let (Some(member), Some(counters), Some(state)) =
@@ -652,7 +656,11 @@ fn write_peers(server: &Server, text: &mut InfoWriter) {
                 let queued = links.outbox(peer).map_or(0, |outbox| outbox.queued_bytes());
                 let rtt_us = counters.round_trip_us.read();
                 let (boot, age_s) = (boot.0, seconds(since));
-                format!("link=up,age_s={age_s},boot={boot},rtt_us={rtt_us},queued_bytes={queued}")
+                let encryption = links.protection(peer).unwrap_or_default().name();
+                format!(
+                    "link=up,age_s={age_s},boot={boot},rtt_us={rtt_us},queued_bytes={queued},\
+                     encryption={encryption}"
+                )
             }
             LinkState::Down { reason, since } => {
                 // A comma would end the field.

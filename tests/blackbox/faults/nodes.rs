@@ -138,6 +138,24 @@ impl Nodes {
         self.node(id).old_program = None;
     }
 
+    /// Whether the run began on an old build, and does not require encryption yet.
+    pub(super) fn is_upgrading(&self) -> bool {
+        self.launch.old_program.is_some()
+    }
+
+    /// Ends an upgrade: from now on, every node refuses plain links.
+    pub(super) fn require_encryption(&mut self) -> Result<(), String> {
+        for id in self.ids() {
+            match &*self.info(id, "peers", "links_plain")? {
+                "0" => self.request(id, "CONFIG SET peer-encryption require")?,
+                count => return Err(format!("n{id} has {count} plain links after the upgrade")),
+            };
+        }
+        self.launch.flags += " --peer-encryption require";
+        self.launch.old_program = None;
+        Ok(())
+    }
+
     fn node(&mut self, id: usize) -> &mut Node {
         self.nodes.get_mut(&id).expect("a node of this cluster")
     }

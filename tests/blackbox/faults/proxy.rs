@@ -15,6 +15,9 @@ use std::time::Duration;
 /// numbers and the hash of the cluster name.
 const NODE_ID_OFFSET: usize = 19;
 
+/// What precedes the sender's id in the server name of a TLS handshake.
+const NODE_ID_PREFIX: &str = "from-n";
+
 /// A direction between two nodes: from, to.
 pub(super) type Edge = (usize, usize);
 
@@ -72,10 +75,7 @@ impl Network {
     }
 
     fn relay(&self, mut initiator: TcpStream, to: usize, target: SocketAddr) -> io::Result<()> {
-        let mut hello = [0; NODE_ID_OFFSET + 2];
-        initiator.read_exact(&mut hello)?;
-        assert!(hello.starts_with(b"KVPR"), "the handshake has another format: {hello:?}");
-        let from = u16::from_le_bytes([hello[NODE_ID_OFFSET], hello[NODE_ID_OFFSET + 1]]).into();
+        let (from, hello) = read_hello(&mut initiator)?;
         self.wait_while_stalled((from, to));
         let ends = [initiator, TcpStream::connect(target)?].map(Arc::new);
         ends.iter().try_for_each(|end| end.set_nodelay(true))?;
@@ -110,6 +110,23 @@ impl Network {
         }
         let _ = sink.shutdown(Shutdown::Both);
     }
+}
+
+/// Returns the id of the node that has connected, and the bytes that were read to learn it.
+fn read_hello(initiator: &mut TcpStream) -> io::Result<(usize, Vec<u8>)> {
+    let mut hello = vec![0; NODE_ID_OFFSET + 2];
+    initiator.read_exact(&mut hello)?;
+    if hello.starts_with(b"KVPR") {
+        let from = u16::from_le_bytes([hello[NODE_ID_OFFSET], hello[NODE_ID_OFFSET + 1]]);
+        return Ok((from.into(), hello));
+    }
+    // A TLS record has a header of five bytes, which ends with its size.
+    hello.resize(5 + usize::from(u16::from_be_bytes([hello[3], hello[4]])), 0);
+    initiator.read_exact(&mut hello[NODE_ID_OFFSET + 2..])?;
+    let text = String::from_utf8_lossy(&hello);
+    let from =
+        text.split_once(NODE_ID_PREFIX).and_then(|(_, name)| name.split('.').next()?.parse().ok());
+    Ok((from.unwrap_or_else(|| panic!("the handshake has another format: {hello:?}")), hello))
 }
 
 /// The listener in front of one node. It is dropped with the node's process, so that peers get

@@ -53,6 +53,8 @@ pub(super) enum Fault {
     Restart,
     /// A restart with the build under test instead of the old one.
     Upgrade,
+    /// After the last upgrade, all nodes begin to refuse plain links.
+    RequireEncryption,
     /// A kill, and a start with an empty data directory.
     Wipe,
     Join,
@@ -91,6 +93,7 @@ impl Fault {
             Pause => "pause",
             Restart => "restart",
             Upgrade => "upgrade",
+            RequireEncryption => "required encryption",
             Wipe => "lost disk",
             Join => "join",
             Remove => "removal",
@@ -158,13 +161,14 @@ impl Schedule {
 
     /// Whether the run is incomplete, however long it has taken.
     pub(super) fn must_continue(&self, nodes: &Nodes) -> bool {
-        self.rounds < 2 || nodes.next_to_upgrade().is_some()
+        self.rounds < 2 || nodes.is_upgrading()
     }
 
     pub(super) fn next_round(&mut self, nodes: &mut Nodes) -> Round {
         self.rounds += 1;
         let faults = match nodes.next_to_upgrade() {
             Some(_) => vec![Upgrade],
+            None if nodes.is_upgrading() => vec![RequireEncryption],
             None => self.draw_faults(nodes.ids().len()),
         };
         let joiner = matches!(faults[..], [Join | Replace, ..]).then(|| nodes.reserve());
@@ -294,6 +298,7 @@ impl Round {
                     nodes.upgrade(node);
                     down.push(node);
                 }
+                RequireEncryption => nodes.require_encryption()?,
                 Join => nodes.launch(self.joiner.expect("it was reserved"))?,
                 Remove => removal = Some((node, format!("REMOVE n{node}"))),
                 Replace => {

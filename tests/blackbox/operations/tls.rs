@@ -22,13 +22,13 @@ type TlsClient = StreamOwned<ClientConnection, TcpStream>;
 
 /// A certificate authority, and a directory with `ca.crt` and what it has issued: at first `node`
 /// and `default`.
-struct Authority {
+pub(crate) struct Authority {
     dir: TempDir,
     issuer: CertifiedIssuer<'static, KeyPair>,
 }
 
 impl Authority {
-    fn new() -> Authority {
+    pub(crate) fn new() -> Authority {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
@@ -39,7 +39,7 @@ impl Authority {
         authority
     }
 
-    fn path(&self, name: &str) -> String {
+    pub(crate) fn path(&self, name: &str) -> String {
         self.dir.path().join(name).to_str().unwrap().to_owned()
     }
 
@@ -54,7 +54,7 @@ impl Authority {
         fs::write(self.path(&format!("{name}.key")), key.serialize_pem()).unwrap();
     }
 
-    fn server_flags(&self, port: u16) -> String {
+    pub(super) fn server_flags(&self, port: u16) -> String {
         let [cert, key, ca] = ["node.crt", "node.key", "ca.crt"].map(|name| self.path(name));
         format!(
             "--tls-port {port} --tls-cert-file {cert} --tls-key-file {key} --tls-ca-cert-file {ca}"
@@ -62,36 +62,47 @@ impl Authority {
     }
 
     /// Starts a node that has only the TLS port `port`.
-    fn start(&self, port: u16, more: &str) -> Result<SingleNode, String> {
+    pub(crate) fn start(&self, port: u16, more: &str) -> Result<SingleNode, String> {
         let args =
             format!("--port 0 --peer-port {} {} {more}", free_ports(1)[0], self.server_flags(port));
         SingleNode::start(self.dir.path(), &args.split_whitespace().collect::<Vec<_>>())
     }
 
     /// Connects with the client certificate `name`.
-    #[allow(deprecated, reason = "ring is the only provider that is built")]
     fn connect(&self, port: u16, name: &str) -> TlsClient {
+        self.connect_with(port, name, |_| {})
+    }
+
+    #[allow(deprecated, reason = "ring is the only provider that is built")]
+    pub(super) fn connect_with(
+        &self,
+        port: u16,
+        name: &str,
+        adjust: impl FnOnce(&mut ClientConfig),
+    ) -> TlsClient {
         let mut roots = RootCertStore::empty();
         roots.add(self.issuer.der().clone()).unwrap();
         let chain = vec![CertificateDer::from_pem_file(self.path(&format!("{name}.crt"))).unwrap()];
         let key = PrivateKeyDer::from_pem_file(self.path(&format!("{name}.key"))).unwrap();
         let config =
             ClientConfig::builder().with_root_certificates(roots).with_client_auth_cert(chain, key);
-        let tls = ClientConnection::new(Arc::new(config.unwrap()), "127.0.0.1".try_into().unwrap());
+        let mut config = config.unwrap();
+        adjust(&mut config);
+        let tls = ClientConnection::new(Arc::new(config), "127.0.0.1".try_into().unwrap());
         let socket = TcpStream::connect(("127.0.0.1", port)).unwrap();
         socket.set_read_timeout(Some(WITHIN)).unwrap();
         StreamOwned::new(tls.unwrap(), socket)
     }
 
-    /// Runs a subcommand in the notation of a command line, where `@` is the directory.
-    fn tool(&self, port: u16, words: &str) -> (bool, String) {
-        let words = format!("{words} --port {port}").replace('@', &self.path(""));
+    /// Runs a subcommand in the notation of a command line, where a leading `@` is the directory.
+    pub(crate) fn tool(&self, port: u16, words: &str) -> (bool, String) {
+        let words = format!("{words} --port {port}").replace(" @", &format!(" {}", self.path("")));
         let (status, output) = tool_at(&words.split(' ').collect::<Vec<_>>());
         (status.success(), output)
     }
 }
 
-const AS_CLIENT: &str = "--tls --cacert @ca.crt --cert @default.crt --key @default.key";
+pub(crate) const AS_CLIENT: &str = "--tls --cacert @ca.crt --cert @default.crt --key @default.key";
 
 /// Sends inline requests and QUIT, and returns all replies.
 fn exchange(mut client: TlsClient, requests: &str) -> io::Result<String> {

@@ -47,6 +47,8 @@ pub(crate) struct Options {
     pub(crate) phantom_member: Option<String>,
     /// Whether peer links pass through relays that a test can cut.
     pub(crate) are_links_cuttable: bool,
+    /// Whether those relays keep what passes through them.
+    pub(crate) are_links_recorded: bool,
     /// Whether each node runs on a [`Machine`], which clock jumps and power cuts need.
     pub(crate) uses_machines: bool,
     /// Whether one node coordinates all keys. Most tests need several coordinators.
@@ -74,6 +76,7 @@ impl Options {
             lists_only_initial_members: false,
             phantom_member: None,
             are_links_cuttable: false,
+            are_links_recorded: false,
             uses_machines: false,
             is_together: false,
             args: vec![],
@@ -128,6 +131,10 @@ impl Options {
 
     pub(crate) fn cuttable(self) -> Options {
         Options { are_links_cuttable: true, ..self }
+    }
+
+    pub(crate) fn recorded(self) -> Options {
+        Options { are_links_recorded: true, ..self.cuttable() }
     }
 }
 
@@ -200,7 +207,11 @@ impl Cluster {
             for from in 0..count {
                 for to in (0..count).filter(|&to| to != from) {
                     let port = *free.next().expect("a port for every pair");
-                    let link = Link::open(local(port), local(nodes[to].peer_port));
+                    let link = Link::open(
+                        local(port),
+                        local(nodes[to].peer_port),
+                        options.are_links_recorded,
+                    );
                     links.push((from, to, link));
                 }
             }
@@ -603,6 +614,11 @@ impl Cluster {
         assert!(!self.links.is_empty(), "start the cluster with cuttable links");
         let its = self.links.iter().filter(|link| link.0 + 1 == node || link.1 + 1 == node);
         its.for_each(|link| link.2.throttle(rate));
+    }
+
+    /// All bytes that have passed between the nodes, for each connection and direction.
+    pub(crate) fn recording(&self) -> Vec<Vec<u8>> {
+        self.links.iter().flat_map(|link| link.2.recording()).collect()
     }
 
     /// Restores every link.

@@ -24,6 +24,8 @@ struct RelayControl {
     over: AtomicBool,
     /// Bytes per second for each connection in each direction; 0 means no limit.
     rate: AtomicU64,
+    /// If it records: the bytes that have passed, for each connection and direction.
+    recording: Option<Mutex<Vec<Vec<u8>>>>,
 }
 
 /// A relay from `address` to a target address.
@@ -35,12 +37,13 @@ pub(crate) struct Link {
 
 impl Link {
     /// A relay on `address`, which must be free, to `target`, which need not be up yet.
-    pub(crate) fn open(address: SocketAddr, target: SocketAddr) -> Link {
+    pub(crate) fn open(address: SocketAddr, target: SocketAddr, records: bool) -> Link {
         let control = Arc::new(RelayControl {
             open: AtomicBool::new(true),
             listening: AtomicBool::new(false),
             over: AtomicBool::new(false),
             rate: AtomicU64::new(0),
+            recording: records.then(Mutex::default),
         });
         let link = Link { address, control: Arc::clone(&control) };
         thread::spawn(move || relay(address, target, &control));
@@ -58,6 +61,12 @@ impl Link {
     /// Limits each connection to `rate` bytes per second in each direction; 0 means no limit.
     pub(crate) fn throttle(&self, rate: u64) {
         self.control.rate.store(rate, Ordering::SeqCst);
+    }
+
+    /// The bytes that have passed, for each connection and direction.
+    pub(crate) fn recording(&self) -> Vec<Vec<u8>> {
+        let recording = self.control.recording.as_ref().expect("the link records");
+        recording.lock().expect("no relay panics").clone()
     }
 
     /// Lets connections through again.
@@ -121,7 +130,15 @@ fn connect_streams(
 
 fn pump(mut from: TcpStream, mut to: TcpStream, control: &RelayControl) {
     let mut buffer = vec![0; 64 << 10];
+    let recording = || control.recording.as_ref().map(|all| all.lock().expect("no relay panics"));
+    let track = recording().map_or(0, |mut all| {
+        all.push(Vec::new());
+        all.len() - 1
+    });
     while let Ok(len @ 1..) = from.read(&mut buffer) {
+        if let Some(mut all) = recording() {
+            all[track].extend_from_slice(&buffer[..len]);
+        }
         if to.write_all(&buffer[..len]).is_err() {
             break;
         }
@@ -142,7 +159,7 @@ mod tests {
     fn cut_link_drops_traffic_until_healed() {
         let target = TcpListener::bind("127.0.0.1:0").unwrap();
         let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let link = Link::open(free, target.local_addr().unwrap());
+        let link = Link::open(free, target.local_addr().unwrap(), false);
         let connect = || {
             (0..200).find_map(|_| {
                 thread::sleep(POLL_INTERVAL);
