@@ -4,6 +4,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use crate::base::invisible_chars;
@@ -23,6 +24,12 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum size of a reply.
 const REPLY_SIZE_MAX: usize = 1 << 20;
+
+/// How a TLS port's answer to a plain request ends.
+const REQUIRES_TLS: &str = "requires TLS";
+
+/// The value of `--user`.
+static USER: OnceLock<String> = OnceLock::new();
 
 /// How long a [`Client`] waits.
 #[derive(Clone, Copy)]
@@ -56,17 +63,34 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Connects, and authenticates with `KVORUM_REQUIREPASS` if that is set.
+    /// Connects, and authenticates if `--user` or `KVORUM_REQUIREPASS` is set.
     ///
     /// # Errors
     /// The node is unreachable or rejects the password.
     pub(crate) fn connect(host: &str, port: u16) -> io::Result<Client> {
         let mut client = Client::open(host, port, Timeout::Each(REPLY_TIMEOUT))
             .map_err(|why| explain_timeout(why, REPLY_TIMEOUT))?;
-        if let Some(password) = password() {
-            client.call(&["AUTH", &password])?;
+        if let Some(RespValue::Error(text)) =
+            client.authenticate().map_err(|why| explain_timeout(why, REPLY_TIMEOUT))?
+        {
+            return Err(io::Error::other(explain_error(&text)));
         }
         Ok(client)
+    }
+
+    /// Sends AUTH if there is a user or a password, and returns its reply.
+    ///
+    /// # Errors
+    /// The connection failed.
+    pub(crate) fn authenticate(&mut self) -> io::Result<Option<RespValue>> {
+        match (user(), password()) {
+            (None, None) => return Ok(None),
+            (None, Some(password)) => self.round_trip(&["AUTH", &password]),
+            (Some(user), password) => {
+                self.round_trip(&["AUTH", user, &password.unwrap_or_default()])
+            }
+        }
+        .map(Some)
     }
 
     /// Connects to the first of the host's addresses that answers, without authenticating. A host
@@ -79,7 +103,26 @@ impl Client {
             let stream = OwnedFd::from(UnixStream::connect(host)?).into();
             return Ok(Client { stream, tls: None, timeout });
         }
-        let tls = client_tls::connection_to(host)?;
+        let Some(tls) = client_tls::configured() else {
+            return Client::open_tcp(host, port, None, timeout);
+        };
+        if tls.is_optional {
+            // Asked in the clear, because a plain port may never answer a TLS handshake.
+            let mut plain = Client::open_tcp(host, port, None, timeout)?;
+            match plain.round_trip(&["PING"])? {
+                RespValue::Error(text) if text.ends_with(REQUIRES_TLS.as_bytes()) => {}
+                _ => return Ok(plain),
+            }
+        }
+        Client::open_tcp(host, port, Some(tls.connector.connection_to(host)?), timeout)
+    }
+
+    fn open_tcp(
+        host: &str,
+        port: u16,
+        tls: Option<ClientConnection>,
+        timeout: Timeout,
+    ) -> io::Result<Client> {
         let mut refused = io::Error::new(ErrorKind::NotFound, "the host has no address");
         for address in (host, port).to_socket_addrs()? {
             match TcpStream::connect_timeout(&address, timeout.remaining()?) {
@@ -154,13 +197,17 @@ impl Client {
     }
 }
 
-/// The `--host`, `--port` and TLS flags of a command that connects to a node.
+/// The `--host`, `--port`, `--user` and TLS flags of a command that connects to a node.
 pub(crate) fn node_args(host_help: &'static str) -> impl Iterator<Item = Arg> {
     let host = Arg::new("host").long("host").value_name("HOST").default_value("127.0.0.1");
     let port = Arg::new("port").long("port").value_name("PORT").env("KVORUM_PORT");
     [
         host.help(host_help),
         port.help("The node's client port").value_parser(port_of).default_value("6379"),
+        Arg::new("user")
+            .long("user")
+            .value_name("NAME")
+            .help("The ACL user to log in as; its password is taken from KVORUM_REQUIREPASS"),
     ]
     .into_iter()
     .chain(tls_args())
@@ -171,6 +218,19 @@ pub(crate) fn node_args(host_help: &'static str) -> impl Iterator<Item = Arg> {
 pub(crate) fn node_address(flags: &ArgMatches) -> (&str, u16) {
     let host: &String = flags.get_one("host").expect("it has a default");
     (host, *flags.get_one("port").expect("it has a default"))
+}
+
+/// Applies the flags of [`node_args`] that hold for every connection, if the subcommand has them.
+pub(crate) fn configure(flags: &ArgMatches) {
+    client_tls::enable_from_flags(flags);
+    if let Ok(Some(user)) = flags.try_get_one::<String>("user") {
+        USER.get_or_init(|| user.clone());
+    }
+}
+
+/// The ACL user to log in as, if not the default one.
+pub(crate) fn user() -> Option<&'static str> {
+    USER.get().map(String::as_str)
 }
 
 /// The client password. An empty variable counts as unset.
@@ -186,8 +246,8 @@ fn explain_error(reply: &[u8]) -> String {
     match reply.split(' ').next() {
         Some("NOAUTH") => format!("{reply} Give the password in KVORUM_REQUIREPASS."),
         Some("WRONGPASS") => format!("{reply} It was taken from KVORUM_REQUIREPASS{margin}."),
-        _ if reply.ends_with("requires TLS") => {
-            format!("{reply}: use --tls, or for --join --port 0 and --tls-port")
+        _ if reply.ends_with(REQUIRES_TLS) => {
+            format!("{reply}: use --tls, or for --join give this node --tls-port")
         }
         _ => reply.into_owned(),
     }

@@ -1,23 +1,36 @@
 //! TLS for the connections that this process opens to client ports: those of the command-line
 //! tools, and a node's `--join`. It is chosen once at startup, for all of them.
 
-use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 
 use clap::{Arg, ArgAction, ArgMatches};
-use rustls::ClientConnection;
-use rustls::pki_types::ServerName;
 
+use crate::config::settings::Settings;
 use crate::config::tls::TlsSettings;
-use crate::config::tls::files::client_config;
+use crate::config::tls::connector::TlsConnector;
 
-/// The settings, and the name that replaces the host's in the check of its certificate.
-static CLIENT_TLS: OnceLock<(TlsSettings, Option<String>)> = OnceLock::new();
+/// How this process uses TLS.
+pub(super) struct ClientTls {
+    pub(super) connector: TlsConnector,
+    /// Whether it also connects to plain ports.
+    pub(super) is_optional: bool,
+}
 
-/// Makes all later TCP connections use TLS.
-pub(super) fn enable(settings: TlsSettings, server_name: Option<String>) {
-    CLIENT_TLS.get_or_init(|| (settings, server_name));
+static CLIENT_TLS: OnceLock<ClientTls> = OnceLock::new();
+
+/// `None` if no connection uses TLS.
+pub(super) fn configured() -> Option<&'static ClientTls> {
+    CLIENT_TLS.get()
+}
+
+/// Lets a node with a certificate join through TLS ports. Without a plain port of its own it
+/// connects to no other kind.
+pub(super) fn enable_for_node(settings: &Settings) {
+    if settings.tls.is_enabled() {
+        let connector = TlsConnector { settings: settings.tls.clone(), server_name: None };
+        CLIENT_TLS.get_or_init(|| ClientTls { connector, is_optional: !settings.is_tls_only() });
+    }
 }
 
 /// The TLS flags, named as in redis-cli.
@@ -36,27 +49,20 @@ pub(super) fn tls_args() -> [Arg; 5] {
 
 /// Applies [`tls_args`], if the subcommand has them.
 pub(super) fn enable_from_flags(flags: &ArgMatches) {
-    if !matches!(flags.try_get_one("tls"), Ok(Some(true))) {
-        return;
+    if matches!(flags.try_get_one("tls"), Ok(Some(true))) {
+        let connector = connector_from_flags(flags, "");
+        CLIENT_TLS.get_or_init(|| ClientTls { connector, is_optional: false });
     }
-    let path = |name| flags.get_one::<String>(name).map(PathBuf::from);
-    let settings = TlsSettings {
-        ca_cert_file: path("cacert"),
-        client_cert_file: path("cert"),
-        client_key_file: path("key"),
-        ..TlsSettings::default()
-    };
-    enable(settings, flags.get_one("sni").cloned());
 }
 
-/// The TLS state for a new connection to `host`; `None` without TLS. The files are read each time,
-/// because a node that waits to join may outlive a certificate.
-pub(super) fn connection_to(host: &str) -> io::Result<Option<ClientConnection>> {
-    let Some((settings, server_name)) = CLIENT_TLS.get() else { return Ok(None) };
-    let config = client_config(settings).map_err(|why| io::Error::other(format!("TLS: {why}")))?;
-    let name = server_name.as_deref().unwrap_or(host);
-    let name = ServerName::try_from(name.to_owned()).map_err(|_| {
-        io::Error::other(format!("TLS: {name} is not a host name or an IP address"))
-    })?;
-    ClientConnection::new(Arc::new(config), name).map(Some).map_err(io::Error::other)
+/// Reads the flags `cacert`, `cert`, `key` and `sni`, whose names start with `prefix`.
+pub(super) fn connector_from_flags(flags: &ArgMatches, prefix: &str) -> TlsConnector {
+    let text = |name| flags.get_one::<String>(&format!("{prefix}{name}")).cloned();
+    let settings = TlsSettings {
+        ca_cert_file: text("cacert").map(PathBuf::from),
+        client_cert_file: text("cert").map(PathBuf::from),
+        client_key_file: text("key").map(PathBuf::from),
+        ..TlsSettings::default()
+    };
+    TlsConnector { settings, server_name: text("sni") }
 }

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use crate::resp::value::RespValue;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
-use super::client::{Client, Timeout, explain_timeout, node_address, node_args, password};
+use super::client::{Client, Timeout, explain_timeout, node_address, node_args};
 
 /// Timeout for the whole probe, from connecting to the reply.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -46,8 +46,7 @@ pub(crate) fn health_command() -> Command {
 pub(crate) fn run_health(flags: &ArgMatches) -> ExitCode {
     let (host, port) = node_address(flags);
     let wants_ready = flags.get_flag("ready");
-    let (password, command) = if wants_ready { (password(), "KV.READY") } else { (None, "PING") };
-    let state = match probe((host, port), PROBE_TIMEOUT, password, command) {
+    let state = match probe((host, port), PROBE_TIMEOUT, wants_ready) {
         Ok(reply) => {
             HealthState::of(&reply).ok_or_else(|| format!("sent an unexpected reply: {reply:?}"))
         }
@@ -108,19 +107,15 @@ impl HealthState {
     }
 }
 
-/// Sends `command`, after AUTH if there is a password, and returns its reply. The command's reply
-/// also shows whether AUTH has failed.
-fn probe(
-    (host, port): (&str, u16),
-    timeout: Duration,
-    password: Option<String>,
-    command: &str,
-) -> io::Result<RespValue> {
+/// Returns the reply to PING, or to KV.READY if `wants_ready`.
+fn probe((host, port): (&str, u16), timeout: Duration, wants_ready: bool) -> io::Result<RespValue> {
     let mut client = Client::open(host, port, Timeout::Until(Instant::now() + timeout))?;
-    if let Some(password) = password {
-        client.round_trip(&["AUTH", &password])?;
+    if !wants_ready {
+        return client.round_trip(&["PING"]);
     }
-    client.round_trip(&[command])
+    // A failed AUTH only costs the reason.
+    client.authenticate()?;
+    client.round_trip(&["KV.READY"])
 }
 
 #[cfg(test)]
@@ -146,7 +141,7 @@ mod tests {
             }
             (!closes).then_some(stream)
         });
-        let learned = probe(("127.0.0.1", port), Duration::from_millis(500), None, "PING");
+        let learned = probe(("127.0.0.1", port), Duration::from_millis(500), false);
         node.join().unwrap();
         learned
     }
@@ -179,7 +174,7 @@ mod tests {
         assert_eq!(probe_mock(&[b"+PONG"], true).unwrap_err().kind(), ErrorKind::UnexpectedEof);
         assert!(probe_mock(&[b"+PONG"], false).is_err(), "a node that stops in mid-line");
         let port = TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap().port();
-        assert!(probe(("127.0.0.1", port), Duration::from_millis(500), None, "PING").is_err());
+        assert!(probe(("127.0.0.1", port), Duration::from_millis(500), false).is_err());
     }
 
     #[test]

@@ -37,7 +37,7 @@ const EXIT_USAGE: u8 = 2;
 pub fn main() -> ExitCode {
     let matches = command().try_get_matches().unwrap_or_else(|error| without_secrets(error).exit());
     if let Some((_, flags)) = matches.subcommand() {
-        client_tls::enable_from_flags(flags);
+        client::configure(flags);
     }
     match matches.subcommand() {
         Some(("server", flags)) => match Settings::from_command_line(flags) {

@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use clap::ArgMatches;
 
-use crate::transfer::connection::ServerAddress;
+use crate::transfer::connection::{Credentials, ServerAddress};
 use crate::transfer::report::ProgressDisplay;
 use crate::transfer::target::TargetCluster;
 
-use super::client::{node_address, password};
+use super::client::{node_address, password, user};
+use super::client_tls;
 
 /// Returns to the start of the line, and clears it.
 const CLEAR_LINE: &str = "\r\x1b[K";
@@ -55,9 +56,14 @@ impl ProgressDisplay for ConsoleProgress {
 /// Contacts the node that `--host` and `--port` name.
 pub(super) fn discover_cluster(flags: &ArgMatches, client_name: &str) -> io::Result<TargetCluster> {
     let (host, port) = node_address(flags);
+    let credentials = Credentials {
+        user: user().map(Vec::from),
+        password: password().map(Vec::from),
+        tls: client_tls::configured().map(|tls| tls.connector.clone()),
+    };
     TargetCluster::discover(
         ServerAddress { host: host.into(), port },
-        password(),
+        credentials,
         client_name.into(),
     )
 }

@@ -20,7 +20,7 @@ use crate::config::redis_conf::RedisFiles;
 use crate::config::settings::Settings;
 use crate::server::Server;
 use crate::storage::node_state;
-use crate::transfer::connection::ServerAddress;
+use crate::transfer::connection::{Credentials, ServerAddress};
 use crate::transfer::file::{Destination, import_path};
 use crate::transfer::report::{ProgressDisplay, TransferReport};
 use crate::transfer::target::TargetCluster;
@@ -132,7 +132,9 @@ impl StartupImport {
             ip => ip.to_string(),
         };
         let address = ServerAddress { host, port: self.address.port() };
-        let node = TargetCluster::discover(address, self.password, client_name)?;
+        let password = self.password.map(Vec::from);
+        let credentials = Credentials { password, ..Credentials::default() };
+        let node = TargetCluster::discover(address, credentials, client_name)?;
         if self.is_retry {
             warn!("discarding the keys of an unfinished import");
             node.call_until_answered(&[b"FLUSHALL"])?;

@@ -144,9 +144,7 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
     drop(signal(SignalKind::hangup())?);
     let mut signals = Signals::listen()?;
     let tls = TlsAcceptor::start(&settings.tls)?;
-    if settings.is_tls_only() {
-        client_tls::enable(settings.tls.clone(), None);
-    }
+    client_tls::enable_for_node(settings);
     let mut clients = ClientListeners::open(settings).await?;
     let addresses = clients.describe();
     let waiting = Arc::<PreJoinState>::default();

@@ -1,19 +1,24 @@
 //! A blocking, pipelining RESP2 connection, and the reader of frames under it.
 
 use std::fmt;
-use std::io::{self, BufRead, ErrorKind, Read, Write};
+use std::io::{self, BufRead, ErrorKind, Read};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::config::tls::connector::TlsConnector;
 use crate::resp::decode::ReplyDecoder;
 use crate::resp::reply::Protocol;
 use crate::resp::value::RespValue;
 
+use super::socket::ServerSocket;
 use super::{about, printable};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long a TLS handshake may take. A plain port may never answer one.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a server may be silent. A primary pings its replicas every ten seconds.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(120);
@@ -37,6 +42,16 @@ impl fmt::Display for ServerAddress {
             false => write!(f, "{}:{}", self.host, self.port),
         }
     }
+}
+
+/// What a connection needs besides an address. It is not `Debug`, because it holds a password.
+#[derive(Default)]
+pub struct Credentials {
+    /// The ACL user, if not the default one.
+    pub user: Option<Vec<u8>>,
+    pub password: Option<Vec<u8>>,
+    /// `None` connects in the clear.
+    pub tls: Option<TlsConnector>,
 }
 
 /// Splits a byte stream into RESP frames. Its buffer grows only with the bytes that arrive.
@@ -217,13 +232,19 @@ pub(super) fn is_uncertain(error: &[u8]) -> bool {
 
 /// A connection to Redis or to a node.
 pub struct RespConnection {
-    pub(super) frames: FrameReader<TcpStream>,
+    pub(super) frames: FrameReader<ServerSocket>,
     /// Requests that have not been written.
     unsent: Vec<u8>,
 }
 
 impl RespConnection {
-    pub(super) fn open(address: &ServerAddress) -> io::Result<RespConnection> {
+    /// Connects, and authenticates if there is a user or a password.
+    pub(super) fn open(
+        address: &ServerAddress,
+        credentials: &Credentials,
+    ) -> io::Result<RespConnection> {
+        let tls =
+            credentials.tls.as_ref().map(|tls| tls.connection_to(&address.host)).transpose()?;
         let mut connected = Err(io::Error::new(ErrorKind::NotFound, "the host has no address"));
         for resolved in (address.host.as_str(), address.port).to_socket_addrs()? {
             connected =
@@ -231,20 +252,30 @@ impl RespConnection {
         }
         let stream = connected?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(SILENCE_MAX))?;
+        stream.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
         stream.set_write_timeout(Some(SILENCE_MAX))?;
-        Ok(RespConnection { frames: FrameReader::new(stream), unsent: Vec::new() })
+        let mut socket = ServerSocket::new(stream, tls);
+        socket.send(&[])?;
+        socket.tcp().set_read_timeout(Some(SILENCE_MAX))?;
+        let mut connection =
+            RespConnection { frames: FrameReader::new(socket), unsent: Vec::new() };
+        let Credentials { user, password, .. } = credentials;
+        if user.is_some() || password.is_some() {
+            connection.authenticate(user.as_deref(), password.as_deref().unwrap_or_default())?;
+        }
+        Ok(connection)
     }
 
     pub(super) fn socket(&self) -> &TcpStream {
-        &self.frames.reader
+        self.frames.reader.tcp()
     }
 
     /// Sends AUTH. The error omits the reply, which may quote the password.
-    pub(super) fn authenticate(&mut self, user: Option<&[u8]>, password: &[u8]) -> io::Result<()> {
+    fn authenticate(&mut self, user: Option<&[u8]>, password: &[u8]) -> io::Result<()> {
         let args: Vec<&[u8]> =
             [b"AUTH".as_slice()].into_iter().chain(user).chain([password]).collect();
         match self.ask(&args)? {
+            RespValue::Error(text) if text == TLS_REQUIRED => Err(tls_required()),
             RespValue::Error(_) => {
                 Err(io::Error::new(ErrorKind::PermissionDenied, "the password was rejected"))
             }
@@ -259,7 +290,7 @@ impl RespConnection {
 
     /// Writes the queued requests.
     pub(super) fn flush(&mut self) -> io::Result<()> {
-        let written = self.frames.reader.write_all(&self.unsent);
+        let written = self.frames.reader.send(&self.unsent);
         self.unsent.clear();
         written.map_err(explain_silence)
     }
@@ -301,6 +332,13 @@ impl Requester for RespConnection {
         }
         self.frames.next_frame().map_err(explain_silence)?.ok_or_else(closed)
     }
+}
+
+/// What a node's TLS port answers to a plain request.
+pub(super) const TLS_REQUIRED: &str = "ERR this port requires TLS";
+
+pub(super) fn tls_required() -> io::Error {
+    io::Error::other("this port requires TLS: use --tls for the cluster, rediss:// for a source")
 }
 
 pub(super) fn closed() -> io::Error {

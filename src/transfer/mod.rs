@@ -21,6 +21,7 @@ mod psync;
 mod receiver;
 mod replay;
 pub mod report;
+mod socket;
 pub mod source;
 mod spool;
 pub mod target;

@@ -5,11 +5,14 @@ use std::io::{self, ErrorKind};
 use parking_lot::Mutex;
 
 use crate::base::limits::SLOTS;
+use crate::config::tls::connector::TlsConnector;
 use crate::resp::value::RespValue;
 use crate::ring::slot::slot_of;
 
 use super::about;
-use super::connection::{Requester, RespConnection, ServerAddress};
+use super::connection::{
+    Credentials, Requester, RespConnection, ServerAddress, TLS_REQUIRED, tls_required,
+};
 
 /// Sorted ranges of hash slots, with both ends included.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -74,22 +77,26 @@ fn parse_node(line: &str, asked: &ServerAddress) -> Option<ClusterNode> {
 /// The server that a `redis://` URL names. It is not `Debug`, because it holds a password.
 pub struct LiveSource {
     address: ServerAddress,
-    user: Option<Vec<u8>>,
-    password: Option<Vec<u8>>,
+    credentials: Credentials,
     /// The other nodes of its cluster, which are asked if it is down.
     other_nodes: Mutex<Vec<ServerAddress>>,
 }
 
 impl LiveSource {
-    /// Parses `redis://[[USER]:PASSWORD@]HOST[:PORT]`. `password` applies if the URL has none.
-    /// Errors do not quote the URL.
-    pub fn parse(url: &str, password: Option<Vec<u8>>) -> Result<LiveSource, &'static str> {
-        const INVALID: &str = "the URL is not of the form redis://[[USER]:PASSWORD@]HOST[:PORT]";
-        let rest = match url.split_once("://").ok_or(INVALID)? {
-            ("redis" | "valkey", rest) => rest,
-            ("rediss" | "valkeys", _) => {
-                return Err("TLS is not supported; use a tunnel, or import a snapshot file");
+    /// Parses `redis[s]://[[USER]:PASSWORD@]HOST[:PORT]`. `password` applies if the URL has none,
+    /// and `tls` to `rediss`. Errors do not quote the URL.
+    pub fn parse(
+        url: &str,
+        password: Option<Vec<u8>>,
+        tls: Option<TlsConnector>,
+    ) -> Result<LiveSource, &'static str> {
+        const INVALID: &str = "the URL is not of the form redis[s]://[[USER]:PASSWORD@]HOST[:PORT]";
+        let (rest, tls) = match url.split_once("://").ok_or(INVALID)? {
+            ("redis" | "valkey", _) if tls.is_some() => {
+                return Err("the source's TLS flags need a rediss:// URL");
             }
+            ("redis" | "valkey", rest) => (rest, None),
+            ("rediss" | "valkeys", rest) => (rest, Some(tls.unwrap_or_default())),
             _ => return Err(INVALID),
         };
         let (credentials, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
@@ -106,8 +113,11 @@ impl LiveSource {
         let given = |text: &str| Some(percent_decode(text)).filter(|text| !text.is_empty());
         Ok(LiveSource {
             address: ServerAddress { host: host.ok_or(INVALID)?.to_owned(), port },
-            user: given(user),
-            password: given(own_password).or(password),
+            credentials: Credentials {
+                user: given(user),
+                password: given(own_password).or(password),
+                tls,
+            },
             other_nodes: Mutex::default(),
         })
     }
@@ -120,11 +130,9 @@ impl LiveSource {
     /// Connects to one of its servers, and authenticates.
     pub(super) fn connect(&self, address: &ServerAddress) -> io::Result<RespConnection> {
         let connect = || {
-            let mut connection = RespConnection::open(address)?;
-            if let Some(password) = &self.password {
-                connection.authenticate(self.user.as_deref(), password)?;
-            }
+            let mut connection = RespConnection::open(address, &self.credentials)?;
             match connection.ask(&[b"PING"])? {
+                RespValue::Error(text) if text == TLS_REQUIRED => Err(tls_required()),
                 RespValue::Error(text) if text.starts_with(b"NOAUTH") => Err(io::Error::new(
                     ErrorKind::PermissionDenied,
                     "a password is needed; give it in the URL or in REDISCLI_AUTH",
@@ -132,7 +140,20 @@ impl LiveSource {
                 _ => Ok(connection),
             }
         };
-        connect().map_err(|why| about(format_args!("source {address}"), why))
+        let with_advice = |why: io::Error| match why.kind() {
+            // Redis's TLS port closes a plain connection without a word.
+            ErrorKind::ConnectionReset | ErrorKind::UnexpectedEof
+                if self.credentials.tls.is_none() =>
+            {
+                io::Error::new(why.kind(), format!("{why}; if it is a TLS port, use rediss://"))
+            }
+            // The advice on TLS names the flags for the cluster.
+            kind if self.credentials.tls.is_some() => {
+                io::Error::new(kind, why.to_string().replace(" --", " --source-"))
+            }
+            _ => why,
+        };
+        connect().map_err(|why| about(format_args!("source {address}"), with_advice(why)))
     }
 
     /// Its current primaries, in the order of their slots.
@@ -199,14 +220,15 @@ mod tests {
             ("redis://ann:a@b/c@db", "db:6379 ann/ a@b/c"),
             ("redis://ann:@db", "db:6379 ann/ fallback"),
         ] {
-            let source = LiveSource::parse(url, Some(b"fallback".to_vec())).expect(url);
-            let [user, password] = [source.user, source.password]
+            let source = LiveSource::parse(url, Some(b"fallback".to_vec()), None).expect(url);
+            let [user, password] = [source.credentials.user, source.credentials.password]
                 .map(|text| String::from_utf8(text.unwrap_or_default()).unwrap());
             assert_eq!(format!("{} {user}/ {password}", source.address), expected);
         }
-        for url in ["redis://", "redis://db:x", "rediss://db", "http://db", "redis://db/3"] {
-            assert!(LiveSource::parse(url, None).is_err(), "{url}");
+        for url in ["redis://", "redis://db:x", "http://db", "redis://db/3"] {
+            assert!(LiveSource::parse(url, None, None).is_err(), "{url}");
         }
+        assert!(LiveSource::parse("redis://db", None, Some(TlsConnector::default())).is_err());
     }
 
     #[test]

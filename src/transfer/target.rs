@@ -12,7 +12,8 @@ use crate::ring::database::HEADER_SIZE;
 
 use super::about;
 use super::connection::{
-    Requester, RespConnection, ServerAddress, is_temporary, is_uncertain, successful,
+    Credentials, Requester, RespConnection, ServerAddress, TLS_REQUIRED, is_temporary,
+    is_uncertain, successful, tls_required,
 };
 use super::key_scan::call_patiently;
 use super::source::cluster_nodes;
@@ -57,7 +58,7 @@ pub const DIVERGED: ErrorKind = ErrorKind::Deadlock;
 /// How to reach a cluster. It is not `Debug`, because it holds a password.
 pub struct TargetCluster {
     address: ServerAddress,
-    password: Option<String>,
+    credentials: Credentials,
     client_name: String,
     /// The id and address of each member. They take over if the given node fails.
     members: Vec<(String, ServerAddress)>,
@@ -71,13 +72,13 @@ impl TargetCluster {
     /// Contacts the node at `address`. Its connections will be named `client_name`.
     pub fn discover(
         address: ServerAddress,
-        password: Option<String>,
+        credentials: Credentials,
         client_name: String,
     ) -> io::Result<TargetCluster> {
         let (members, preferred, outage_max) = (Vec::new(), Cell::new(0), OUTAGE_MAX);
         let mut target = TargetCluster {
             address,
-            password,
+            credentials,
             client_name,
             members,
             preferred,
@@ -111,11 +112,9 @@ impl TargetCluster {
     }
 
     fn open(&self, address: &ServerAddress) -> io::Result<RespConnection> {
-        let mut connection = RespConnection::open(address)?;
-        if let Some(password) = &self.password {
-            connection.authenticate(None, password.as_bytes())?;
-        }
+        let mut connection = RespConnection::open(address, &self.credentials)?;
         match connection.ask(&[b"CLIENT", b"SETNAME", self.client_name.as_bytes()])? {
+            RespValue::Error(text) if text == TLS_REQUIRED => Err(tls_required()),
             RespValue::Error(text) if text.starts_with(b"NOAUTH") => Err(io::Error::new(
                 ErrorKind::PermissionDenied,
                 "a password is needed; give it in KVORUM_REQUIREPASS",

@@ -1,6 +1,7 @@
 //! The `tls-*` settings, and the rustls configurations that they describe.
 
 pub(crate) mod certificate;
+pub(crate) mod connector;
 pub(crate) mod explain;
 pub(crate) mod files;
 pub(crate) mod peer;

@@ -5,6 +5,7 @@ mod files;
 mod follow;
 mod payloads;
 mod startup;
+mod tls;
 
 use crate::support::client::{Client, Value};
 use crate::support::cluster::Cluster;

@@ -243,6 +243,23 @@ fn cluster_and_sentinel_clients_get_ports_of_their_own_kind() {
 }
 
 #[test]
+fn node_with_both_ports_joins_through_either_kind() {
+    let (authority, ports) = (Authority::new(), free_ports(9));
+    let start = |id: usize, more: &str| {
+        let [port, peer_port, tls_port] = ports[3 * id - 3..3 * id] else { unreachable!() };
+        let args = format!(
+            "--node-id {id} --port {port} --peer-port {peer_port} --secret s --vnodes 8 {} {more}",
+            authority.server_flags(tls_port)
+        );
+        SingleNode::start(authority.dir.path(), &args.split_whitespace().collect::<Vec<_>>())
+    };
+    let _first = start(1, "").unwrap();
+    // A node serves only once it has been admitted.
+    let _second = start(2, &format!("--join 127.0.0.1:{}", ports[2])).unwrap();
+    let _third = start(3, &format!("--join 127.0.0.1:{}", ports[0])).unwrap();
+}
+
+#[test]
 fn node_without_plain_port_joins_over_tls() {
     let (authority, ports) = (Authority::new(), free_ports(3));
     let _first = authority.start(ports[0], "--secret s --vnodes 8").unwrap();
