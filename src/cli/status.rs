@@ -15,12 +15,14 @@ use crate::membership::usage::{ResourceUsage, fullest};
 use crate::resp::value::RespValue;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use comfy_table::presets::UTF8_BORDERS_ONLY;
-use comfy_table::{CellAlignment, Table};
+use comfy_table::{CellAlignment, ContentArrangement, Table};
 use serde_json::Value;
 
 use super::client::{Client, node_address, node_args};
 
-const AFTER_HELP: &str = "Columns:
+const AFTER_HELP: &str = "The first line gives the level and layout of the cluster, and the keys in database 0.
+
+Columns (phi, behind, last exchange and clock only with --wide):
   node           * marks the node that was asked; the other columns show its view
   phi            suspicion level of the failure detector; it rises while heartbeats are missing
   lag            writes that the member has not acknowledged to this node
@@ -39,6 +41,27 @@ Exit code 0 if every member is up and every linear keyspace has a leader, 1 if n
 /// The field of KV.STATUS that lists the groups of level `linear`.
 const GROUPS: &str = "linear-groups";
 
+/// The width of the tables without `--wide`; longer cells are wrapped.
+const WIDTH_MAX: u16 = 100;
+
+/// Each column of the members' table, and whether only `--wide` shows it.
+const COLUMNS: [(&str, bool); 14] = [
+    ("node", false),
+    ("address", false),
+    ("state", false),
+    ("phi", true),
+    ("cpu %", false),
+    ("ops/s", false),
+    ("mem %", false),
+    ("disk %", false),
+    ("lag", false),
+    ("behind", true),
+    ("hints", false),
+    ("recovering", false),
+    ("last exchange", true),
+    ("clock", true),
+];
+
 /// The command-line definition of `kvorum status`.
 pub(crate) fn status_command() -> Command {
     let json = Arg::new("json").long("json").action(ArgAction::SetTrue);
@@ -49,6 +72,10 @@ pub(crate) fn status_command() -> Command {
         .args(node_args("The node's host"))
         .args([
             json.help("Print JSON: an array of objects on one line"),
+            Arg::new("wide")
+                .long("wide")
+                .action(ArgAction::SetTrue)
+                .help("Show all columns, even beyond 100 characters"),
             watch
                 .help("Refresh at this interval; 1 second if no value is given")
                 .num_args(0..=1)
@@ -61,9 +88,8 @@ pub(crate) fn status_command() -> Command {
 pub(crate) fn run_status(flags: &ArgMatches) -> ExitCode {
     let (host, port) = node_address(flags);
     let every = flags.get_one("watch").map(|seconds| Duration::from_secs(*seconds));
-    let show = if flags.get_flag("json") { json } else { table };
     loop {
-        let shown = members(host, port).map(|members| (show(&members), is_healthy(&members)));
+        let shown = report(host, port, flags);
         let code = match &shown {
             Ok((text, is_healthy)) => {
                 let clear = every.is_some() && io::stdout().is_terminal();
@@ -88,8 +114,35 @@ pub(crate) fn run_status(flags: &ArgMatches) -> ExitCode {
 /// One member's fields, in reply order.
 type MemberFields = Vec<(String, RespValue)>;
 
-fn members(host: &str, port: u16) -> io::Result<Vec<MemberFields>> {
-    read(&Client::connect(host, port)?.call(&["KV.STATUS"])?)
+/// The text to print, and whether the cluster is healthy.
+fn report(host: &str, port: u16, flags: &ArgMatches) -> io::Result<(String, bool)> {
+    let mut client = Client::connect(host, port)?;
+    let members = read(&client.call(&["KV.STATUS"])?)?;
+    let text = match flags.get_flag("json") {
+        true => json(&members),
+        false => summary(&mut client, &members) + &table(&members, flags.get_flag("wide")),
+    };
+    Ok((text, is_healthy(&members)))
+}
+
+/// The line above the table. It leaves out what the node cannot or may not tell.
+fn summary(client: &mut Client, members: &[MemberFields]) -> String {
+    let info = client.call(&["INFO", "quorum", "cluster"]).map(|reply| text(&reply));
+    let info = info.unwrap_or_default();
+    let value = |name: &str| info.lines().find_map(|it| it.strip_prefix(name)?.strip_prefix(':'));
+    let level = || {
+        let [level, n, r, w] = [value("level")?, value("n")?, value("r")?, value("w")?];
+        Some(format!("level {level} (N={n} R={r} W={w})"))
+    };
+    // Counting could wait for a member that is not up.
+    let keys = all_up(members).then(|| client.call(&["DBSIZE"]).ok()).flatten();
+    let parts = [
+        value("cluster").map(|name| format!("cluster {name}")),
+        level(),
+        value("cluster_layout").map(|layout| format!("layout {layout}")),
+        keys.map(|count| format!("keys {}", text(&count))),
+    ];
+    parts.into_iter().flatten().collect::<Vec<_>>().join(", ") + "\n"
 }
 
 fn read(reply: &RespValue) -> io::Result<Vec<MemberFields>> {
@@ -156,27 +209,26 @@ fn state(member: &MemberFields) -> String {
     }
 }
 
-fn table(members: &[MemberFields]) -> String {
+/// An empty table, which fits [`WIDTH_MAX`] unless `is_wide`.
+fn new_table(is_wide: bool) -> Table {
     let mut table = Table::new();
     table.load_style(UTF8_BORDERS_ONLY);
-    table.set_header([
-        "node",
-        "address",
-        "state",
-        "phi",
-        "cpu %",
-        "commands/s",
-        "mem %",
-        "disk %",
-        "lag",
-        "behind",
-        "hints",
-        "recovering",
-        "last exchange",
-        "clock",
-    ]);
-    for column in 3..14 {
-        if let Some(column) = table.column_mut(column) {
+    if !is_wide {
+        table.set_content_arrangement(ContentArrangement::Dynamic).set_width(WIDTH_MAX);
+    }
+    table
+}
+
+fn table(members: &[MemberFields], is_wide: bool) -> String {
+    let shown = |cells: [String; COLUMNS.len()]| {
+        let cells = cells.into_iter().zip(COLUMNS);
+        cells.filter(move |(_, (_, is_extra))| is_wide || !is_extra).map(|(cell, _)| cell)
+    };
+    let mut table = new_table(is_wide);
+    table.set_header(shown(COLUMNS.map(|(name, _)| name.to_owned())));
+    for (at, column) in table.column_iter_mut().enumerate() {
+        column.set_padding((u16::from(at == 0), 1));
+        if at >= 3 {
             column.set_cell_alignment(CellAlignment::Right);
         }
     }
@@ -187,7 +239,7 @@ fn table(members: &[MemberFields]) -> String {
             RespValue::Null => "–".to_owned(),
             ms => format!("{} ago", duration(ms)),
         };
-        table.add_row([
+        table.add_row(shown([
             format!("{}{}", plain("node"), if is_me { " *" } else { "" }),
             format!("{}:{}", plain("host"), plain("port")),
             state(member),
@@ -202,7 +254,7 @@ fn table(members: &[MemberFields]) -> String {
             plain("recovering-vnodes"),
             last,
             duration(field(member, "clock-ms")),
-        ]);
+        ]));
     }
     let waits = members.iter().filter(|member| *field(member, "waits-for") != RespValue::Null);
     let waits = waits.map(|member| {
@@ -221,14 +273,13 @@ fn table(members: &[MemberFields]) -> String {
         Some(format!("\nhighest {what} use: {node}, {used} of {limit}"))
     });
     let groups = groups(members);
-    let groups = (!groups.is_empty()).then(|| format!("\n{}", group_table(&groups)));
+    let groups = (!groups.is_empty()).then(|| format!("\n{}", group_table(&groups, is_wide)));
     let rest = groups.into_iter().chain(fullest).chain(waits).chain(tombstones);
     table.to_string() + &rest.collect::<String>()
 }
 
-fn group_table(groups: &[MemberFields]) -> Table {
-    let mut table = Table::new();
-    table.load_style(UTF8_BORDERS_ONLY);
+fn group_table(groups: &[MemberFields], is_wide: bool) -> Table {
+    let mut table = new_table(is_wide);
     table.set_header(["linear keyspace", "leader", "term", "committed", "lag", "role", "voters"]);
     for column in table.column_iter_mut().skip(2).take(3) {
         column.set_cell_alignment(CellAlignment::Right);
@@ -328,7 +379,7 @@ mod tests {
         let reply = RespValue::array([member("n1", "up"), member("n2", "down")]);
         let members = read(&reply).expect("a valid reply");
         assert!(!all_up(&members) && all_up(&members[..1]));
-        let shown = table(&members);
+        let shown = table(&members, true);
         assert!(shown.contains("n1") && shown.contains("down (confirmed)"), "{shown}");
         assert!(shown.contains("12 s") && shown.contains("0.25"), "{shown}");
         assert!(shown.ends_with("\nhighest memory use: n1, 0.8 kB of 1.0 kB"), "{shown}");
@@ -338,6 +389,15 @@ mod tests {
              \"last-exchange-ms\":null,\"suspected-by\":[\"a \\\"b\\\"\\n\"],\
              \"memory-used\":800,\"memory-limit\":1000}]"
         );
+    }
+
+    #[test]
+    fn table_fits_its_width_even_with_a_long_host() {
+        let mut members = read(&RespValue::array([member("n1", "down")])).expect("a valid reply");
+        let host = RespValue::bulk("kvorum-1.kvorum-nodes.a-long-namespace.svc.cluster.local");
+        members[0].push(("host".to_owned(), host));
+        let width = |is_wide| table(&members, is_wide).lines().map(|it| it.chars().count()).max();
+        assert!(width(false) <= Some(100) && width(true) > Some(100));
     }
 
     #[test]

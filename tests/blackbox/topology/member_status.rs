@@ -112,6 +112,10 @@ fn status_is_reported_as_table_json_and_info() {
     let port = cluster.address(1).port().to_string();
     let (exit, table) = tool_at(&["status", "--port", &port]);
     assert!(exit.success(), "{table}");
+    let first = "cluster kvorum, level eventual (N=3 R=1 W=2), layout spread, keys 0\n";
+    assert!(table.starts_with(first), "{table}");
+    assert!(table.lines().all(|line| line.chars().count() <= 100), "{table}");
+    let (_, table) = tool_at(&["status", "--port", &port, "--wide"]);
     for shown in ["node", "state", "phi", "lag", "hints", "last exchange", "n1 *", "n2", "n3"] {
         assert!(table.contains(shown), "{shown} is not in\n{table}");
     }
