@@ -9,12 +9,13 @@
 //!                     └───▶ "-NOTREADY …": with the reason            1
 //! ```
 //!
-//! PING is sent without a password, and `-NOAUTH` proves liveness too. A node that is replaying its
-//! log is healthy: restarting it would start the replay again, forever.
+//! PING is sent without a password, and `-NOAUTH` proves liveness too, as does a rejection for
+//! `maxclients`. A node that is replaying its log is healthy: restarting it would start the replay
+//! again, forever.
 //!
 //! Invariant: one timeout covers the whole probe.
 
-use std::io::{self, Write};
+use std::io::{self, ErrorKind, Write};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -55,7 +56,14 @@ pub(crate) fn run_health(flags: &ArgMatches) -> ExitCode {
     let message = match state {
         Ok(HealthState::Loading) if wants_ready => Err("is still loading its log".to_owned()),
         Ok(HealthState::Loading) => Ok("is loading its log"),
+        Ok(HealthState::Full) if wants_ready => Err("has reached maxclients".to_owned()),
+        Ok(HealthState::Full) => Ok("answers, but has reached maxclients"),
+        Ok(HealthState::Alive) if wants_ready => {
+            Err("does not say whether it is ready; give the password in KVORUM_REQUIREPASS"
+                .to_owned())
+        }
         Ok(HealthState::Alive) => Ok("answers"),
+        Ok(HealthState::Ready | HealthState::NotReady(_)) if !wants_ready => Ok("answers"),
         Ok(HealthState::Ready) => Ok("is ready"),
         Ok(HealthState::NotReady(why)) => Err(format!("is not ready: {why}")),
         Err(why) => Err(why),
@@ -78,6 +86,9 @@ pub(crate) fn run_health(flags: &ArgMatches) -> ExitCode {
 enum HealthState {
     /// It responds to clients.
     Alive,
+    /// It responds, but only to reject further clients. A restart would not cure those that leak
+    /// connections.
+    Full,
     /// It serves reads and writes.
     Ready,
     /// It is not ready, for this reason.
@@ -94,6 +105,9 @@ impl HealthState {
             RespValue::Simple(text) if text == "PONG" => Some(HealthState::Alive),
             RespValue::Simple(text) if text == "READY" => Some(HealthState::Ready),
             RespValue::Error(text) if text.starts_with(b"NOAUTH ") => Some(HealthState::Alive),
+            RespValue::Error(text) if text.starts_with(b"ERR max number of clients") => {
+                Some(HealthState::Full)
+            }
             RespValue::Error(text) if text.starts_with(b"NOTREADY ") => {
                 Some(HealthState::NotReady(String::from_utf8_lossy(&text[9..]).into_owned()))
             }
@@ -109,20 +123,30 @@ impl HealthState {
 
 /// Returns the reply to PING, or to KV.READY if `wants_ready`.
 fn probe((host, port): (&str, u16), timeout: Duration, wants_ready: bool) -> io::Result<RespValue> {
-    let mut client = Client::open(host, port, Timeout::Until(Instant::now() + timeout))?;
+    let start = Instant::now();
+    let open = |within| Client::open(host, port, Timeout::Until(start + within));
     if !wants_ready {
-        return client.round_trip(&["PING"]);
+        return match open(timeout / 2).and_then(|mut client| client.round_trip(&["PING"])) {
+            // CLIENT PAUSE holds up everything but KV.READY.
+            Err(why) if matches!(why.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
+                open(timeout)?.round_trip(&["KV.READY"])
+            }
+            reply => reply,
+        };
     }
+    let mut client = open(timeout)?;
     // A failed AUTH only costs the reason.
-    client.authenticate()?;
-    client.round_trip(&["KV.READY"])
+    match client.authenticate()? {
+        Some(reply) if HealthState::of(&reply) == Some(HealthState::Full) => Ok(reply),
+        _ => client.round_trip(&["KV.READY"]),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    use std::io::{ErrorKind, Read};
+    use std::io::Read;
     use std::net::TcpListener;
     use std::thread;
 
@@ -166,9 +190,10 @@ mod tests {
     }
 
     #[test]
-    fn other_replies_are_unhealthy() {
+    fn full_node_is_alive_and_other_replies_are_unhealthy() {
         let full = probe_mock(&[b"-ERR max number of clients reached\r\n"], true).unwrap();
-        assert_eq!(HealthState::of(&full), None);
+        assert_eq!(HealthState::of(&full), Some(HealthState::Full));
+        assert_eq!(HealthState::of(&probe_mock(&[b"-ERR other\r\n"], true).unwrap()), None);
         assert!(probe_mock(&[&[b'x'; 4096]], false).is_err(), "no reply at all");
         assert!(probe_mock(&[b"+", &[b'x'; 4096]], false).is_err(), "a line without end");
         assert_eq!(probe_mock(&[b"+PONG"], true).unwrap_err().kind(), ErrorKind::UnexpectedEof);

@@ -68,6 +68,7 @@ pub(crate) fn join(
     }
     let own = own_member(settings);
     waiting.begin();
+    super::systemd::notify_started("waiting to join a cluster");
     let (mut hosts, mut last_warning) = (hosts.split(',').cycle(), String::new());
     let (host, topology) = loop {
         let host = hosts.next().expect("there is one at least");

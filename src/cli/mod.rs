@@ -29,6 +29,7 @@ mod redis_files;
 mod repair;
 mod serve;
 mod status;
+mod systemd;
 
 /// The exit code for an invalid command line or invalid settings.
 const EXIT_USAGE: u8 = 2;

@@ -201,6 +201,9 @@ impl PreJoinServer {
                     false => out.error("WRONGPASS invalid password"),
                 }
             }
+            [name] if is_keyword(name, "kv.ready") && !*is_authenticated => {
+                out.error("NOTREADY authenticate to see the reason")
+            }
             _ if !*is_authenticated => out.error("NOAUTH Authentication required."),
             [name, what] if is_keyword(name, "kv.cluster") && is_keyword(what, "init") => {
                 match self.try_init().await {

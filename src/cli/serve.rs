@@ -250,6 +250,7 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
                 settings.cluster,
                 settings.data_dir.display(),
             );
+            super::systemd::notify_started("serving clients");
             stop_reason.await
         }
     };

@@ -434,6 +434,13 @@ async fn accept(
         Ok(AcceptedLink::Gossip(slot, remote)) => shared.gossip.accept(slot, remote, socket),
         Err(error) => {
             shared.rejected_connections.add(1);
+            // This node opens no data link to a lower id, so it would otherwise know no reason.
+            let initiator = claimed_node.filter(|node| *node < shared.options.node);
+            if error == HandshakeError::WrongSecret
+                && let Some(slot) = initiator.and_then(|node| shared.slot(node))
+            {
+                slot.record_failed_attempt(&DownReason::Handshake(error.clone()));
+            }
             if error.suggests_misconfiguration() && shared.should_log_rejection() {
                 let who = claimed_node
                     .map_or_else(|| "a node".to_owned(), |node: NodeId| node.to_string());

@@ -150,7 +150,17 @@ impl Executor {
     /// Replies with the reason for a rejection, and counts it.
     pub(super) fn reject(&self, out: &mut Reply, error: AdmissionError) -> RequestOutcome {
         match error {
-            AdmissionError::NoReplica if !self.cluster.config_check.is_compatible() => {
+            AdmissionError::NoReplica if self.cluster.config_check.is_removed() => {
+                return self.cluster_down(
+                    out,
+                    "CLUSTERDOWN this node is no longer a member of its cluster, nothing was done",
+                );
+            }
+            // A node that has met no peer yet is not compatible either, but nothing differs.
+            AdmissionError::NoReplica
+                if !self.cluster.config_check.is_compatible()
+                    && !self.cluster.differing_peers().is_empty() =>
+            {
                 return self.cluster_down(
                     out,
                     "CLUSTERDOWN this node was started with other settings than its peers (see its \

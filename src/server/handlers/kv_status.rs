@@ -15,6 +15,7 @@ use crate::resp::value::{self, RespValue};
 use crate::ring::member::Address;
 
 use crate::server::Server;
+use crate::server::client_pause::PauseMode;
 
 /// KV.STATUS: one map per member, sorted by id.
 pub(in crate::server) fn run(server: &Server, out: &mut Reply) {
@@ -56,6 +57,9 @@ pub(in crate::server) fn ready(server: &Server, is_authenticated: bool, out: &mu
     match server.node.repair.unready_reason() {
         _ if server.node.engine.is_loading() || server.import_gate.is_closed() => {
             out.error("LOADING Redis is loading the dataset in memory")
+        }
+        None if server.pauses.mode() == Some(PauseMode::All) => {
+            out.error("NOTREADY this node has paused its clients")
         }
         None => out.simple("READY"),
         Some(why) if is_authenticated => {

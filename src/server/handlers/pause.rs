@@ -19,7 +19,11 @@ impl Session {
         mode: PauseMode,
         args: &[&[u8]],
     ) -> bool {
-        mode == PauseMode::All || resolve(args).is_ok_and(|spec| self.may_write(server, spec, args))
+        match mode {
+            // A probe must be able to tell a paused node from a hung one.
+            PauseMode::All => !resolve(args).is_ok_and(|spec| spec.name == "kv.ready"),
+            PauseMode::Writes => resolve(args).is_ok_and(|spec| self.may_write(server, spec, args)),
+        }
     }
 
     /// Whether a command, or any command that it runs, may write or publish.

@@ -13,6 +13,7 @@ pub(crate) mod listeners;
 pub(crate) mod package;
 pub(crate) mod passwords;
 pub(crate) mod peer_encryption;
+pub(crate) mod probes;
 pub(crate) mod redis_conf;
 pub(crate) mod resource_limits;
 pub(crate) mod sentinel;
