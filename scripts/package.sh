@@ -61,6 +61,20 @@ for page in README.md CHANGELOG.md LICENSE docs/*.md docs/*/*.md; do
   put 644 "$page" "usr/share/doc/kvorum/$page"
 done
 
+generate() { "$root/usr/bin/kvorum" generate "${@:2}" >"$work/text" && put 644 "$work/text" "usr/share/$1"; }
+if "$root/usr/bin/kvorum" --version >/dev/null 2>&1; then
+  generate bash-completion/completions/kvorum bash
+  generate zsh/vendor-completions/_kvorum zsh
+  generate fish/vendor_completions.d/kvorum.fish fish
+  generate man/man1/kvorum.1 man
+  for name in $(sed -n 's/^kvorum\\-\(.*\)(1)$/\1/p' "$root/usr/share/man/man1/kvorum.1" | tr -d '\\'); do
+    generate "man/man1/kvorum-$name.1" man "$name"
+  done
+  gzip -9n "$root"/usr/share/man/man1/*.1
+else
+  echo 'package.sh: this machine cannot run the program, so completions and manual pages are left out'
+fi
+
 mkdir "$root/DEBIAN"
 for script in postinst prerm postrm; do put 755 "scripts/package/$script" "DEBIAN/$script"; done
 echo /etc/kvorum/kvorum.toml >"$root/DEBIAN/conffiles"

@@ -1,7 +1,8 @@
 //! The `kvorum` command line: `server` runs a node and `dev` a local cluster; `health` and `status`
 //! query a node; `log` inspects the data on disk; `repair` runs anti-entropy repair; `cluster`
 //! changes the membership; `keyspace` gives a prefix its own contract; `give-up` declares a member
-//! dead; `import` and `export` move data from and to Redis.
+//! dead; `import` and `export` move data from and to Redis; `generate` prints shell completions and
+//! manual pages.
 
 use std::process::ExitCode;
 
@@ -15,6 +16,7 @@ mod client_tls;
 mod cluster;
 mod dev;
 mod export;
+mod generate;
 mod give_up;
 mod health;
 mod import;
@@ -55,6 +57,7 @@ pub fn main() -> ExitCode {
         Some(("repair", flags)) => repair::run_repair(flags),
         Some(("import", flags)) => import::run_import(flags),
         Some(("export", flags)) => export::run_export(flags),
+        Some(("generate", flags)) => generate::run_generate(flags, command()),
         _ => unreachable!("clap demands a subcommand and knows no other"),
     }
 }
@@ -76,6 +79,7 @@ fn command() -> Command {
         .subcommand(repair::repair_command())
         .subcommand(import::import_command())
         .subcommand(export::export_command())
+        .subcommand(generate::generate_command())
 }
 
 /// The parser quotes the argument that it rejects, which may be a secret or a part of one.
