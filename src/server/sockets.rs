@@ -164,7 +164,8 @@ pub(crate) fn listen_tcp(
 }
 
 fn listen_at(address: SocketAddr, is_v6_only: bool) -> io::Result<TcpListener> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), None)?;
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+    socket.set_nonblocking(true)?;
     socket.set_reuse_address(true)?;
     if address.is_ipv6() && is_v6_only {
         socket.set_only_v6(true)?;
@@ -210,7 +211,8 @@ impl SocketFile {
     /// Listens at `path`. With a `mode` of 0 the umask decides the permissions.
     async fn listen(path: &Path, mode: u32) -> io::Result<SocketFile> {
         remove_stale_socket(path).await?;
-        let socket = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?;
+        let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+        socket.set_nonblocking(true)?;
         socket.bind(&SockAddr::unix(path)?)?;
         // Before listen(2), so that no client gets in under the wider permissions.
         if mode != 0 {

@@ -16,8 +16,9 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustix::fs::{FallocateFlags, fallocate, statvfs};
-use rustix::io::{Errno, ReadWriteFlags, preadv2};
+use rustix::fs::statvfs;
+
+use super::file_calls;
 
 /// Bytes copied per read and write.
 const COPY_CHUNK_SIZE: usize = 1 << 20;
@@ -221,15 +222,7 @@ impl DiskFile for RealFile {
     }
 
     fn read_if_cached(&self, offset: u64, buffer: &mut [u8]) -> io::Result<Option<usize>> {
-        let wanted = buffer.len();
-        let slices = &mut [io::IoSliceMut::new(buffer)];
-        match preadv2(&self.0, slices, offset, ReadWriteFlags::NOWAIT) {
-            // A short read means that the file ends or that the rest is not cached. `read_at` can
-            // tell which.
-            Ok(count) => Ok((count == wanted).then_some(count)),
-            Err(Errno::AGAIN | Errno::OPNOTSUPP | Errno::NOSYS | Errno::INTR) => Ok(None),
-            Err(error) => Err(error.into()),
-        }
+        file_calls::read_if_cached(&self.0, offset, buffer)
     }
 
     fn len(&self) -> io::Result<u64> {
@@ -241,10 +234,7 @@ impl DiskFile for RealFile {
     }
 
     fn reserve(&self, len: u64) -> io::Result<()> {
-        match fallocate(&self.0, FallocateFlags::KEEP_SIZE, 0, len) {
-            Err(Errno::OPNOTSUPP | Errno::NOSYS) | Ok(()) => Ok(()),
-            Err(error) => Err(error.into()),
-        }
+        file_calls::reserve(&self.0, len)
     }
 
     fn sync(&self) -> io::Result<()> {

@@ -16,6 +16,7 @@ mod buffer;
 pub mod compaction_policy;
 pub mod disk;
 pub mod entries;
+mod file_calls;
 pub mod frame;
 pub(crate) mod group_commit;
 pub(super) mod lane;

@@ -1,0 +1,49 @@
+//! The file operations that only Linux has, each with its fallback for other systems. The feature
+//! `portable` selects the fallbacks on Linux too, so that they can be tested there.
+
+use std::fs::File;
+use std::io;
+
+/// Reads only what needs no disk access; `None` if that is not all of `buffer`.
+#[cfg(all(target_os = "linux", not(feature = "portable")))]
+pub(super) fn read_if_cached(
+    file: &File,
+    offset: u64,
+    buffer: &mut [u8],
+) -> io::Result<Option<usize>> {
+    use rustix::io::{Errno, ReadWriteFlags, preadv2};
+
+    let wanted = buffer.len();
+    let slices = &mut [io::IoSliceMut::new(buffer)];
+    match preadv2(file, slices, offset, ReadWriteFlags::NOWAIT) {
+        // A short read means that the file ends or that the rest is not cached. `read_at` can tell
+        // which.
+        Ok(count) => Ok((count == wanted).then_some(count)),
+        Err(Errno::AGAIN | Errno::OPNOTSUPP | Errno::NOSYS | Errno::INTR) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Nothing is known to be cached, so every cold read goes to a thread that may block.
+#[cfg(not(all(target_os = "linux", not(feature = "portable"))))]
+pub(super) fn read_if_cached(_: &File, _: u64, _: &mut [u8]) -> io::Result<Option<usize>> {
+    Ok(None)
+}
+
+/// Allocates disk space for `len` bytes without changing the file's length.
+#[cfg(all(target_os = "linux", not(feature = "portable")))]
+pub(super) fn reserve(file: &File, len: u64) -> io::Result<()> {
+    use rustix::fs::{FallocateFlags, fallocate};
+    use rustix::io::Errno;
+
+    match fallocate(file, FallocateFlags::KEEP_SIZE, 0, len) {
+        Err(Errno::OPNOTSUPP | Errno::NOSYS) | Ok(()) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// As on a file system that cannot reserve space, a full disk shows at the write.
+#[cfg(not(all(target_os = "linux", not(feature = "portable"))))]
+pub(super) fn reserve(_: &File, _: u64) -> io::Result<()> {
+    Ok(())
+}
