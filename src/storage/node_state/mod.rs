@@ -107,7 +107,7 @@ impl NodeState {
         wanted: LogLayout,
         identities: &[ClusterIdentity],
     ) -> io::Result<NodeState> {
-        fs::create_dir_all(dir).map_err(|error| with_path(dir, &error))?;
+        create_dir_durably(dir).map_err(|error| with_path(dir, &error))?;
         let lock = lock(dir)?;
         let before = read(dir)?;
         let met = peer_incarnations::read(dir)?;
@@ -465,7 +465,7 @@ pub(crate) fn has_topology(dir: &Path) -> io::Result<bool> {
 /// # Errors
 /// The directory cannot be written or has been used before. Nothing was changed.
 pub fn join(dir: &Path, topology: &Topology) -> io::Result<()> {
-    fs::create_dir_all(dir).map_err(|error| with_path(dir, &error))?;
+    create_dir_durably(dir).map_err(|error| with_path(dir, &error))?;
     if read(dir)?.is_some() {
         let why = format!(
             "{} has been used before; a joining node needs an empty data directory",
@@ -502,6 +502,18 @@ pub(crate) fn read(dir: &Path) -> io::Result<Option<NodeStateFile>> {
 /// The directory cannot be written. The previous file stays.
 pub(crate) fn write(dir: &Path, state: &NodeStateFile) -> io::Result<()> {
     replace(dir, FILE, format(state))
+}
+
+/// Creates `dir` and its missing parents. A new name is durable only once its parent is synced.
+fn create_dir_durably(dir: &Path) -> io::Result<()> {
+    let dir = std::path::absolute(dir)?;
+    let missing = dir.ancestors().take_while(|path| !path.exists()).count();
+    fs::create_dir_all(&dir)?;
+    dir.ancestors().skip(1).take(missing).try_for_each(|parent| match File::open(parent) {
+        // A directory that may be written but not read cannot be synced.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+        parent => parent?.sync_all(),
+    })
 }
 
 /// Atomically and durably replaces the file `name` in `dir`.
