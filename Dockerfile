@@ -9,9 +9,10 @@
 
 FROM rust:1.95-slim-bookworm AS build
 
-# jemalloc is built from C with make; BLAKE3 has parts in C and assembly.
+# jemalloc is built from C with make; BLAKE3 has parts in C and assembly. Python collects the
+# licence notices.
 RUN apt-get update \
-    && apt-get install -y --no-install-recommends build-essential \
+    && apt-get install -y --no-install-recommends build-essential python3 \
     && rm -rf /var/lib/apt/lists/*
 
 WORKDIR /src
@@ -21,7 +22,8 @@ COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/src/target \
     cargo build --release --locked --bin kvorum \
-    && cp target/release/kvorum /usr/local/bin/kvorum
+    && cp target/release/kvorum /usr/local/bin/kvorum \
+    && python3 scripts/package/notices.py "$(rustc --print host-tuple)" >/copyright
 
 FROM debian:bookworm-slim
 
@@ -41,10 +43,12 @@ RUN groupadd --gid 10001 kvorum \
 
 COPY --from=build /usr/local/bin/kvorum /usr/local/bin/kvorum
 COPY LICENSE /usr/share/doc/kvorum/LICENSE
+COPY --from=build /copyright /usr/share/doc/kvorum/copyright
 
 # Listen on all of the container's addresses. Set KVORUM_REQUIREPASS and KVORUM_SECRET before you
-# publish the ports to an untrusted network.
-ENV KVORUM_BIND=0.0.0.0 \
+# publish the ports to an untrusted network. Values move to disk before the memory limit is reached.
+ENV KVORUM_BIND="0.0.0.0 -::" \
+    KVORUM_MAXMEMORY=60% \
     KVORUM_DATA_DIR=/data
 
 # The data directory.

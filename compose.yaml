@@ -29,7 +29,8 @@ name: kvorum
 
 x-node: &node
   image: kvorum
-  build: .
+  # Only kvorum1 builds it: parallel builds of one tag can fail.
+  pull_policy: never
   restart: unless-stopped
   networks: [kvorum]
   stop_grace_period: 15s
@@ -54,6 +55,7 @@ x-settings: &settings
 services:
   kvorum1:
     <<: *node
+    build: .
     environment:
       <<: *settings
       KVORUM_NODE_ID: 1

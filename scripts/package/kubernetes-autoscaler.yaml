@@ -15,9 +15,10 @@ spec:
     - type: Resource
       resource:
         name: memory
-        # 45 % of a pod's memory request is 90 % of KVORUM_MAXMEMORY. A target above KVORUM_MAXMEMORY
-        # would never be reached.
-        target: {type: Utilization, averageUtilization: 45}
+        # Kubernetes acts 10 % above the target: at 44 % of a pod's request, or 88 % of KVORUM_MAXMEMORY. It
+        # counts cached file pages too, so reading values from disk can add pods. To scale by data alone,
+        # use fullest_memory_perc of INFO as an external metric.
+        target: {type: Utilization, averageUtilization: 40}
   behavior:
     scaleUp:
       stabilizationWindowSeconds: 300

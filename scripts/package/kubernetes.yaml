@@ -4,7 +4,7 @@
 #   kubectl apply -f kubernetes.yaml
 #   kubectl scale statefulset kvorum --replicas=5
 #
-# First set `image:` to your image (docker build -t NAME .), and review the lines marked "Choose".
+# First set `image:` to your image (docker build -t NAME:TAG .), and review the lines marked "Choose".
 # See docs/kubernetes.md for guarantees and troubleshooting.
 
 # The service for clients: any ready pod.
@@ -110,7 +110,8 @@ spec:
             matchLabels: {app.kubernetes.io/name: kvorum}
       containers:
         - name: kvorum
-          image: kvorum
+          # Without a tag it would always be pulled, even if it is loaded into kind or minikube.
+          image: kvorum:0.1.0
           ports:
             - {name: redis, containerPort: 6379}
             - {name: peers, containerPort: 16379}
@@ -146,7 +147,10 @@ spec:
               value: spread
             # Choose: half to three quarters of the memory limit below.
             - name: KVORUM_MAXMEMORY
-              value: 1gb
+              value: 50%
+            # Without this, a pod would start a thread for every core of its machine.
+            - name: KVORUM_THREADS
+              valueFrom: {resourceFieldRef: {resource: requests.cpu}}
           # Choose.
           resources:
             requests: {cpu: "1", memory: 2Gi}
@@ -163,11 +167,14 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 720
+            terminationGracePeriodSeconds: 30
           livenessProbe:
             exec: {command: [kvorum, health]}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
+            # A hung node must not get the pod's long grace period.
+            terminationGracePeriodSeconds: 30
           readinessProbe:
             exec: {command: [kvorum, health, --ready]}
             periodSeconds: 5
@@ -187,9 +194,14 @@ spec:
                       "https://kubernetes.default.svc/apis/apps/v1/namespaces/$POD_NAMESPACE/statefulsets/kvorum/scale?pretty=false")
                     replicas=$(echo "$scale" | sed -n 's/.*"spec":{"replicas":\([0-9]*\)}.*/\1/p')
                     # The three initial members are never removed, even if fewer pods run.
-                    if [ "${replicas:-0}" -lt 3 ] || [ "$KVORUM_NODE_ID" -le "$replicas" ]; then exit 0; fi
-                    # The node stays a member until all its data has moved.
-                    while kvorum cluster status | grep "^n$KVORUM_NODE_ID .* holds " >/dev/null; do
+                    if [ "${replicas:-0}" -lt 3 ]; then exit 0; fi
+                    if [ "$KVORUM_NODE_ID" -le "$replicas" ]; then
+                      # A rolling update does not look at the other pods, so wait up to five minutes for all to be up.
+                      timeout 300 sh -c 'until kvorum status >/dev/null 2>&1; do sleep 2; done' || true
+                      exit 0
+                    fi
+                    # The node stays a member until all its data has moved. Only an answer can show that.
+                    until members=$(kvorum cluster status) && ! echo "$members" | grep -q "^n$KVORUM_NODE_ID .* holds "; do
                       # Rejected if the removal has begun or the topology cannot change now, so keep retrying.
                       kvorum cluster commit remove "n$KVORUM_NODE_ID" >/dev/null 2>&1 || true
                       sleep 2

@@ -16,6 +16,7 @@ pub(crate) mod error;
 mod file;
 pub(crate) mod keywords;
 pub mod members;
+pub(crate) mod memory_limit;
 pub(crate) mod output_limit;
 pub(crate) mod parse;
 pub(crate) mod redaction;

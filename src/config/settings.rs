@@ -30,6 +30,7 @@ use super::keywords::{
     log_format, only_yes, vnode_count,
 };
 use super::members::{join, member_text, members};
+use super::memory_limit::maxmemory;
 use super::output_limit::OutputLimits;
 use super::parse::{
     InvalidValue, address, count, file_mode, host, micros, name, period, port, size, socket_path,
@@ -500,8 +501,8 @@ pub static SETTINGS: &[SettingDescriptor] = &[
     SettingDescriptor { name: "maxmemory", value: "SIZE", default: Value("0"), is_mutable: true,
         help: "Memory limit for keys, values and their tables. Beyond it, values that were not \
              used recently are kept on disk only, or keys are evicted by --maxmemory-policy. 0 \
-             means no limit",
-        read: |to, text| set(&mut to.maxmemory, size(text, 0..=MEMORY_MAX)),
+             means no limit, and 60% that share of the container's or machine's memory",
+        read: |to, text| set(&mut to.maxmemory, maxmemory(text)),
         print: |of| of.maxmemory.to_string(), ..STORAGE },
     SettingDescriptor { name: "maxmemory-policy", value: "POLICY", default: Value("noeviction"), is_mutable: true,
         help: "Which keys are deleted to stay within --maxmemory, or within --maxdisk if that is \

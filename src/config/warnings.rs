@@ -2,6 +2,7 @@
 
 use crate::base::invisible_chars;
 
+use super::memory_limit::memory_limit;
 use super::settings::Settings;
 use super::tls::{ClientAuth, PeerEncryption};
 
@@ -63,6 +64,13 @@ impl Settings {
         if self.tls.is_enabled() && self.peer_encryption == PeerEncryption::Off {
             let warning = "peer-encryption is off: traffic between nodes is not encrypted";
             warnings.push(warning.to_owned());
+        }
+        let limit = memory_limit();
+        if (1..self.maxmemory).contains(&limit) {
+            warnings.push(format!(
+                "maxmemory is above the {limit} bytes of this container or machine: the node may \
+                 be killed before it moves values to disk"
+            ));
         }
         if self.accept_damage {
             warnings

@@ -162,6 +162,7 @@ fn pod_environment(pod: usize) -> Vec<(OsString, OsString)> {
         let value = match value.split_once("value: ") {
             Some((_, value)) => value.trim_start_matches(">-").trim().trim_matches('"').to_owned(),
             None if value.contains("pod-index") => pod.to_string(),
+            None if value.contains("requests.cpu") => "1".to_owned(),
             None => name.to_lowercase(),
         };
         let value = value.replace("$(POD_NAME)", &format!("kvorum-{pod}"));
@@ -181,6 +182,7 @@ fn pods_derive_their_identity_from_the_environment() {
         let own =
             format!("{pod}=kvorum-{pod}.kvorum-nodes.here.svc:6379@16379;zone=default;weight=1");
         assert_eq!(member_text(settings.own_member()), own);
+        assert!(settings.threads == 1 && settings.maxmemory > 0);
         assert_eq!(settings.members.len(), if pod <= 3 { 3 } else { 1 });
         let hosts = settings.join.map_or(0, |hosts| hosts.split(',').count());
         assert_eq!(hosts, if pod <= 3 { 0 } else { 3 });
