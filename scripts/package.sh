@@ -55,6 +55,9 @@ strip --strip-debug "$root/usr/bin/kvorum" 2>/dev/null || echo 'package.sh: line
 put 644 scripts/package/kvorum.service usr/lib/systemd/system/kvorum.service
 put 640 scripts/package/kvorum.toml etc/kvorum/kvorum.toml
 chmod 750 "$root/etc/kvorum"
+for file in prometheus-alerts.yml grafana-dashboard.json; do
+  put 644 "scripts/package/$file" "usr/share/kvorum/$file"
+done
 scripts/package/notices.py "$machine-unknown-linux-gnu" >"$work/copyright"
 put 644 "$work/copyright" usr/share/doc/kvorum/copyright
 for page in README.md CHANGELOG.md LICENSE docs/*.md docs/*/*.md; do

@@ -8,7 +8,8 @@
 //!
 //! | layer | modules |
 //! |---|---|
-//! | 9 | [`cli`]: the command line |
+//! | 10 | [`cli`]: the command line |
+//! | 9 | [`admin`]: the HTTP port for probes, metrics and the console |
 //! | 8 | [`server`]: the client listener, sessions and their command handlers |
 //! | 7 | [`node`]: request execution, replication, repair and topology changes · `simulation`\*: whole clusters in one thread, for tests |
 //! | 6 | [`peer`]: the framed protocol and the links between nodes · [`transfer`]: import from Redis, and export |
@@ -49,5 +50,7 @@ pub mod node;
 mod simulation;
 
 pub mod server;
+
+pub(crate) mod admin;
 
 pub mod cli;

@@ -35,7 +35,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::ports::free_ports;
+use super::ports::{free_admin_ports, free_ports};
 use super::usage_error;
 
 /// How long the children may take to start serving.
@@ -43,6 +43,9 @@ const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long children may take to stop before they are killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The default distance from the first client port to the first admin port.
+const ADMIN_PORT_OFFSET: u16 = 2_000;
 
 const AFTER_HELP: &str =
     "The nodes listen on 127.0.0.1, on consecutive ports from --port up; ports that are in use are
@@ -73,6 +76,12 @@ pub(crate) fn dev_command() -> Command {
         .args([
             nodes,
             port,
+            arg(
+                "admin-port",
+                "PORT",
+                "The first HTTP port to try; 0 opens none [default: --port + 2000]",
+            )
+            .value_parser(value_parser!(u16)),
             arg("data-dir", "DIR", "Keep the data here [default: a temporary directory]"),
             arg("level", "LEVEL", "The consistency level: eventual, quorum or linear"),
             arg(
@@ -198,6 +207,12 @@ fn settings(flags: &ArgMatches, ports: &[u16], dir: &Path) -> Result<Vec<Setting
     // At `info`, the nodes' startup would bury the welcome text. An empty variable counts as unset.
     let log = flags.get_one::<String>("log").filter(|log| !log.is_empty());
     let log = log.map_or("warn", String::as_str);
+    let admin_ports = match flags.get_one::<u16>("admin-port").copied() {
+        Some(0) => Vec::new(),
+        first => {
+            free_admin_ports(first.unwrap_or(ports[0] + ADMIN_PORT_OFFSET), ports.len(), ports)
+        }
+    };
     let one = |id: usize| {
         let mut pairs = vec![
             ("node-id", id.to_string()),
@@ -207,6 +222,7 @@ fn settings(flags: &ArgMatches, ports: &[u16], dir: &Path) -> Result<Vec<Setting
             ("cluster", "dev".to_owned()),
             ("log", log.to_owned()),
         ];
+        pairs.extend(admin_ports.get(id - 1).map(|port| ("admin-port", port.to_string())));
         for name in ["level", "linear-fsync", "n", "r", "w"] {
             pairs.extend(flags.get_one::<String>(name).map(|text| (name, text.clone())));
         }
@@ -392,12 +408,16 @@ fn welcome(settings: &[Settings]) -> String {
         1 => ("One node is".to_owned(), format!("port {first}"), "it"),
         count => (format!("{count} nodes are"), format!("ports {}", list(&ports)), "them all"),
     };
+    let admin = match settings[0].admin_port {
+        0 => String::new(),
+        port => format!("Metrics are at http://127.0.0.1:{port}/metrics\n\n"),
+    };
     format!(
         "\n{nodes} ready on 127.0.0.1, {ports}: {contract}. Any node serves any key. Try:\n\n\
          \x20 redis-cli -p {first} set greeting hello\n\
          \x20 redis-cli -p {last} get greeting\n\
          \x20 redis-cli -p {first} cluster nodes\n\n\
-         Ctrl-C stops {them}.\n"
+         {admin}Ctrl-C stops {them}.\n"
     )
 }
 

@@ -50,6 +50,14 @@ pub(crate) fn free_ports(first: u16, wanted: usize) -> Result<PortScan, PortsErr
     if ports.free.len() < wanted { Err(PortsError { first, wanted }) } else { Ok(ports) }
 }
 
+/// Up to `wanted` free ports from `first` on, other than the ports of the nodes at `client_ports`.
+pub(crate) fn free_admin_ports(first: u16, wanted: usize, client_ports: &[u16]) -> Vec<u16> {
+    let is_reserved = |port: u16| {
+        client_ports.iter().any(|&client| client == port || peer_port_of(client) == Ok(port))
+    };
+    (first..=u16::MAX).filter(|&port| !is_reserved(port) && is_free(port)).take(wanted).collect()
+}
+
 fn is_free(port: u16) -> bool {
     TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
 }

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::process::{self, ExitCode};
 use std::sync::Arc;
 
+use crate::admin::AdminPort;
 use crate::config::environment::{LOG_COLOR, STOP_WITH_STDIN};
 use crate::config::keywords::LogFormat;
 use crate::config::settings::Settings;
@@ -147,6 +148,7 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
     client_tls::enable_for_node(settings);
     let mut clients = ClientListeners::open(settings).await?;
     let addresses = clients.describe();
+    let admin = AdminPort::open(settings, &tls)?;
     let waiting = Arc::<PreJoinState>::default();
     let (joining, waits) = (settings.clone(), waiting.clone());
     let keyring = keyring(settings);
@@ -220,6 +222,7 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
     }
     let server = Server::new(node.clone(), settings.clone(), tls);
     let import = import.map(|import| import.run(&server));
+    admin.attach(&server);
     let (stop, stopping) = watch::channel(false);
     let stop_reason = stop_requested(server.clone(), signals);
     join::spawn_address_discovery(settings, &node);
@@ -255,6 +258,7 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
         }
     };
     tracing::info!("shutting down: {why}");
+    admin.detach();
     node.leave().await;
     stop.send_replace(true);
     let _ = serving.await;

@@ -173,6 +173,15 @@ pub(super) fn host(text: &str) -> Result<String, String> {
     name(text).map_err(|_| "must be a host name or an IP address".to_owned())
 }
 
+/// Parses host names or `*`, separated by spaces or commas. The brackets of a TOML array are
+/// ignored.
+pub(super) fn host_names(text: &str) -> Result<Vec<String>, String> {
+    let words = text.split([' ', '\t', ',', '[', ']']).filter(|word| !word.is_empty());
+    let one = |word: &str| if word == "*" { Some(word.to_owned()) } else { host(word).ok() };
+    let all: Option<Vec<String>> = words.map(one).collect();
+    all.ok_or_else(|| "must be host names without a scheme or port, or *".to_owned())
+}
+
 /// Parses `HOST` or `HOST:DEFAULT_PORT`. A missing port becomes 0.
 pub(super) fn address(text: &str) -> Result<Address, String> {
     // An IPv6 address without brackets has colons of its own.

@@ -125,6 +125,7 @@ impl Settings {
             ("tls-port", self.tls.port),
             ("sentinel-port", self.sentinel_port),
             ("replica-port", self.replica_port),
+            ("admin-port", self.admin_port),
         ];
         for (at, &(name, port)) in ports.iter().enumerate().filter(|(_, (_, port))| *port != 0) {
             if let Some((other, _)) = ports[..at].iter().find(|(_, other)| *other == port) {

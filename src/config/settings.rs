@@ -33,8 +33,8 @@ use super::members::{join, member_text, members};
 use super::memory_limit::maxmemory;
 use super::output_limit::OutputLimits;
 use super::parse::{
-    InvalidValue, address, count, file_mode, host, micros, name, period, port, size, socket_path,
-    yes_no, yes_or_no,
+    InvalidValue, address, count, file_mode, host, host_names, micros, name, period, port, size,
+    socket_path, yes_no, yes_or_no,
 };
 use super::redis_conf::RedisFiles;
 use super::secret::{Secret, read_secret_file, secret, secret_also};
@@ -175,6 +175,12 @@ pub struct Settings {
     pub sentinel_password: Option<Secret>,
     /// The port on which this node presents itself as a replica; 0 if there is none.
     pub replica_port: u16,
+    /// The HTTP port for probes, metrics and the console; 0 if there is none.
+    pub admin_port: u16,
+    /// The addresses that it is bound to.
+    pub admin_bind: BindAddresses,
+    /// Further host names under which it may be addressed; `*` stands for all.
+    pub admin_hosts: Vec<String>,
     /// The log's filter, in the syntax of `tracing_subscriber::EnvFilter`.
     pub log: String,
     /// The log's format.
@@ -317,6 +323,7 @@ const CLIENTS: SettingDescriptor = SettingDescriptor { group: "Clients", is_muta
 const TLS: SettingDescriptor =
     SettingDescriptor { group: "TLS for clients", is_mutable: true, ..BASE };
 const SENTINEL: SettingDescriptor = SettingDescriptor { group: "Sentinel clients", ..BASE };
+const ADMIN: SettingDescriptor = SettingDescriptor { group: "Admin port (HTTP)", ..BASE };
 const LOG: SettingDescriptor =
     SettingDescriptor { group: "Logging and configuration file", ..BASE };
 
@@ -704,6 +711,22 @@ pub static SETTINGS: &[SettingDescriptor] = &[
              clients that read from replicas; 0 opens none",
         read: |to, text| set(&mut to.replica_port, count(text, 0..=65_535)),
         print: |of| of.replica_port.to_string(), ..SENTINEL },
+
+    SettingDescriptor { name: "admin-port", value: "PORT", default: Value("0"),
+        help: "An HTTP port, such as 8379, for the web console, /metrics, /healthz and /readyz; 0 \
+             opens none. It speaks HTTPS if --tls-port is set",
+        read: |to, text| set(&mut to.admin_port, count(text, 0..=65_535)),
+        print: |of| of.admin_port.to_string(), ..ADMIN },
+    SettingDescriptor { name: "admin-bind", value: "ADDRESSES", default: Value("127.0.0.1"),
+        help: "The IP addresses of the admin port, written as for --bind",
+        read: |to, text| set(&mut to.admin_bind, BindAddresses::parse(text)),
+        print: |of| of.admin_bind.to_string(), ..ADMIN },
+    SettingDescriptor { name: "admin-hosts", value: "NAMES",
+        help: "Host names under which the admin port is reached, besides IP addresses, localhost \
+             and this node's advertised host; * allows all. Others are rejected, against DNS \
+             rebinding",
+        read: |to, text| set(&mut to.admin_hosts, host_names(text)),
+        print: |of| of.admin_hosts.join(" "), ..ADMIN },
 
     SettingDescriptor { name: "log", value: "FILTER", default: Value("info"),
         help: "What is logged to standard error: error, warn, info, debug, trace, or by module, \

@@ -9,6 +9,8 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
 
+use super::latency_buckets::LatencyBuckets;
+
 /// The histogram's upper bound, in nanoseconds. Longer latencies are clamped to it.
 const LATENCY_MAX_NS: u64 = 1_000_000_000;
 
@@ -29,8 +31,23 @@ pub struct CommandStats {
     pub rejected: u64,
     /// Calls that ran and returned an error.
     pub failed: u64,
-    /// Latency histogram, in nanoseconds.
-    pub latencies: Histogram<u32>,
+    /// Latency histogram, in nanoseconds. A busy node would fill 32-bit counts within days.
+    pub latencies: Histogram<u64>,
+}
+
+/// The statistics of one command, with a coarse histogram that is cheap to collect.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CommandTotals {
+    /// Number of calls.
+    pub calls: u64,
+    /// Total time of all calls.
+    pub total_time: Duration,
+    /// Calls that were rejected before they ran.
+    pub rejected: u64,
+    /// Calls that ran and returned an error.
+    pub failed: u64,
+    /// The calls that were timed, by duration.
+    pub latencies: LatencyBuckets,
 }
 
 impl Default for CommandStats {
@@ -100,7 +117,7 @@ impl CommandStatsTable {
         self.update(thread, command, |stats| {
             stats.calls += calls;
             stats.total_time += elapsed;
-            stats.latencies.saturating_record_n(each, calls as u32);
+            stats.latencies.saturating_record_n(each, calls);
         });
     }
 
@@ -110,6 +127,22 @@ impl CommandStatsTable {
         for shard in &self.shards {
             for (command, stats) in &*shard.0.lock() {
                 all.entry(command).or_default().add(stats);
+            }
+        }
+        all
+    }
+
+    /// Like [`CommandStatsTable::snapshot`], for callers that come every few seconds.
+    pub fn totals(&self) -> BTreeMap<&'static str, CommandTotals> {
+        let mut all: BTreeMap<&'static str, CommandTotals> = BTreeMap::new();
+        for shard in &self.shards {
+            for (command, stats) in &*shard.0.lock() {
+                let totals = all.entry(command).or_default();
+                totals.calls += stats.calls;
+                totals.total_time += stats.total_time;
+                totals.rejected += stats.rejected;
+                totals.failed += stats.failed;
+                totals.latencies.add_histogram(&stats.latencies);
             }
         }
         all

@@ -3,4 +3,6 @@
 pub mod commands;
 pub mod counters;
 pub mod errors;
+pub mod exposition;
+pub mod latency_buckets;
 pub mod thread_slot;

@@ -157,10 +157,16 @@ pub(crate) fn listen_tcp(
         }
     }
     if listeners.is_empty() {
-        let text = format!("this machine has none of {addresses}; choose another --bind");
+        let text =
+            format!("this machine has none of {addresses}; choose another --{}", bind_flag(flag));
         return Err(io::Error::new(ErrorKind::AddrNotAvailable, text));
     }
     Ok(listeners)
+}
+
+/// The setting with the addresses of the port that `port_flag` sets.
+fn bind_flag(port_flag: &str) -> &'static str {
+    if port_flag == "admin-port" { "admin-bind" } else { "bind" }
 }
 
 fn listen_at(address: SocketAddr, is_v6_only: bool) -> io::Result<TcpListener> {
@@ -190,7 +196,8 @@ fn explain(error: &io::Error, address: SocketAddr, flag: &str) -> io::Error {
             format!("{address} is taken by another program; choose another --{flag}")
         }
         _ if is_address_missing(error) => {
-            format!("{} is not an address of this machine; choose another --bind", address.ip())
+            let (ip, flag) = (address.ip(), bind_flag(flag));
+            format!("{ip} is not an address of this machine; choose another --{flag}")
         }
         _ => format!("cannot listen on {address}: {error}"),
     };

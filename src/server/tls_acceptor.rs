@@ -14,11 +14,11 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
-use crate::config::tls::TlsSettings;
 use crate::config::tls::certificate::CertificateInfo;
 use crate::config::tls::explain::explain;
 use crate::config::tls::files::ServerFiles;
 use crate::config::tls::peer::PeerTlsConfig;
+use crate::config::tls::{ClientAuth, TlsSettings};
 use crate::node::common::clock;
 
 use super::transport::tls_stream::{TlsStream, close_gently};
@@ -39,6 +39,8 @@ struct LoadedTls {
     files: ServerFiles,
     config: Arc<ServerConfig>,
     peers: Option<PeerTlsConfig>,
+    /// The same for the admin port, where probes come without a client certificate.
+    admin_config: Arc<ServerConfig>,
     certificate: CertificateInfo,
 }
 
@@ -46,8 +48,13 @@ impl LoadedTls {
     fn build(settings: &TlsSettings, files: ServerFiles) -> Result<LoadedTls, String> {
         let peers = files.build_for_peers()?;
         let (config, certificate) = files.build(settings)?;
-        let (settings, config) = (settings.clone(), Arc::new(config));
-        Ok(LoadedTls { settings, files, config, peers, certificate })
+        let auth_clients = match settings.auth_clients {
+            ClientAuth::Required | ClientAuth::Optional => ClientAuth::Optional,
+            ClientAuth::Off => ClientAuth::Off,
+        };
+        let (admin_config, _) = files.build(&TlsSettings { auth_clients, ..settings.clone() })?;
+        let (config, admin_config) = (Arc::new(config), Arc::new(admin_config));
+        Ok(LoadedTls { settings: settings.clone(), files, config, admin_config, peers, certificate })
     }
 
     fn name(&self) -> String {
@@ -178,6 +185,24 @@ impl TlsAcceptor {
         transport: Transport,
         origin: &mut ConnectionOrigin,
     ) -> Option<Transport> {
+        TlsAcceptor::handshake(acceptor, transport, origin, |loaded| &loaded.config).await
+    }
+
+    /// Like [`TlsAcceptor::secure`], but accepts a client without a certificate.
+    pub(crate) async fn secure_admin(
+        acceptor: Option<&TlsAcceptor>,
+        transport: Transport,
+        origin: &mut ConnectionOrigin,
+    ) -> Option<Transport> {
+        TlsAcceptor::handshake(acceptor, transport, origin, |loaded| &loaded.admin_config).await
+    }
+
+    async fn handshake(
+        acceptor: Option<&TlsAcceptor>,
+        transport: Transport,
+        origin: &mut ConnectionOrigin,
+        config_of: fn(&LoadedTls) -> &Arc<ServerConfig>,
+    ) -> Option<Transport> {
         if !origin.is_tls {
             return Some(transport);
         }
@@ -189,7 +214,7 @@ impl TlsAcceptor {
         };
         let loaded = acceptor.current();
         let connection =
-            ServerConnection::new(loaded.config.clone()).inspect_err(|why| fail(why)).ok()?;
+            ServerConnection::new(config_of(&loaded).clone()).inspect_err(|why| fail(why)).ok()?;
         // Boxed, or its state would enlarge the task of every plain connection.
         let handshake = Box::pin(TlsStream::accept(socket, connection));
         let mut stream = match timeout(loaded.settings.handshake_timeout, handshake).await {

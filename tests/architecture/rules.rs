@@ -43,7 +43,8 @@ pub(crate) const MODULES: &[Module] = &[
     module(7, "node", DOES_IO),
     module(7, "simulation", SANS_IO),
     module(8, "server", DOES_IO),
-    module(9, "cli", DOES_IO),
+    module(9, "admin", DOES_IO),
+    module(10, "cli", DOES_IO),
 ];
 
 /// Names that a sans-I/O module must not use. They match whole words: `brand::` is not `rand::`.

@@ -22,7 +22,7 @@ fn disk_usage(dir: &Path) -> ResourceUsage {
 
 impl Engine {
     /// The latest measurement of memory and disk usage.
-    pub(in crate::node) fn usage(&self) -> MemberUsage {
+    pub(crate) fn usage(&self) -> MemberUsage {
         *self.usage.lock()
     }
 

@@ -625,12 +625,18 @@ fn names(nodes: &[NodeId]) -> String {
     nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(",")
 }
 
-fn write_peers(server: &Server, text: &mut InfoWriter) {
+/// Updates the gauges that nothing else keeps current.
+pub(super) fn update_peer_gauges(server: &Server) {
     let node = &server.node;
     let metrics = node.metrics();
     metrics.connected_peers.set(peers_up(server) as u64);
     metrics.recovering_vnodes.set(node.cluster.vnodes_recovering() as u64);
     metrics.streams_with_gap.set(node.replication.streams_with_gap() as u64);
+}
+
+fn write_peers(server: &Server, text: &mut InfoWriter) {
+    let node = &server.node;
+    update_peer_gauges(server);
     text.counters(server, MetricSection::Peers);
     text.field("settings_differ_from", names(&node.cluster.differing_peers()));
     if node.cluster.has_secondary_secret() {

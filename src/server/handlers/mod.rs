@@ -8,6 +8,7 @@ pub(super) mod config;
 pub(super) mod connection;
 pub(super) mod functions;
 pub(super) mod info;
+pub(crate) mod info_metrics;
 pub(super) mod kv;
 pub(super) mod kv_status;
 pub(super) mod latency;

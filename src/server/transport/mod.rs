@@ -3,7 +3,7 @@
 //! An enum rather than a trait object or a type parameter: a call costs one predictable branch, and
 //! the session's code exists once.
 
-pub(super) mod tls_stream;
+pub(crate) mod tls_stream;
 
 use std::fmt;
 use std::io;
@@ -83,7 +83,7 @@ pub(crate) const DENIED_ERROR: &[u8] = b"-DENIED Kvorum is running in protected 
 
 impl ConnectionOrigin {
     /// A new connection, before any handshake.
-    pub(super) fn new(
+    pub(crate) fn new(
         remote: Endpoint,
         local: Endpoint,
         role: ListenerRole,

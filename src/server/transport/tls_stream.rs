@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpStream, tcp};
 
 /// The first byte of a TLS handshake.
-const HANDSHAKE_RECORD: u8 = 0x16;
+pub(crate) const HANDSHAKE_RECORD: u8 = 0x16;
 
 const PLAINTEXT_ERROR: &[u8] = b"-ERR this port requires TLS\r\n";
 

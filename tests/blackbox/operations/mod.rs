@@ -1,6 +1,7 @@
 //! What operators meet: the command line, packages, settings, limits and hostile input.
 
 pub(crate) mod admin_commands;
+pub(crate) mod admin_port;
 pub(crate) mod backpressure;
 pub(crate) mod cli;
 pub(crate) mod config_changes;

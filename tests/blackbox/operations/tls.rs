@@ -15,6 +15,7 @@ use tempfile::TempDir;
 
 use crate::support::client::{Client, encode};
 use crate::support::cluster::{Cluster, Options, free_ports, tool_at};
+use crate::support::http;
 use crate::support::poll::until;
 use crate::support::single_node::{SingleNode, WITHIN};
 
@@ -94,6 +95,16 @@ impl Authority {
         StreamOwned::new(tls.unwrap(), socket)
     }
 
+    /// Connects without a client certificate.
+    #[allow(deprecated, reason = "ring is the only provider that is built")]
+    fn connect_anonymously(&self, port: u16) -> TlsClient {
+        let mut roots = RootCertStore::empty();
+        roots.add(self.issuer.der().clone()).unwrap();
+        let config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        let tls = ClientConnection::new(Arc::new(config), "127.0.0.1".try_into().unwrap());
+        StreamOwned::new(tls.unwrap(), http::connect(([127, 0, 0, 1], port)).unwrap())
+    }
+
     /// Runs a subcommand in the notation of a command line, where a leading `@` is the directory.
     pub(crate) fn tool(&self, port: u16, words: &str) -> (bool, String) {
         let words = format!("{words} --port {port}").replace(" @", &format!(" {}", self.path("")));
@@ -125,6 +136,18 @@ fn large_pipeline_arrives_whole_and_certificate_may_replace_the_password() {
     let replies = exchange(client, &"GET k\r\n".repeat(20)).unwrap();
     let reply = format!("${}\r\n{value}\r\n", value.len());
     assert!(replies == format!("+OK\r\n{}+OK\r\n", reply.repeat(20)), "{} bytes", replies.len());
+}
+
+#[test]
+fn admin_port_speaks_https_and_serves_metrics_without_a_client_certificate() {
+    let (authority, ports) = (Authority::new(), free_ports(2));
+    let _node = authority.start(ports[0], &format!("--admin-port {}", ports[1])).unwrap();
+    let head = "GET /metrics HTTP/1.1\r\nHost: localhost";
+    let metrics = http::exchange(authority.connect_anonymously(ports[1]), head, "").unwrap();
+    let expires_in_s = metrics.metric("kvorum_tls_certificate_expires_in_seconds");
+    assert!(expires_in_s > Some(1e9), "{metrics:?}");
+    let plain = http::get(ports[1], "/metrics").unwrap();
+    assert!(plain.status == 400 && plain.body.contains("use https://"), "{plain:?}");
 }
 
 #[test]

@@ -8,6 +8,7 @@ pub(crate) mod client;
 pub(crate) mod cluster;
 pub(crate) mod divergence;
 pub(crate) mod filler;
+pub(crate) mod http;
 pub(crate) mod linearizable;
 pub(crate) mod links;
 pub(crate) mod load;

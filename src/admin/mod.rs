@@ -1,0 +1,79 @@
+//! The admin port: HTTP for probes, Prometheus and the web console.
+//!
+//! ```text
+//!  listener ─► TLS, if the node has it ─► hyper ─► routes ─► /healthz, /readyz, /metrics
+//! ```
+//!
+//! Invariants: no request changes data or settings. What needs no login reveals no key and no
+//! value. The port answers from the start of the process, also while the node waits to join a
+//! cluster or replays its log.
+
+mod host_check;
+mod listener;
+mod response;
+mod routes;
+mod stream;
+
+use std::io;
+use std::sync::Arc;
+
+use parking_lot::RwLock;
+use tracing::info;
+
+use crate::config::settings::Settings;
+use crate::server::Server;
+use crate::server::sockets::listen_tcp;
+use crate::server::tls_acceptor::TlsAcceptor;
+
+use host_check::AllowedHosts;
+
+/// Where a node is between the start and the end of its process.
+#[derive(Clone, Debug, Default)]
+enum NodePhase {
+    /// It has no cluster yet, or has not opened its data directory.
+    #[default]
+    Starting,
+    Running(Arc<Server>),
+    Stopping,
+}
+
+/// The state that all connections of the admin port share.
+#[derive(Debug)]
+pub(crate) struct AdminPort {
+    phase: RwLock<NodePhase>,
+    hosts: AllowedHosts,
+    tls: Option<Arc<TlsAcceptor>>,
+}
+
+impl AdminPort {
+    /// Serves `admin-port`, if it is set, until the process ends.
+    pub(crate) fn open(
+        settings: &Settings,
+        tls: &Option<Arc<TlsAcceptor>>,
+    ) -> io::Result<Arc<AdminPort>> {
+        let hosts = AllowedHosts::of(settings);
+        let admin = Arc::new(AdminPort { phase: RwLock::default(), hosts, tls: tls.clone() });
+        if settings.admin_port != 0 {
+            let scheme = if tls.is_some() { "https" } else { "http" };
+            for listener in listen_tcp(&settings.admin_bind, settings.admin_port, "admin-port")? {
+                info!("the admin port is at {scheme}://{}/", listener.local_addr()?);
+                tokio::spawn(listener::accept_loop(admin.clone(), listener));
+            }
+        }
+        Ok(admin)
+    }
+
+    /// Reports on `server` from now on.
+    pub(crate) fn attach(&self, server: &Arc<Server>) {
+        *self.phase.write() = NodePhase::Running(server.clone());
+    }
+
+    /// Reports from now on that the node is shutting down.
+    pub(crate) fn detach(&self) {
+        *self.phase.write() = NodePhase::Stopping;
+    }
+
+    fn phase(&self) -> NodePhase {
+        self.phase.read().clone()
+    }
+}
