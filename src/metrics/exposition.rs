@@ -133,6 +133,14 @@ impl MetricSet {
         self.push(name, "histogram", help)
     }
 
+    /// The name and value of each metric that has no labels.
+    pub fn unlabelled(&self) -> impl Iterator<Item = (&str, f64)> {
+        self.0.iter().filter_map(|family| match &family.series[..] {
+            [only] if only.labels.is_empty() => Some((family.name.as_str(), only.value)),
+            _ => None,
+        })
+    }
+
     /// Adds a gauge without labels.
     pub fn gauge(&mut self, name: &str, help: &'static str, value: impl MetricValue) {
         self.family(name, MetricKind::Gauge, help).add(&[], value);

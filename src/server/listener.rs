@@ -12,7 +12,7 @@ use tracing::{debug, warn};
 
 use super::client_registry::MAX_CLIENTS_ERROR;
 use super::fd_limit::{self, SpareFd};
-use super::handlers::sentinel_events;
+use super::handlers::{kv_report, sentinel_events};
 use super::sockets::ClientListeners;
 use super::transport::Transport;
 use super::{Server, session};
@@ -39,6 +39,7 @@ impl Server {
         mut listeners: ClientListeners,
         mut stop: watch::Receiver<bool>,
     ) {
+        kv_report::install(&self);
         let server = self.clone();
         let rates =
             tokio::spawn(async move { server.rates.sample_loop(server.node.metrics()).await });

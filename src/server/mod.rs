@@ -35,6 +35,7 @@ use client_pause::ClientPause;
 use client_registry::ClientRegistry;
 use import_gate::ImportGate;
 use slot_map_cache::SlotMapCache;
+use stats::hot_keys::HotKeySampler;
 use stats::latency::LatencyMonitor;
 use stats::rates::ThroughputSampler;
 use stats::slowlog::Slowlog;
@@ -72,6 +73,7 @@ pub(crate) struct Server {
     tls: Option<Arc<TlsAcceptor>>,
     pub(crate) import_gate: ImportGate,
     slowlog: Slowlog,
+    hot_keys: HotKeySampler,
     latency: LatencyMonitor,
     pauses: ClientPause,
     rates: ThroughputSampler,
@@ -119,6 +121,7 @@ impl Server {
             tls,
             import_gate: ImportGate::default(),
             slowlog: Slowlog::default(),
+            hot_keys: HotKeySampler::default(),
             latency: LatencyMonitor::default(),
             pauses: ClientPause::default(),
             rates: ThroughputSampler::default(),

@@ -2,5 +2,6 @@
 
 pub mod keyspace;
 pub mod linear;
+pub mod report;
 pub mod siblings;
 pub mod specs;

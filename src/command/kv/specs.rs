@@ -7,7 +7,7 @@ use crate::command::spec::handler::{AdminCommand, Kv, SessionCommand};
 use crate::command::spec::keyspec::KeySpec;
 use crate::command::spec::{ExecKind, Spec};
 
-use super::{keyspace, linear, siblings};
+use super::{keyspace, linear, report, siblings};
 
 use Flag::{Admin, Blind, Denyoom, Fast, Loading, NoAuth, Noscript, Readonly, Stale, Write};
 
@@ -193,6 +193,8 @@ pub const SPECS: &[Spec] = &[
              reports progress",
         )
         .args(&[Arg::oneof("which", &[VNODE, ALL, Arg::pure_token("status", "STATUS")]).optional()]),
+    report::SPEC,
+    report::RING_SPEC,
     Spec::new("kv.status", 1, ExecKind::Session(SessionCommand::Kv(Kv::Status)))
         .flags(&[Loading, Stale], &[AclCategory::Connection])
         .tips(&["nondeterministic_output"])

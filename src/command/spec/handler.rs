@@ -94,9 +94,23 @@ command_names! {
     /// Persistence commands and SHUTDOWN.
     PersistenceCommand { BgRewriteAof BgSave LastSave ReplConf Save Shutdown Sync }
 }
+
+/// `KV.*` commands that the session runs.
+#[allow(missing_docs, reason = "each is the command of that name")]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Kv {
+    Compare,
+    Explain,
+    Quorum,
+    Ready,
+    Report(Report),
+    Ring,
+    Status,
+}
+
 command_names! {
-    /// `KV.*` commands that the session runs.
-    Kv { Compare Explain Quorum Ready Status }
+    /// KV.REPORT's subcommands.
+    Report { BigKeys HotKeys Key Slowlog Stats }
 }
 command_names! {
     /// Transaction commands.
@@ -143,5 +157,5 @@ command_names! {
 }
 command_names! {
     /// Internal requests that a node sends to all peers, each of which answers for itself.
-    PeerQuery { Durability ScriptControl ScriptText }
+    PeerQuery { Durability Report ScriptControl ScriptText }
 }

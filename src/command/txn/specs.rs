@@ -77,9 +77,13 @@ pub static SCRIPTS: Spec =
 pub static DISKS: Spec =
     Spec::new("kv.disks", 2, ExecKind::Peer(PeerQuery::Durability)).flags(&[Readonly], &[]);
 
+/// Asks a peer for its part of KV.REPORT.
+pub static REPORT: Spec =
+    Spec::new("kv.member_report", 3, ExecKind::Peer(PeerQuery::Report)).flags(&[Readonly], &[]);
+
 /// The spec of an internal request, by name.
 pub fn internal_spec(name: &[u8]) -> Option<&'static Spec> {
-    const ALL: [&Spec; 14] = [
+    const ALL: [&Spec; 15] = [
         &EXEC,
         &GROW,
         &ONE,
@@ -94,6 +98,7 @@ pub fn internal_spec(name: &[u8]) -> Option<&'static Spec> {
         &SCRIPT,
         &SCRIPTS,
         &DISKS,
+        &REPORT,
     ];
     ALL.into_iter().find(|spec| spec.name.as_bytes() == name)
 }

@@ -25,6 +25,8 @@ pub(in crate::node) enum Capability {
     Linear = 8,
     /// Dependent records, requests for their entries, states in parts, and streams.
     PartialValues = 9,
+    /// Requests for its part of `KV.REPORT`.
+    Reports = 12,
 }
 
 /// A set of up to 64 capabilities. Bits that this release does not know have no effect.
@@ -44,6 +46,7 @@ impl Capabilities {
         Capability::Handover,
         Capability::Linear,
         Capability::PartialValues,
+        Capability::Reports,
     ]);
 
     /// What is assumed of a peer until its first handshake.

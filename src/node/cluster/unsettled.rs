@@ -144,9 +144,14 @@ impl Cluster {
 
     /// The number of vnodes that need an exchange before this node can serve them alone.
     pub fn vnodes_unsettled(&self) -> usize {
+        self.unsettled_vnodes().count()
+    }
+
+    /// The vnodes that [`Cluster::vnodes_unsettled`] counts.
+    pub fn unsettled_vnodes(&self) -> impl Iterator<Item = VnodeId> {
         let me = self.routes.me();
-        let serves = |vnode: &VnodeId| self.routes.is_serving(*vnode, me);
-        self.replica_vnodes().filter(serves).filter(|&vnode| self.unsettled.contains(vnode)).count()
+        let serves = move |vnode: &VnodeId| self.routes.is_serving(*vnode, me);
+        self.replica_vnodes().filter(serves).filter(|&vnode| self.unsettled.contains(vnode))
     }
 
     /// The number of local vnodes that are not quorum-eligible yet.

@@ -183,6 +183,11 @@ impl Replication {
         self.cluster.peers().all(known)
     }
 
+    /// Whether `peer` is linked, and knows the request behind `KV.REPORT`.
+    pub(super) fn answers_reports(&self, peer: MemberIndex) -> bool {
+        self.is_linked(peer) && self.peers[usize::from(peer)].supports(Capability::Reports)
+    }
+
     /// Whether `peer` reads dependent records and states in parts.
     pub(super) fn reads_partial_values(&self, peer: MemberIndex) -> bool {
         self.peers[usize::from(peer)].supports(Capability::PartialValues)

@@ -43,6 +43,8 @@ pub struct LocalKeyState {
     pub context: String,
     /// The number of concurrent values.
     pub siblings: usize,
+    /// The write of each concurrent string, oldest first.
+    pub dots: Vec<Dot>,
     /// Where the value is.
     pub tier: &'static str,
     /// The digest of the full state, including the causal context.
@@ -115,6 +117,7 @@ impl Executor {
             dot: entry.siblings().map(|(dot, _)| dot).max(),
             context: entry.context().to_string(),
             siblings: entry.siblings().count(),
+            dots: entry.siblings().map(|(dot, _)| dot).collect(),
             tier: match tier {
                 _ if entry.is_tombstone() => "tombstone",
                 Tier::Cold => "disk",

@@ -133,7 +133,7 @@ pub(super) fn options_of(request: &Request<'_>, mode: ForwardMode) -> ForwardOpt
 }
 
 /// The inverse of [`options_of`].
-fn request_of<'a>(
+pub(super) fn request_of<'a>(
     spec: &'static Spec,
     args: &'a [&'a [u8]],
     options: ForwardOptions,
@@ -384,6 +384,10 @@ impl Executor {
             ExecKind::Peer(PeerQuery::ScriptText) => {
                 self.scripting.reply_with_script(request.args, out);
                 return DONE;
+            }
+            ExecKind::Peer(PeerQuery::Report) => {
+                self.answer_report_query(request.args, forward.reply_to());
+                return RequestOutcome::Pending;
             }
             ExecKind::Peer(PeerQuery::Durability) => {
                 self.answer_durability_query(request.args, forward.reply_to());

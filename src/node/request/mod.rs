@@ -15,6 +15,7 @@ mod inflight;
 mod invoke;
 mod offload;
 mod parked;
+mod peer_report;
 pub mod quorum;
 pub(super) mod replica;
 mod scan;
@@ -28,7 +29,7 @@ mod write;
 pub use txn::function_library as library;
 
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::Mutex;
 use smallvec::SmallVec;
@@ -36,7 +37,7 @@ use smallvec::SmallVec;
 use crate::base::id::{Slot, VnodeId};
 use crate::base::time::UnixMs;
 use crate::command::spec::ExecKind;
-use crate::command::spec::handler::AdminCommand;
+use crate::command::spec::handler::{AdminCommand, PeerQuery};
 use crate::metrics::counters::Metrics;
 use crate::resp::reply::{Protocol, Reply};
 use crate::ring::slot::slot_of;
@@ -61,7 +62,7 @@ use quorum::hedge::HedgeTimers;
 use quorum::key_order::KeyQueues;
 use txn::script::Scripting;
 
-/// Timeout for one node's part of KV.DIVERGENCE, which walks all of its vnodes.
+/// Timeout for one node's part of KV.DIVERGENCE or KV.REPORT, which may walk all of its vnodes.
 const DIVERGENCE_TIMEOUT_MS: u32 = 60_000;
 
 /// Executes the requests of clients and peers, and tracks those in flight.
@@ -93,6 +94,8 @@ pub(crate) struct Executor {
     victims: Mutex<Vec<Victim>>,
     /// The setting `scan-own-slots`.
     scans_own_slots: AtomicBool,
+    /// Writes this node's part of KV.REPORT.
+    report_source: OnceLock<peer_report::ReportSource>,
     /// Tracks which expiries have been announced.
     pub(in crate::node) expired_events: Arc<ExpiredEvents>,
     /// Tracks the batches whose writes may not be in the replication streams yet.
@@ -153,6 +156,7 @@ impl Executor {
             victims: Mutex::default(),
             scripting: Scripting::new(engine, cluster, request_timeout_ms),
             exclusive_txn: Mutex::default(),
+            report_source: OnceLock::new(),
             scans_own_slots: AtomicBool::new(false),
             expired_events: pubsub.expired_events.clone(),
             grace_periods: Arc::default(),
@@ -246,7 +250,7 @@ impl Executor {
     /// Timeout in milliseconds for a peer's part of this request, which has `size` bytes.
     fn part_timeout_ms(&self, request: &Request<'_>, size: usize) -> u32 {
         match request.spec.run {
-            ExecKind::Admin(AdminCommand::Divergence) => {
+            ExecKind::Admin(AdminCommand::Divergence) | ExecKind::Peer(PeerQuery::Report) => {
                 self.request_timeout_ms.max(DIVERGENCE_TIMEOUT_MS)
             }
             _ => self.timeout_ms(size),

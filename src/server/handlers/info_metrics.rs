@@ -70,7 +70,7 @@ pub(crate) fn collect_all(server: &Server, set: &mut MetricSet) {
 }
 
 /// Adds the metrics of which a node has a fixed number.
-fn collect_own(server: &Server, set: &mut MetricSet) {
+pub(super) fn collect_own(server: &Server, set: &mut MetricSet) {
     add_readiness(Readiness::of(server), set);
     add_process(server, set);
     add_storage(server, set);

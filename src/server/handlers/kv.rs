@@ -12,7 +12,7 @@ use crate::node::request::explain::{KeyExplanation, LocalKeyState};
 use crate::resp::reply::Reply;
 use crate::resp::value::{self, RespValue};
 
-use super::kv_status;
+use super::{kv_report, kv_ring, kv_status};
 use crate::server::Server;
 use crate::server::session::Session;
 use crate::server::session::flow_control::ExpectedReply;
@@ -29,6 +29,8 @@ pub(in crate::server) fn run(
     match what {
         Kv::Status => kv_status::run(server, out),
         Kv::Ready => kv_status::ready(server, session.is_authenticated(), out),
+        Kv::Report(report) => kv_report::run(server, session, report, args),
+        Kv::Ring => kv_ring::run(server, out),
         Kv::Explain => explain(server, session, spec, args, out),
         Kv::Compare => compare(*server.node.engine.store().token_signer(), args, out),
         Kv::Quorum => quorum(server, session, args, out),

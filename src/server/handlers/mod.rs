@@ -10,6 +10,8 @@ pub(super) mod functions;
 pub(super) mod info;
 pub(crate) mod info_metrics;
 pub(super) mod kv;
+pub(super) mod kv_report;
+mod kv_ring;
 pub(super) mod kv_status;
 pub(super) mod latency;
 pub(super) mod memory;

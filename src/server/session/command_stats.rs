@@ -87,6 +87,7 @@ impl Session {
         let took = now.saturating_duration_since(self.timer.since);
         self.timer.since = now;
         server.node.metrics().commands.record_calls(thread_slot(), spec.name, calls, took);
+        server.hot_keys.record(self.database, spec, args, calls);
         let is_own = !self.batch.take_deferred() && !spec.flags.has(Flag::SkipSlowlog);
         if is_own && slow.is_some_and(|slow| took >= slow) {
             let slow = SlowCommand::of(args, took);

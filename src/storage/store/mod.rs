@@ -49,6 +49,7 @@ mod fast_path;
 pub mod flush_marker;
 pub(super) mod footprint;
 pub mod gc_watermark;
+pub mod largest_keys;
 mod lazy_free;
 pub mod lock_wait;
 pub mod merge;

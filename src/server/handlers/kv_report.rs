@@ -1,0 +1,198 @@
+//! KV.REPORT: one report from every reachable member, as a map from its id to the report.
+//!
+//! Invariant: a node writes one report of each kind at a time, on a blocking thread. Requests that
+//! have waited for one share it, so many consoles cost no more than one.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::task::spawn_blocking;
+
+use crate::base::id::VnodeId;
+use crate::command::spec::handler::Report;
+use crate::metrics::exposition::MetricSet;
+use crate::metrics::latency_buckets::{BOUNDS_NS, LatencyBuckets};
+use crate::node::common::reply_queue::ReplyBytes;
+use crate::node::common::{Submitted, clock};
+use crate::resp::decode::decode;
+use crate::resp::reply::{Protocol, Reply};
+use crate::resp::value::{self, RespValue};
+use crate::ring::database::{Database, name_of};
+
+use super::info_metrics;
+use crate::server::Server;
+use crate::server::session::Session;
+use crate::server::session::flow_control::ExpectedReply;
+
+/// Each report, its name between nodes, and how many seconds a peer has for it.
+const REPORTS: [(Report, &str, u64); 5] = [
+    (Report::BigKeys, "bigkeys", 25),
+    (Report::HotKeys, "hotkeys", 3),
+    (Report::Key, "key", 3),
+    (Report::Slowlog, "slowlog", 1),
+    (Report::Stats, "stats", 1),
+];
+
+/// The length of a member's list of keys or slow commands.
+const LIST_LEN: usize = 20;
+
+const HOT_KEYS_SAMPLE: Duration = Duration::from_secs(1);
+
+/// When a report was finished, and its bytes.
+type FinishedReport = (Instant, Vec<u8>);
+
+/// Writes the reports of this node, and keeps the last one of each kind.
+#[derive(Debug)]
+struct ReportWriter {
+    server: Arc<Server>,
+    latest: [tokio::sync::Mutex<Option<FinishedReport>>; REPORTS.len()],
+}
+
+/// Makes the node answer requests for its reports, until the process ends.
+pub(in crate::server) fn install(server: &Arc<Server>) {
+    let writer = Arc::new(ReportWriter { server: server.clone(), latest: Default::default() });
+    server.node.executor.set_report_source(move |kind, key| {
+        let at = REPORTS.iter().position(|(_, name, _)| name.as_bytes() == kind);
+        Box::pin(writer.clone().write(at, key.to_vec()))
+    });
+}
+
+impl ReportWriter {
+    /// Encodes the node's id and its report number `at`, in RESP3.
+    async fn write(self: Arc<Self>, at: Option<usize>, key: Vec<u8>) -> Vec<u8> {
+        let Some(at) = at else { return b"-ERR no such report\r\n".to_vec() };
+        let (report, server, asked) = (REPORTS[at].0, self.server.clone(), Instant::now());
+        let mut latest = self.latest[at].lock().await;
+        if let Some((_, bytes)) = latest.as_ref().filter(|(finished, _)| *finished > asked) {
+            return bytes.clone();
+        }
+        let written = spawn_blocking(move || {
+            let mut out = Reply::new(Protocol::Resp3);
+            out.array(2);
+            out.bulk(server.node.cluster.id().to_string().as_bytes());
+            match report {
+                Report::BigKeys => value::encode(&big_keys(&server), &mut out),
+                Report::HotKeys => value::encode(&hot_keys(&server), &mut out),
+                Report::Key => value::encode(&key_state(&server, &key), &mut out),
+                Report::Slowlog => server.slowlog.get(LIST_LEN, &mut out),
+                Report::Stats => value::encode(&stats(&server), &mut out),
+            }
+            out.bytes.to_vec()
+        });
+        let bytes = written.await.unwrap_or_else(|_| b"-ERR the report failed\r\n".to_vec());
+        *latest = (report != Report::Key).then(|| (Instant::now(), bytes.clone()));
+        bytes
+    }
+}
+
+/// Runs one of KV.REPORT's subcommands.
+pub(in crate::server) fn run(server: &Server, session: &mut Session, what: Report, args: &[&[u8]]) {
+    let &(_, name, timeout_s) = REPORTS.iter().find(|one| one.0 == what).expect("all are listed");
+    let key = args.get(2).copied().unwrap_or_default().to_vec();
+    let (executor, replies) = (server.node.executor.clone(), session.replies.clone());
+    let (position, protocol) = (replies.reserve(), session.protocol);
+    tokio::spawn(async move {
+        let (own, others) = tokio::join!(
+            executor.own_report(name.as_bytes(), &key),
+            executor.query_reports(name.as_bytes(), &key, Duration::from_secs(timeout_s)),
+        );
+        let mut reports: Vec<(RespValue, RespValue)> = Vec::new();
+        for bytes in others.iter().map(|bytes| &bytes[..]).chain([&own[..]]) {
+            if let Ok(Some((RespValue::Array(pair), _))) = decode(bytes, Protocol::Resp3)
+                && let Ok([node @ RespValue::Bulk(_), report]) = <[RespValue; 2]>::try_from(pair)
+                && reports.iter().all(|(known, _)| *known != node)
+            {
+                reports.push((node, report));
+            }
+        }
+        reports.sort_by_key(|(node, _)| node.as_bytes().map(|name| (name.len(), name.to_vec())));
+        let mut out = Reply::new(protocol);
+        value::encode(&RespValue::Map(reports), &mut out);
+        if replies.fill(position, ReplyBytes::from_slice(&out.bytes)) {
+            replies.wake();
+        }
+    });
+    session.track_pending(Submitted::Pending, ExpectedReply::Read);
+}
+
+/// A map with these field names.
+pub(super) fn fields<const N: usize>(rows: [(&'static str, RespValue); N]) -> RespValue {
+    RespValue::Map(rows.map(|(name, value)| (RespValue::bulk(name), value)).into())
+}
+
+/// An integer, clamped to the range of RESP.
+pub(super) fn integer(number: impl TryInto<i64>) -> RespValue {
+    RespValue::Integer(number.try_into().unwrap_or(i64::MAX))
+}
+
+fn stats(server: &Server) -> RespValue {
+    let (node, mut set) = (&server.node, MetricSet::default());
+    info_metrics::collect_own(server, &mut set);
+    let metrics = set
+        .unlabelled()
+        .map(|(name, value)| (RespValue::bulk(name.to_owned()), RespValue::Double(value)));
+    // On a quiet cluster, the commands that watch it would be all that the figures show.
+    let is_monitoring = |name: &str| {
+        name.starts_with("kv.report")
+            || ["kv.ring", "kv.status", "kv.keyspace|list", "hello", "client|no-touch", "info"]
+                .contains(&name)
+    };
+    let (mut calls, mut latencies) = (0, LatencyBuckets::default());
+    for (_, totals) in node.metrics().commands.totals().iter().filter(|one| !is_monitoring(one.0)) {
+        calls += totals.calls;
+        latencies.0.iter_mut().zip(totals.latencies.0).for_each(|(sum, count)| *sum += count);
+    }
+    let waits_for = node.repair.unready_reason().map_or(RespValue::Null, RespValue::bulk);
+    fields([
+        ("version", RespValue::bulk(env!("CARGO_PKG_VERSION"))),
+        ("waits-for", waits_for),
+        ("calls", integer(calls)),
+        ("latency-bounds-ns", RespValue::array(BOUNDS_NS.map(integer))),
+        ("latency-counts", RespValue::array(latencies.0.map(integer))),
+        ("unsettled", RespValue::array(node.cluster.unsettled_vnodes().map(|one| integer(one.0)))),
+        ("metrics", RespValue::Map(metrics.collect())),
+    ])
+}
+
+fn hot_keys(server: &Server) -> RespValue {
+    let sample = server.hot_keys.sample(HOT_KEYS_SAMPLE);
+    RespValue::array(sample.into_iter().take(LIST_LEN).map(|((database, key), calls)| {
+        fields([
+            ("key", RespValue::bulk(key)),
+            ("db", integer(database.0)),
+            ("calls", integer(calls)),
+        ])
+    }))
+}
+
+fn big_keys(server: &Server) -> RespValue {
+    let (executor, me, mut largest) = (&server.node.executor, server.node.cluster.id(), Vec::new());
+    let vnodes = (0..server.node.cluster.topology().vnodes()).map(VnodeId);
+    for vnode in vnodes.filter(|&vnode| executor.leader_or_coordinator(vnode) == Some(me)) {
+        let now = executor.read_time_of(vnode, clock::now());
+        executor.engine_of(vnode).store().collect_largest(vnode, now, LIST_LEN, &mut largest);
+    }
+    RespValue::array(largest.iter().map(|one| {
+        fields([
+            ("key", RespValue::bulk(name_of(&one.key).to_vec())),
+            ("db", integer(Database::of(&one.key).0)),
+            ("type", RespValue::bulk(one.kind.name())),
+            ("bytes", integer(one.bytes)),
+        ])
+    }))
+}
+
+/// Null if this node is no replica of the key.
+fn key_state(server: &Server, key: &[u8]) -> RespValue {
+    let local = (!server.node.engine.is_loading()).then(|| server.node.executor.explain(key).local);
+    let Some(local) = local.flatten() else { return RespValue::Null };
+    let writes = local.dots.iter().map(|dot| {
+        let node = RespValue::bulk(dot.actor.node().to_string());
+        fields([("node", node), ("time-ms", integer(dot.hlc.ms().0))])
+    });
+    fields([
+        ("clock", RespValue::bulk(local.context.clone())),
+        ("tier", RespValue::bulk(local.tier)),
+        ("siblings", RespValue::array(writes)),
+    ])
+}
