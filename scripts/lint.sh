@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # The linters: rustfmt and clippy; ruff on every Python file that ruff.toml does not exempt, and
-# mypy on those of them that are not tests. Installs ruff and mypy under target/lint.
+# mypy on those of them that are not tests. Biome and tsc on the console's JavaScript.
+# Installs ruff and mypy under target/lint, and the other two under scripts/lint-js.
 #
 #   scripts/lint.sh             everything
 #   scripts/lint.sh --python    only ruff and mypy
@@ -10,7 +11,7 @@ source scripts/stages.sh
 
 case ${1-} in
   '' | --python) ;;
-  *) sed -n '2,6s/^# \{0,1\}//p' "$0"; [[ $1 == --help ]] && exit 0 || exit 2 ;;
+  *) sed -n '2,7s/^# \{0,1\}//p' "$0"; [[ $1 == --help ]] && exit 0 || exit 2 ;;
 esac
 
 tools=$PWD/target/lint wanted=scripts/lint-requirements.txt
@@ -39,6 +40,15 @@ check_types() {
 stage ruff "$tools/bin/ruff" check --no-cache
 stage mypy check_types
 [[ ${1-} != --python ]] || exit 0
+
+command -v npm >/dev/null || apt_install nodejs npm
+js_tools=scripts/lint-js/node_modules
+if ! cmp -s scripts/lint-js/package-lock.json "$js_tools/installed.json"; then
+  npm ci --prefix scripts/lint-js --silent --no-audit --no-fund
+  cp scripts/lint-js/package-lock.json "$js_tools/installed.json"
+fi
+stage biome "$js_tools/.bin/biome" ci --error-on-warnings src/admin/console tests/console
+stage tsc "$js_tools/.bin/tsc" --project scripts/lint-js
 stage rustfmt cargo fmt --all --check
 stage clippy cargo clippy --quiet --locked --all-targets -- -D warnings
 # --all-targets leaves out a test with `test = false`.

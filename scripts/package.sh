@@ -60,7 +60,7 @@ for file in prometheus-alerts.yml grafana-dashboard.json; do
 done
 scripts/package/notices.py "$machine-unknown-linux-gnu" >"$work/copyright"
 put 644 "$work/copyright" usr/share/doc/kvorum/copyright
-for page in README.md CHANGELOG.md LICENSE docs/*.md docs/*/*.md; do
+for page in README.md CHANGELOG.md LICENSE docs/*.md docs/*.png docs/*/*.md; do
   put 644 "$page" "usr/share/doc/kvorum/$page"
 done
 

@@ -21,6 +21,7 @@ use crate::server::transport::tls_stream::{HANDSHAKE_RECORD, close_gently};
 use crate::server::transport::{ConnectionOrigin, Endpoint, ListenerRole, Transport};
 
 use super::AdminPort;
+use super::command_api::CommandApi;
 use super::routes::{self, REQUEST_TIMEOUT};
 use super::stream::HttpStream;
 
@@ -76,9 +77,15 @@ async fn serve_connection(
     let mut origin = ConnectionOrigin::new(remote, local, ListenerRole::Client, is_tls);
     let secured =
         TlsAcceptor::secure_admin(admin.tls.as_deref(), Transport::Tcp(socket), &mut origin);
-    let Some(transport) = secured.await else { return Ok(()) };
-    let service =
-        service_fn(|request| async { Ok::<_, Infallible>(routes::respond(admin, request).await) });
+    let Some(mut transport) = secured.await else { return Ok(()) };
+    let has_certificate = match &mut transport {
+        Transport::Tls(stream) => stream.client_certificate().is_some(),
+        _ => false,
+    };
+    let api = CommandApi::new(origin, has_certificate);
+    let service = service_fn(|request| async {
+        Ok::<_, Infallible>(routes::respond(admin, &api, request).await)
+    });
     let mut connection = pin!(
         http1::Builder::new()
             .timer(TokioTimer::new())

@@ -1,13 +1,17 @@
 //! The admin port: HTTP for probes, Prometheus and the web console.
 //!
 //! ```text
-//!  listener ─► TLS, if the node has it ─► hyper ─► routes ─► /healthz, /readyz, /metrics
+//!  listener ─► TLS ─► hyper ─► routes ─► /healthz, /readyz, /metrics
+//!                                ├─────► the console's files
+//!                                └─────► /api/commands ─► a client session
 //! ```
 //!
 //! Invariants: no request changes data or settings. What needs no login reveals no key and no
 //! value. The port answers from the start of the process, also while the node waits to join a
 //! cluster or replays its log.
 
+mod assets;
+mod command_api;
 mod host_check;
 mod listener;
 mod response;

@@ -12,8 +12,9 @@ use crate::metrics::exposition::{MEDIA_TYPE, MetricSet};
 use crate::server::Server;
 use crate::server::handlers::info_metrics::{self, Readiness};
 
+use super::command_api::CommandApi;
 use super::response::{HttpResponse, with_body, with_line};
-use super::{AdminPort, NodePhase};
+use super::{AdminPort, NodePhase, assets};
 
 /// How long the node may take to answer a request.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -22,18 +23,31 @@ const UNKNOWN_HOST: &str = "this node is not known under the name in the Host he
     address, or add the name to --admin-hosts";
 
 /// Answers one request.
-pub(super) async fn respond(admin: &AdminPort, request: Request<Incoming>) -> HttpResponse {
+pub(super) async fn respond(
+    admin: &AdminPort,
+    api: &CommandApi,
+    request: Request<Incoming>,
+) -> HttpResponse {
     let late = |_| with_line(StatusCode::GATEWAY_TIMEOUT, "the node did not answer in time");
-    timeout(REQUEST_TIMEOUT, route(admin, request)).await.unwrap_or_else(late)
+    timeout(REQUEST_TIMEOUT, route(admin, api, request)).await.unwrap_or_else(late)
 }
 
-async fn route(admin: &AdminPort, request: Request<Incoming>) -> HttpResponse {
+async fn route(admin: &AdminPort, api: &CommandApi, request: Request<Incoming>) -> HttpResponse {
     let path = request.uri().path();
     // Load balancers send any name, and a probe reveals nothing.
     let is_probe = matches!(path, "/healthz" | "/readyz");
     let host = request.headers().get(HOST);
     if !is_probe && !host.is_some_and(|host| admin.hosts.allows(host.as_bytes())) {
         return with_line(StatusCode::MISDIRECTED_REQUEST, UNKNOWN_HOST);
+    }
+    if path == "/api/commands" {
+        let unavailable = |why| with_line(StatusCode::SERVICE_UNAVAILABLE, why);
+        return match admin.phase() {
+            _ if request.method() != Method::POST => method_not_allowed("POST"),
+            NodePhase::Starting => unavailable("the node is starting, or waits to join a cluster"),
+            NodePhase::Running(server) => api.respond(&server, request).await,
+            NodePhase::Stopping => unavailable("the node is shutting down"),
+        };
     }
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return method_not_allowed("GET, HEAD");
@@ -42,7 +56,12 @@ async fn route(admin: &AdminPort, request: Request<Incoming>) -> HttpResponse {
         "/healthz" => with_line(StatusCode::OK, "alive"),
         "/readyz" => readiness(admin.phase()),
         "/metrics" => metrics(admin.phase()).await,
-        _ => with_line(StatusCode::NOT_FOUND, "not found; try /metrics, /healthz or /readyz"),
+        _ => match assets::find(path) {
+            Some((media_type, text)) => with_body(StatusCode::OK, media_type, text),
+            None => {
+                with_line(StatusCode::NOT_FOUND, "not found; try /, /metrics, /healthz or /readyz")
+            }
+        },
     }
 }
 

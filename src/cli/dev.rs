@@ -410,7 +410,7 @@ fn welcome(settings: &[Settings]) -> String {
     };
     let admin = match settings[0].admin_port {
         0 => String::new(),
-        port => format!("Metrics are at http://127.0.0.1:{port}/metrics\n\n"),
+        port => format!("The console is at http://127.0.0.1:{port}/\n\n"),
     };
     format!(
         "\n{nodes} ready on 127.0.0.1, {ports}: {contract}. Any node serves any key. Try:\n\n\

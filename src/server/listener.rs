@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use socket2::{SockRef, TcpKeepalive};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::watch;
 use tracing::{debug, warn};
 
@@ -14,7 +14,7 @@ use super::client_registry::MAX_CLIENTS_ERROR;
 use super::fd_limit::{self, SpareFd};
 use super::handlers::{kv_report, sentinel_events};
 use super::sockets::ClientListeners;
-use super::transport::Transport;
+use super::transport::{ConnectionOrigin, Transport};
 use super::{Server, session};
 
 /// Delay after a failed accept.
@@ -89,6 +89,21 @@ impl Server {
         while !self.clients.is_empty() && Instant::now() < deadline {
             tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
         }
+    }
+
+    /// Starts a session for a client that has arrived on another port, where TLS has ended. Returns
+    /// the client's end of it.
+    pub(crate) fn connect_in_process(
+        self: &Arc<Server>,
+        mut origin: ConnectionOrigin,
+    ) -> io::Result<UnixStream> {
+        let (client_end, session_end) = UnixStream::pair()?;
+        if fd_limit::uses_reserved_fd(&session_end) {
+            return Err(io::Error::other("the node has reached its limit of open files"));
+        }
+        origin.is_tls = false;
+        tokio::spawn(session::run(self.clone(), Transport::Unix(session_end), origin));
+        Ok(client_end)
     }
 
     fn reject(&self, stream: Transport, is_tls: bool) {

@@ -28,6 +28,7 @@ use tokio::sync::Notify;
 use tracing::warn;
 
 use crate::config::settings::Settings;
+use crate::config::tls::ClientAuth;
 use crate::node::Node;
 use crate::node::cluster::advertised_address::ListenerPorts;
 
@@ -136,6 +137,11 @@ impl Server {
             weak.upgrade().map(report).unwrap_or_default()
         });
         server
+    }
+
+    /// Whether a TLS client must present a certificate.
+    pub(crate) fn requires_client_certificate(&self) -> bool {
+        self.tls.is_some() && self.settings().tls.auth_clients == ClientAuth::Required
     }
 
     /// Waits until a client sends SHUTDOWN.

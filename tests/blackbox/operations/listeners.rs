@@ -84,7 +84,7 @@ fn cluster_listens_on_every_bind_address_and_skips_missing_optional_ones() {
 }
 
 /// An address of this machine that is not loopback, from the kernel's table of local addresses.
-fn own_external_ip() -> IpAddr {
+pub(crate) fn own_external_ip() -> IpAddr {
     let table = fs::read_to_string("/proc/net/fib_trie").unwrap();
     let lines: Vec<&str> = table.lines().collect();
     let local = lines.windows(2).filter(|two| two[1].contains("/32 host LOCAL"));

@@ -5,6 +5,7 @@ pub(crate) mod admin_port;
 pub(crate) mod backpressure;
 pub(crate) mod cli;
 pub(crate) mod config_changes;
+pub(crate) mod console;
 pub(crate) mod containers;
 pub(crate) mod eviction;
 pub(crate) mod hostile_clients;

@@ -148,6 +148,11 @@ fn admin_port_speaks_https_and_serves_metrics_without_a_client_certificate() {
     assert!(expires_in_s > Some(1e9), "{metrics:?}");
     let plain = http::get(ports[1], "/metrics").unwrap();
     assert!(plain.status == 400 && plain.body.contains("use https://"), "{plain:?}");
+
+    let head = "POST /api/commands HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json";
+    let status = |client| http::exchange(client, head, r#"{"commands":[]}"#).unwrap().status;
+    assert_eq!(status(authority.connect_anonymously(ports[1])), 403);
+    assert_eq!(status(authority.connect(ports[1], "default")), 200);
 }
 
 #[test]

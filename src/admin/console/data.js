@@ -1,0 +1,164 @@
+// The data view: keyspaces, repair, the hottest and largest keys, and the slow log.
+
+import { runOne } from "./api.js";
+import { badge, byId, html, note, panel, show, table } from "./dom.js";
+import { bytes, count, plural, seconds, sum, toText, UNKNOWN } from "./format.js";
+import { keyLink } from "./key.js";
+
+/**
+ * @typedef {import("./api.js").Cluster} Cluster
+ * @typedef {{key: string, db: number, calls: number}} HotKey
+ * @typedef {{key: string, db: number, type: string, bytes: number}} BigKey
+ * @typedef {[id: number, time: number, micros: number, args: string[], client: string]} SlowEntry
+ */
+
+const ROWS_MAX = 10;
+
+/** With more copies of keys than this, only the button starts a walk of all keys. */
+const AUTO_SCAN_KEYS_MAX = 1e6;
+
+let hasScanned = false;
+
+/** @type {(cluster: Cluster) => Node} */
+function renderKeyspaces({ keyspaces, members }) {
+  const groups = members?.value?.flatMap((member) => member["linear-groups"] ?? []) ?? [];
+  return panel(keyspaces, (all) =>
+    table(
+      ["Prefix", "Level", "Replicas", "Layout", "Leader", "Eviction", "State"],
+      all.map((one) => {
+        const group = groups.find(({ prefix }) => prefix === one.prefix);
+        return [
+          one.prefix ? html("code", toText(one.prefix)) : "All other keys",
+          badge({ linear: "c2", quorum: "c0" }[one.level] ?? "c1", one.level),
+          `N=${one.n} R=${one.r} W=${one.w}`,
+          one.layout,
+          group ? (group.leader ?? badge("bad", "none")) : UNKNOWN,
+          one.policy ?? (one.prefix ? "inherited" : "as configured"),
+          badge(one.state === "holds" ? "good" : "info", one.state),
+        ];
+      }),
+    ),
+  );
+}
+
+/** @type {(cluster: Cluster) => Node} */
+const renderRepair = ({ stats }) =>
+  panel(stats, (all) =>
+    table(
+      [
+        "Node",
+        "Hints held",
+        "Unsettled vnodes",
+        "Comparisons",
+        "Keys found to differ",
+        "Read repairs",
+        "Overdue tombstones",
+      ],
+      Object.entries(all).map(([node, { metrics: m }]) => [
+        html("b", node),
+        `${count(m.hints_keys)} (${bytes(m.hints_bytes)})`,
+        ...[
+          m.unsettled_vnodes,
+          m.exchanges_total,
+          m.exchange_keys_differing_total,
+          m.read_repairs_total,
+          m.overdue_tombstones,
+        ].map(count),
+      ]),
+    ),
+  );
+
+/** @type {(result: Record<string, any>) => Node} */
+function renderDivergence(result) {
+  const parts = [
+    `${plural(result["vnodes-compared"], "vnode")} compared; differing keys: ${result["keys-differing"]}.`,
+    result["worst-replica"] &&
+      `${result["worst-replica"]} is ${seconds(result["stale-ms"] / 1e3)} behind.`,
+    result.unreachable?.length > 0 && `Not reached: ${result.unreachable.join(", ")}.`,
+  ];
+  return note(parts.filter(Boolean).join(" "));
+}
+
+/** @type {(lists: Record<string, HotKey[]>) => Node} */
+function renderHotKeys(lists) {
+  /** @type {Map<string, HotKey>} */
+  const merged = new Map();
+  for (const one of Object.values(lists).flat()) {
+    const id = `${one.db} ${one.key}`;
+    merged.set(id, { ...one, calls: one.calls + (merged.get(id)?.calls ?? 0) });
+  }
+  const top = [...merged.values()].sort((a, b) => b.calls - a.calls).slice(0, ROWS_MAX);
+  if (top.length === 0) return note("No key was used during the last sample.");
+  return table(
+    ["Key", "Commands/s"],
+    top.map((one) => [keyLink(one.key, one.db), count(one.calls)]),
+  );
+}
+
+/** @type {(lists: Record<string, BigKey[]>) => Node} */
+function renderBigKeys(lists) {
+  const top = Object.values(lists)
+    .flat()
+    .sort((a, b) => b.bytes - a.bytes)
+    .slice(0, ROWS_MAX);
+  if (top.length === 0) return note("There are no keys.");
+  return table(
+    ["Key", "Type", "Size"],
+    top.map((one) => [keyLink(one.key, one.db), one.type, bytes(one.bytes)]),
+  );
+}
+
+/** @type {(logs: Record<string, SlowEntry[]>) => Node} */
+function renderSlowlog(logs) {
+  const all = Object.entries(logs).flatMap(([node, log]) => log.map((entry) => ({ node, entry })));
+  if (all.length === 0) return note("No command was slow.");
+  const newest = all.sort((a, b) => b.entry[1] - a.entry[1]).slice(0, 2 * ROWS_MAX);
+  return table(
+    ["Time", "Node", "Duration", "Command", "Client"],
+    newest.map(({ node, entry: [, time, micros, args, client] }) => [
+      new Date(time * 1e3).toLocaleString(),
+      node,
+      seconds(micros / 1e6),
+      html("code", args.map(toText).join(" ").slice(0, 300)),
+      toText(client),
+    ]),
+  );
+}
+
+/**
+ * @type {(button: string, id: string, command: string[], render: (value: any) => Node) =>
+ *   Promise<void>}
+ */
+async function runOnDemand(button, id, command, render) {
+  byId(button).toggleAttribute("disabled", true);
+  show(id, panel(await runOne(...command), render));
+  byId(button).toggleAttribute("disabled", false);
+}
+
+/** @type {() => Promise<void>} */
+export function scanKeys() {
+  hasScanned = true;
+  return runOnDemand("scan", "big-keys", ["KV.REPORT", "BIGKEYS"], renderBigKeys);
+}
+
+/** @type {() => Promise<void>} */
+export const compareReplicas = () =>
+  runOnDemand("compare", "divergence", ["KV.DIVERGENCE"], renderDivergence);
+
+/** @type {() => Promise<void>} */
+export async function refreshActivity() {
+  if (!byId("hot-keys").firstChild) show("hot-keys", note("Sampling…"));
+  show("slowlog", panel(await runOne("KV.REPORT", "SLOWLOG"), renderSlowlog));
+  show("hot-keys", panel(await runOne("KV.REPORT", "HOTKEYS"), renderHotKeys));
+}
+
+/** @type {(cluster: Cluster) => void} */
+export function showData(cluster) {
+  show("keyspaces", renderKeyspaces(cluster));
+  show("repair", renderRepair(cluster));
+  if (hasScanned) return;
+  const stats = cluster.stats?.value;
+  if (stats && sum(Object.values(stats).map((one) => one.metrics.keys)) <= AUTO_SCAN_KEYS_MAX)
+    scanKeys();
+  else show("big-keys", note("A scan reads the size of every key, on every node."));
+}

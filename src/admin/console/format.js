@@ -1,0 +1,60 @@
+// Numbers and byte strings for people. A "binary" string has one character per byte.
+
+/** Stands for a figure that is not known. */
+export const UNKNOWN = "–";
+
+/** @type {(value: number | null | undefined, step: number, units: string[]) => string} */
+function scaled(value, step, units) {
+  if (value == null || Number.isNaN(value)) return UNKNOWN;
+  let [rest, at] = [value, 0];
+  for (; Math.abs(rest) >= 999.5 && at < units.length - 1; at++) rest /= step;
+  return `${Number(rest.toFixed(Math.abs(rest) < 100 ? 1 : 0))}${units[at]}`;
+}
+
+/** @typedef {(value: number | null | undefined) => string} Format */
+
+/** @type {Format} */
+export const count = (value) => scaled(value, 1000, ["", "k", "M", "G"]);
+
+/** @type {Format} */
+export const bytes = (value) => scaled(value, 1000, [" B", " kB", " MB", " GB", " TB", " PB"]);
+
+/** @type {Format} */
+export function seconds(value) {
+  if (value == null || value < 120) return scaled(value && value * 1e6, 1000, [" µs", " ms", " s"]);
+  if (value < 7200) return `${Math.round(value / 60)} min`;
+  return value < 172800 ? `${Math.round(value / 3600)} h` : `${Math.round(value / 86400)} d`;
+}
+
+/** @type {(number: number, noun: string) => string} */
+export const plural = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
+
+/** @type {(values: (number | null | undefined)[]) => number} */
+export const sum = (values) => values.map((value) => value || 0).reduce((a, b) => a + b, 0);
+
+/** @type {(text: string) => string} */
+export const toBinary = (text) =>
+  Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join("");
+
+/** @type {(binary: string) => string} */
+const escapeBytes = (binary) =>
+  Array.from(binary, (one) => `\\x${one.charCodeAt(0).toString(16).padStart(2, "0")}`).join("");
+
+/**
+ * The text of a key or value. Invalid UTF-8, invisible characters and a backslash that would read
+ * as an escape are written as \xNN, so that `fromText` gives the same bytes again.
+ * @type {(binary: string) => string}
+ */
+export function toText(binary) {
+  const raw = Uint8Array.from(binary, (one) => one.charCodeAt(0));
+  try {
+    const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(raw);
+    return text.replace(/[\p{Cc}\p{Cf}]|\\(?=x)/gu, (one) => escapeBytes(toBinary(one)));
+  } catch {
+    return binary.replace(/[^ -~]|\\(?=x)/g, escapeBytes);
+  }
+}
+
+/** @type {(text: string) => string} */
+export const fromText = (text) =>
+  toBinary(text).replace(/\\x([\da-f]{2})/gi, (_, hex) => String.fromCharCode(parseInt(hex, 16)));

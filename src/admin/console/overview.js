@@ -1,0 +1,178 @@
+// The cluster view: totals, nodes, and charts of what this page has seen since it was opened.
+
+import { isReachable } from "./api.js";
+import { chart, WINDOW_MS } from "./chart.js";
+import { badge, html, meter, panel, show, table } from "./dom.js";
+import { bytes, count, seconds, sum, toText, UNKNOWN } from "./format.js";
+import { nodeTone, renderChange, renderRing } from "./ring.js";
+
+/**
+ * @typedef {import("./api.js").Stats} Stats
+ * @typedef {import("./api.js").Cluster} Cluster
+ * @typedef {{time: number, nodes: Record<string, Record<string, number | undefined>>,
+ *   p50?: number, p99?: number}} Sample
+ */
+
+/** @type {Sample[]} */
+const history = [];
+
+/** @type {Record<string, Stats>} */
+let previous = {};
+
+/**
+ * A quantile in seconds, interpolated within its bucket.
+ * @type {(share: number, boundsNs: number[], counts: number[]) => number | undefined}
+ */
+function quantile(share, boundsNs, counts) {
+  let rank = share * sum(counts);
+  for (const [at, calls] of counts.entries()) {
+    const low = boundsNs[at - 1] ?? 0;
+    if (calls > 0 && rank <= calls)
+      return (low + (((boundsNs[at] ?? low) - low) * rank) / calls) / 1e9;
+    rank -= calls;
+  }
+  return undefined;
+}
+
+/** @type {(stats: Record<string, Stats>) => void} */
+export function recordSample(stats) {
+  /** @type {Sample} */
+  const sample = { time: performance.now(), nodes: {} };
+  /** @type {number[]} */
+  const latencies = [];
+  for (const [node, now] of Object.entries(stats)) {
+    const [m, before] = [now.metrics, previous[node]];
+    sample.nodes[node] = {
+      memory: m.memory_used_bytes,
+      log: m.log_bytes,
+      hot: m.hot_keys,
+      cold: m.cold_keys,
+    };
+    const elapsed = m.uptime_seconds - before?.metrics.uptime_seconds;
+    // A restart or CONFIG RESETSTAT resets the counters.
+    if (!(elapsed > 0) || now.calls < before.calls) continue;
+    const errors = m.error_replies_total - before.metrics.error_replies_total;
+    const rates = {
+      calls: (now.calls - before.calls) / elapsed,
+      errors: Math.max(0, errors) / elapsed,
+    };
+    Object.assign(sample.nodes[node], rates);
+    for (const [at, calls] of now["latency-counts"].entries()) {
+      latencies[at] = (latencies[at] ?? 0) + calls - before["latency-counts"][at];
+    }
+  }
+  const bounds = Object.values(stats)[0]?.["latency-bounds-ns"] ?? [];
+  history.push({
+    ...sample,
+    p50: quantile(0.5, bounds, latencies),
+    p99: quantile(0.99, bounds, latencies),
+  });
+  while (history[0].time < sample.time - WINDOW_MS) history.shift();
+  previous = stats;
+}
+
+/** @type {(sample: Sample | undefined, field: string) => number | undefined} */
+function total(sample, field) {
+  const values = Object.values(sample?.nodes ?? {}).map((node) => node[field]);
+  return values.some((value) => value !== undefined) ? sum(values) : undefined;
+}
+
+/** @type {(cluster: Cluster) => Node} */
+function renderTiles({ members, stats }) {
+  const [all, latest] = [members?.value, history.at(-1)];
+  /** @type {(name: string) => number | undefined} */
+  const metric = (name) =>
+    stats?.value && sum(Object.values(stats.value).map((one) => one.metrics[name]));
+  const tiles = [
+    ["Nodes up", all ? `${all.filter(isReachable).length} of ${all.length}` : UNKNOWN],
+    ["Commands/s", count(total(latest, "calls"))],
+    ["Execution, p99", seconds(latest?.p99)],
+    ["Keys, all copies", count(metric("keys"))],
+    ["Data in memory", bytes(metric("data_memory_bytes"))],
+    ["Clients", count(metric("connected_clients"))],
+  ];
+  return html(
+    "div.tiles",
+    ...tiles.map(([name, value]) => html("div.card.tile", html("span", name), html("b", value))),
+  );
+}
+
+/** @type {(used: number | null, limit: number | null) => Node | string} */
+function usage(used, limit) {
+  if (used === null || !limit) return UNKNOWN;
+  const bar = meter(used / limit, used > 0.85 * limit ? "warn" : "c0");
+  return html("div", bytes(used), html("span.muted", ` of ${bytes(limit)}`), bar);
+}
+
+/** @type {(member: import("./api.js").Member) => Node} */
+function stateBadge(member) {
+  if (!isReachable(member)) return badge("bad", member.state === "down" ? "down" : "unreachable");
+  return badge({ up: "good", recovering: "info" }[member.state] ?? "warn", member.state);
+}
+
+/** @type {(cluster: Cluster) => Node} */
+const renderNodes = ({ members, ring, stats }) =>
+  panel(members, (all) =>
+    table(
+      ["Node", "State", "Zone", "Commands/s", "Keys", "Memory", "Disk", "Uptime"],
+      all.map((member) => {
+        const { node } = member;
+        const own = stats?.value?.[node];
+        const name = html(`b.swatch.${nodeTone(node)}`, node);
+        return [
+          html("div", name, html("small", `${toText(member.host)}:${member.port}`)),
+          stateBadge(member),
+          toText(ring?.value?.members[node]?.zone ?? "") || UNKNOWN,
+          count(history.at(-1)?.nodes[node]?.calls),
+          count(own?.metrics.keys),
+          usage(member["memory-used"], member["memory-limit"]),
+          usage(member["disk-used"], member["disk-limit"]),
+          html(
+            "div",
+            seconds(own?.metrics.uptime_seconds),
+            own && html("small", `v${own.version}`),
+          ),
+        ];
+      }),
+    ),
+  );
+
+/** @type {() => Node} */
+function renderCharts() {
+  const times = history.map((sample) => sample.time);
+  const nodes = [...new Set(history.flatMap((sample) => Object.keys(sample.nodes)))];
+  /**
+   * @type {(name: string, tone: string, of: (s: Sample) => number | undefined) =>
+   *   import("./chart.js").Series}
+   */
+  const series = (name, tone, of) => ({ name, tone, values: history.map(of) });
+  /** @type {(field: string) => import("./chart.js").Series[]} */
+  const byNode = (field) =>
+    nodes.map((node) => series(node, nodeTone(node), (one) => one.nodes[node]?.[field]));
+  const latencies = [
+    series("p50", "info", (one) => one.p50),
+    series("p99", "warn", (one) => one.p99),
+  ];
+  const tiers = [
+    series("in memory", "warn", (one) => total(one, "hot")),
+    series("on disk only", "info", (one) => total(one, "cold")),
+  ];
+  return html(
+    "div.charts",
+    chart("Commands per second", times, byNode("calls"), count),
+    chart("Execution time", times, latencies, seconds),
+    chart("Errors per second", times, byNode("errors"), count),
+    chart("Memory", times, byNode("memory"), bytes),
+    chart("Log on disk", times, byNode("log"), bytes),
+    chart("Hot and cold keys", times, tiers, count),
+  );
+}
+
+/** @type {(cluster: Cluster) => void} */
+export function showOverview(cluster) {
+  show("tiles", renderTiles(cluster));
+  show("ring", renderRing(cluster));
+  show("nodes", renderNodes(cluster));
+  show("change", renderChange(cluster));
+  show("charts", panel(cluster.stats, renderCharts));
+}

@@ -1,0 +1,190 @@
+// The console in headless Chromium, against real nodes. scripts/console.sh runs it.
+
+import assert from "node:assert/strict";
+import { randomBytes } from "node:crypto";
+import { after, test } from "node:test";
+import { chromium } from "playwright-core";
+import { Cluster, until } from "./cluster.mjs";
+
+const MARKUP = "<script>alert(1)</script><img src=x onerror=alert(2)>";
+
+const browser = await chromium.launch({
+  executablePath: process.env.CHROMIUM,
+  args: ["--disable-gpu", "--disable-quic"],
+});
+after(() => browser.close());
+
+/** Opens the console. `problems` collects script errors, dialogs and requests to other hosts. */
+async function open(t, url) {
+  const page = await browser.newPage({ viewport: { width: 1280, height: 800 } });
+  const problems = [];
+  page.on("pageerror", (error) => problems.push(error.message));
+  page.on("dialog", (dialog) => problems.push(dialog.message()));
+  page.on("console", (line) => {
+    if (line.type() === "error" && !line.text().includes("401")) problems.push(line.text());
+  });
+  page.on("request", (request) => request.url().startsWith(url) || problems.push(request.url()));
+  t.after(() => page.close());
+  await page.goto(url);
+  return { page, problems };
+}
+
+const shows = (page, id, text) => page.locator(id).getByText(text).first().waitFor();
+
+async function photograph(page, name) {
+  for (const [width, colorScheme] of [
+    [390, "light"],
+    [390, "dark"],
+    [1280, "dark"],
+    [1280, "light"],
+  ]) {
+    await page.setViewportSize({ width, height: 800 });
+    await page.emulateMedia({ colorScheme });
+    const overflow = await page.evaluate(() => document.documentElement.scrollWidth - innerWidth);
+    assert.equal(overflow, 0, `${name} is wider than ${width} pixels`);
+    const path = `${process.env.SCREENSHOTS}/${name}-${width}-${colorScheme}.png`;
+    await page.screenshot({ path, fullPage: true });
+  }
+}
+
+test("a cluster of three", async (t) => {
+  // The rate limit makes the join last long enough to be seen.
+  const cluster = await Cluster.start(3, ["--layout=spread", "--exchange-rate=1mb"]);
+  t.after(() => cluster.stop());
+  const { page, problems } = await open(t, cluster.url(1));
+  await until("a keyspace is created", async () => {
+    const create = ["KV.KEYSPACE", "CREATE", "stock:", "LEVEL", "quorum"];
+    return (await cluster.send(1, create)).startsWith("+OK");
+  });
+  await cluster.send(1, ["KV.SET", "cart:7", "pears"], ["SET", MARKUP, MARKUP.repeat(500)]);
+  await cluster.send(2, ["KV.SET", "cart:7", "plums"]);
+
+  /** Sends some requests to each node, until `selector` shows `text`. */
+  const underLoad = (selector, text) =>
+    until(`${selector} shows ${text}`, async () => {
+      for (const id of [1, 2, 3]) {
+        const sets = Array.from({ length: 15 * id }, () => [
+          "SET",
+          `user:${randomBytes(2).toString("hex")}`,
+          "x",
+        ]);
+        await cluster.send(id, ...sets, ...Array(40).fill(["GET", "cart:7"]));
+      }
+      return page.locator(selector).getByText(text).count();
+    });
+
+  await t.test("shows three healthy nodes and their traffic", async () => {
+    await shows(page, "#health", "All 3 nodes are up and ready");
+    assert.equal(await page.locator("#nodes .badge.good").count(), 3);
+    await shows(page, "#ring", "replicated 256");
+    await underLoad("#charts section:first-child", /^n3 [1-9]/);
+    await photograph(page, "overview");
+  });
+
+  await t.test("shows keyspaces, hot keys, divergence and the slow log", async () => {
+    const threshold = (micros) => ["CONFIG", "SET", "slowlog-log-slower-than", micros];
+    await cluster.send(3, threshold("0"), ["ECHO", MARKUP], threshold("1000000"));
+    await page.getByRole("link", { name: "Data" }).click();
+    await underLoad("#hot-keys", "cart:7");
+    await shows(page, "#keyspaces", "stock:");
+    await shows(page, "#slowlog", `ECHO ${MARKUP}`);
+    await page.getByRole("button", { name: "Compare replicas" }).click();
+    await shows(page, "#divergence", "256 vnodes compared");
+    await photograph(page, "data");
+  });
+
+  await t.test("shows a key named like markup as text", async () => {
+    await page.locator("#big-keys").getByRole("link", { name: MARKUP }).click();
+    await shows(page, "#key-details pre", MARKUP);
+    assert.equal(await page.locator("#key-details h1").textContent(), MARKUP);
+    assert.equal(await page.locator("main script, main img").count(), 0);
+  });
+
+  await t.test("shows a key with two siblings", async () => {
+    await page.locator("#key-name").fill("cart:7");
+    await page.getByRole("button", { name: "Look up" }).click();
+    await shows(page, "#key-details", "2 siblings");
+    assert.deepEqual(await page.locator(".sibling pre").allTextContents(), ["pears", "plums"]);
+    assert.equal(
+      await page
+        .locator("#key-details td")
+        .getByText(/^D\(\[n\d,/)
+        .count(),
+      3,
+    );
+    await photograph(page, "key");
+    await page.locator("#key-name").fill("missing");
+    await page.keyboard.press("Enter");
+    await shows(page, "#key-details", "does not exist");
+  });
+
+  await t.test("shows a join as it moves", async () => {
+    const value = () => randomBytes(8000).toString("base64");
+    await cluster.send(
+      1,
+      ...Array.from({ length: 1500 }, (_, at) => ["SET", `blob:${at}`, value()]),
+    );
+    await page.getByRole("link", { name: "Cluster" }).click();
+    cluster.launch(4);
+    await shows(page, "#ring", /moving \d+/);
+    await shows(page, "#change", /^[1-9]\d* of \d+ vnodes.* about .* left/);
+    await page.screenshot({ path: `${process.env.SCREENSHOTS}/join.png`, fullPage: true });
+    await page.getByText("All 4 nodes are up and ready").waitFor({ timeout: 120000 });
+  });
+
+  await t.test("shows a killed node within 3 seconds", async () => {
+    const killed = Date.now();
+    await cluster.kill(3);
+    await shows(page, "#health", "n3 is unreachable");
+    const elapsedMs = Date.now() - killed;
+    t.diagnostic(`shown after ${elapsedMs} ms`);
+    assert.ok(elapsedMs < 3000, `${elapsedMs} ms`);
+    await shows(page, "#ring", /degraded \d+/);
+    await photograph(page, "degraded");
+  });
+  assert.deepEqual(problems, []);
+});
+
+test("a node with a password shows nothing without a login", async (t) => {
+  const cluster = await Cluster.start(1, ["--requirepass=sésame"]);
+  t.after(() => cluster.stop());
+  await cluster.send(1, ["AUTH", "sésame"], ["SET", "k", "private"]);
+  const { page, problems } = await open(t, `${cluster.url(1)}`);
+  const logIn = async (password) => {
+    await page.getByLabel("Password").fill(password);
+    await page.getByRole("button", { name: "Log in" }).click();
+  };
+  await page.goto(`${cluster.url(1)}#key?name=k`);
+  await logIn("wrong");
+  await shows(page, "#login", "Wrong user or password");
+  assert.doesNotMatch(await page.locator("body").textContent(), /private|n1/);
+  await photograph(page, "login");
+  await logIn("sésame");
+  await shows(page, "#key-details", "private");
+  await page.getByRole("button", { name: "Log out" }).click();
+  await page.getByLabel("Password").waitFor();
+  assert.doesNotMatch(await page.locator("body").textContent(), /private|n1/);
+  assert.deepEqual(problems, []);
+});
+
+test("a denied command blanks only its own panel, and is not repeated", async (t) => {
+  const cluster = await Cluster.start(1);
+  t.after(() => cluster.stop());
+  const { page, problems } = await open(t, cluster.url(1));
+  let denials = 0;
+  await page.route("**/api/commands", (route) => {
+    if (!route.request().postData().includes("SLOWLOG")) return route.fallback();
+    denials += 1;
+    return route.fulfill({ json: [{ error: "NOPERM no permissions to run the command" }] });
+  });
+  let samples = 0;
+  page.on("request", (request) => {
+    if (request.postData()?.includes("HOTKEYS")) samples += 1;
+  });
+  await page.getByRole("link", { name: "Data" }).click();
+  await shows(page, "#slowlog", "Not permitted");
+  await shows(page, "#keyspaces", "eventual");
+  await until("a second round of polling", async () => samples > 1);
+  assert.equal(denials, 1);
+  assert.deepEqual(problems, []);
+});
