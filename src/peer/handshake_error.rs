@@ -79,8 +79,9 @@ impl fmt::Display for HandshakeError {
             }
             HandshakeError::WrongCluster => f.write_str("the peer belongs to another cluster"),
             HandshakeError::WrongSecret => f.write_str(
-                "the peer does not know the cluster's secret, or has a space or line end around it \
-                 (without a secret, nodes must have the same password), or a proxy terminates TLS",
+                "the peer does not know the cluster's secret, or has a space, line end or \
+                 byte-order mark around it (without a secret, nodes must have the same \
+                 password), or a proxy terminates TLS",
             ),
             HandshakeError::Unprotected(Protection::Certificate) => f.write_str(
                 "the peer does not use certificates, which this node requires; set tls-cluster \
@@ -191,8 +192,8 @@ impl fmt::Display for RejectReason {
             RejectReason::UnsupportedFormat => "no common format",
             RejectReason::WrongCluster => "it belongs to another cluster",
             RejectReason::WrongSecret => {
-                "it has another secret, or one with a space or line end around it (without a \
-                 secret, nodes must have the same password), or a proxy terminates TLS"
+                "it has another secret, or one with a space, line end or byte-order mark around it \
+                 (without a secret, nodes must have the same password), or a proxy terminates TLS"
             }
             RejectReason::UnknownNode => "this node is not a member there",
             RejectReason::DuplicateNode => "another process is running with this node's id",
