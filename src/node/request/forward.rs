@@ -437,10 +437,10 @@ impl Executor {
                 .iter()
                 .all(|&vnode| vnode.0 < routes.vnodes() && routes.is_serving(vnode, me));
         let group = vnodes.first().and_then(|vnode| self.groups.of_vnode(*vnode));
+        if let (ExecKind::FanOut(_), Some(group)) = (request.spec.run, group) {
+            return self.execute_in_group(batch, &group, &request, out, || forward.reply_to());
+        }
         match request.spec.run {
-            ExecKind::FanOut(_) if let Some(group) = group => {
-                self.execute_in_group(batch, &group, &request, out, || forward.reply_to())
-            }
             // Giving up a member is meant for nodes that are not quorum-eligible.
             ExecKind::Admin(what) if can_serve || what == AdminCommand::GiveUp => {
                 run_admin(batch, &request, what, &vnodes, out, forward.reply_to())
