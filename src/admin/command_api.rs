@@ -101,7 +101,7 @@ impl CommandApi {
     ) -> Result<Value, ApiError> {
         let (login, commands) = read_request(request).await?;
         let forbid = |why: &str| Err((StatusCode::FORBIDDEN, why.to_owned()));
-        if self.origin.is_denied(&server.settings()) {
+        if self.origin.is_denied(&server.settings(), &server.node.access.table()) {
             return forbid(
                 "protected mode: set a password to use the console from another machine",
             );

@@ -18,9 +18,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::command::acl::user::{DEFAULT_USER, User};
 use crate::command::spec::parse::is_keyword;
+use crate::command::table::resolve;
 use crate::config::members::member_text;
 use crate::config::settings::Settings;
+use crate::node::access::user_table::UserTable;
 use crate::resp::reply::Reply;
 use crate::resp::scanner::{RequestLimits, RequestScanner};
 use crate::ring::member::Member;
@@ -98,6 +101,7 @@ struct PreJoinServer {
     waiting: Arc<PreJoinState>,
     settings: Settings,
     tls: Option<Arc<TlsAcceptor>>,
+    users: Arc<UserTable>,
     /// This node as it presents itself in a join request.
     own: String,
 }
@@ -107,6 +111,7 @@ pub(crate) async fn serve(
     clients: &mut ClientListeners,
     settings: &Settings,
     tls: &Option<Arc<TlsAcceptor>>,
+    users: &Arc<UserTable>,
     waiting: &Arc<PreJoinState>,
 ) -> Infallible {
     waiting.begun.notified().await;
@@ -115,6 +120,7 @@ pub(crate) async fn serve(
         waiting: waiting.clone(),
         settings: settings.clone(),
         tls: tls.clone(),
+        users: users.clone(),
         own,
     });
     let mut connections = JoinSet::new();
@@ -144,13 +150,15 @@ async fn serve_connection(
     else {
         return Ok(());
     };
-    if origin.is_denied(&node.settings) {
+    if origin.is_denied(&node.settings, &node.users) {
         socket.reject(DENIED_ERROR);
         return Ok(());
     }
     let (mut reader, mut writer) = socket.split();
     let (mut scanner, mut input) = (RequestScanner::new(), BytesMut::new());
-    let mut is_authenticated = origin.is_authenticated || node.settings.requirepass.is_none();
+    let named = origin.certificate_user.and_then(|name| node.users.enabled(&name));
+    let mut user =
+        named.or(node.users.is_default_open().then(|| node.users.default_user())).cloned();
     loop {
         let mut out = Reply::default();
         let consumed = match scanner.scan(&input, &RequestLimits::unauthenticated()) {
@@ -168,7 +176,7 @@ async fn serve_connection(
             scanner.arguments().slices(&input).into_iter().map(<[u8]>::to_vec).collect();
         input.advance(consumed);
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-        let is_founding = node.run(&args, &mut is_authenticated, &mut out).await;
+        let is_founding = node.run(&args, &mut user, &mut out).await;
         writer.write_all(&out.bytes).await?;
         if is_founding {
             // Only after the reply, because this closes all connections.
@@ -179,7 +187,7 @@ async fn serve_connection(
 
 impl PreJoinServer {
     /// Handles one request. Returns whether the node is to create a cluster.
-    async fn run(&self, args: &[&[u8]], is_authenticated: &mut bool, out: &mut Reply) -> bool {
+    async fn run(&self, args: &[&[u8]], user: &mut Option<Arc<User>>, out: &mut Reply) -> bool {
         match args {
             [] => {}
             [name, member, ..] if is_keyword(name, "kv.join") => {
@@ -188,24 +196,32 @@ impl PreJoinServer {
                 let is_founding = *self.waiting.stage.lock() != PreJoinStage::Waiting && !is_own;
                 out.error(if is_founding { FOUNDING_ERROR } else { WAITING_ERROR });
             }
-            [name, .., password] if is_keyword(name, "auth") => {
-                let expected = self.settings.requirepass.as_ref().map(|secret| secret.reveal());
-                // Hashes are compared in constant time.
-                let is_right =
-                    |expected: &str| blake3::hash(expected.as_bytes()) == blake3::hash(password);
-                match expected.is_none_or(is_right) {
-                    true => {
-                        *is_authenticated = true;
+            [name, login @ .., password] if is_keyword(name, "auth") => {
+                let name = login.first().unwrap_or(&DEFAULT_USER);
+                match self.users.authenticate(name, password) {
+                    Some(known) => {
+                        *user = Some(known.clone());
                         out.ok();
                     }
-                    false => out.error("WRONGPASS invalid password"),
+                    None if self.users.find(name).is_none() => {
+                        out.error(
+                            "LOADING this node knows no users before it has joined its cluster",
+                        );
+                    }
+                    None => out.error("WRONGPASS invalid password"),
                 }
             }
-            [name] if is_keyword(name, "kv.ready") && !*is_authenticated => {
+            [name] if is_keyword(name, "kv.ready") && user.is_none() => {
                 out.error("NOTREADY authenticate to see the reason")
             }
-            _ if !*is_authenticated => out.error("NOAUTH Authentication required."),
+            _ if user.is_none() => out.error("NOAUTH Authentication required."),
             [name, what] if is_keyword(name, "kv.cluster") && is_keyword(what, "init") => {
+                if let (Some(user), Ok(spec)) = (user, resolve(args))
+                    && let Err(denial) = user.check(spec, args)
+                {
+                    out.error(denial.line(&user.name, spec));
+                    return false;
+                }
                 match self.try_init().await {
                     Ok(reply) => {
                         out.array(1);

@@ -17,6 +17,7 @@ use std::time::{Duration, SystemTime};
 use tracing::{info, warn};
 
 use crate::config::redis_conf::RedisFiles;
+use crate::config::secret::{Secret, random_hex};
 use crate::config::settings::Settings;
 use crate::server::Server;
 use crate::storage::node_state;
@@ -39,7 +40,8 @@ pub(super) struct StartupImport {
     is_retry: bool,
     /// Where the node accepts clients.
     address: SocketAddr,
-    password: Option<String>,
+    /// Valid only during the import.
+    password: String,
 }
 
 /// When a file, or the newest file in a directory, was written. `None` if there is none.
@@ -107,7 +109,7 @@ impl StartupImport {
             fs::create_dir_all(&data_dir)?;
             node_state::replace(&data_dir, PENDING, "")?;
         }
-        let password = settings.requirepass.as_ref().map(|password| password.reveal().to_owned());
+        let password = random_hex(64)?;
         Ok(Some(StartupImport { data_dir, source, is_retry, address, password }))
     }
 
@@ -115,7 +117,7 @@ impl StartupImport {
     /// must be awaited once the node has started.
     pub(super) fn run(self, server: &Arc<Server>) -> impl Future<Output = io::Result<()>> + use<> {
         let name = format!("kvorum-import-{:016x}", fastrand::u64(..));
-        server.import_gate.admit_only(name.clone());
+        server.import_gate.admit_only(name.clone(), Secret::new(&self.password));
         let server = server.clone();
         async move {
             let import = tokio::task::spawn_blocking(move || self.import(name));
@@ -132,7 +134,7 @@ impl StartupImport {
             ip => ip.to_string(),
         };
         let address = ServerAddress { host, port: self.address.port() };
-        let password = self.password.map(Vec::from);
+        let password = Some(self.password.into_bytes());
         let credentials = Credentials { password, ..Credentials::default() };
         let node = TargetCluster::discover(address, credentials, client_name)?;
         if self.is_retry {

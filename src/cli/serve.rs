@@ -23,7 +23,7 @@ use crate::ring::topology::Topology;
 use crate::script::engine::STACK_SIZE;
 use crate::server::sockets::{ClientListeners, listen_tcp};
 use crate::server::tls_acceptor::TlsAcceptor;
-use crate::server::{self, Server, linger, output_limit};
+use crate::server::{self, Server, linger, output_limit, user_source};
 use crate::storage::log::disk::RealDisk;
 use crate::storage::log::{self, Log, LogLayout};
 use crate::storage::node_state::NodeState;
@@ -146,6 +146,8 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
     let mut signals = Signals::listen()?;
     let tls = TlsAcceptor::start(&settings.tls)?;
     client_tls::enable_for_node(settings);
+    let file_users = user_source::read_users(settings).map_err(io::Error::other)?;
+    let users = Arc::new(user_source::table_before_join(settings, file_users.as_ref()));
     let mut clients = ClientListeners::open(settings).await?;
     let addresses = clients.describe();
     let admin = AdminPort::open(settings, &tls)?;
@@ -157,7 +159,7 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
         joined = tokio::task::spawn_blocking(move || join::join(&joining, &to_prove, &waits)) => {
             joined.map_err(io::Error::other)??;
         }
-        never = pre_join::serve(&mut clients, settings, &tls, &waiting) => match never {},
+        never = pre_join::serve(&mut clients, settings, &tls, &users, &waiting) => match never {},
         why = signals.recv() => {
             tracing::info!("shutting down before joining a cluster: {why}");
             return Ok(ExitAction::Stop);
@@ -220,6 +222,7 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
     if is_together_requested {
         node.cluster.require_together();
     }
+    user_source::start_access_control(&node, settings, file_users).await?;
     let server = Server::new(node.clone(), settings.clone(), tls);
     let import = import.map(|import| import.run(&server));
     admin.attach(&server);

@@ -6,6 +6,7 @@
 //! docs/commands.md then prints the line to add to that page.
 //!
 //! ```text
+//! acl                      users, and the check of a request against their rules
 //! table                    spec lookup; COMMAND, HELP, lookup errors
 //! string … zset, key, kv   one directory per family: handlers and their specs
 //! txn                      transactions and scripts: several commands as one atomic step
@@ -14,6 +15,7 @@
 //! spec                     the command spec, and the context that a handler receives
 //! ```
 
+pub(crate) mod acl;
 pub(crate) mod args;
 pub(crate) mod geo;
 pub(crate) mod hash;

@@ -29,7 +29,11 @@ impl Settings {
         let pair = |(name, secret): (&str, &Option<Secret>)| {
             Some((find_setting(name)?.variable(), secret.as_ref()?.reveal().to_owned()))
         };
-        self.secrets().into_iter().filter_map(pair).collect()
+        self.secrets()
+            .into_iter()
+            .chain([("acl-users", &self.acl.lines)])
+            .filter_map(pair)
+            .collect()
     }
 
     /// All secrets, by setting name.

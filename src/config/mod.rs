@@ -7,6 +7,7 @@
 //! - parse.rs parses a text, at startup and for CONFIG SET.
 //! - resolve.rs resolves the defaults and builds the `Settings`.
 
+pub mod acl;
 pub mod bind;
 pub(crate) mod child_args;
 pub mod descriptor;

@@ -65,7 +65,7 @@ fn line_start(text: &str, offset: usize) -> usize {
 }
 
 /// Replaces the file that `path` leads to by one with the same permissions.
-fn replace_file(path: &Path, text: &str) -> io::Result<()> {
+pub(super) fn replace_file(path: &Path, text: &str) -> io::Result<()> {
     let path = fs::canonicalize(path)?;
     // A rename would also replace a file that the operator has made read-only.
     let old = OpenOptions::new().write(true).open(&path)?.metadata()?;

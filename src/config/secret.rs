@@ -63,3 +63,14 @@ pub(super) fn read_secret_file(
     *field = Some(secret(text.trim_end_matches(['\r', '\n']))?);
     Ok(())
 }
+
+/// This many hexadecimal digits from the system's random source.
+#[allow(deprecated, reason = "ring is the only provider that is built")]
+pub(crate) fn random_hex(digits: usize) -> std::io::Result<String> {
+    let mut bytes = vec![0; digits];
+    let source = rustls::crypto::ring::default_provider().secure_random;
+    source
+        .fill(&mut bytes)
+        .map_err(|_| std::io::Error::other("the system's random source failed"))?;
+    Ok(bytes.iter().map(|byte| char::from(b"0123456789abcdef"[usize::from(byte % 16)])).collect())
+}

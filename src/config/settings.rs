@@ -22,6 +22,7 @@ use crate::ring::contract::{ConsistencyLevel, Contract};
 use crate::ring::layout::Layout;
 use crate::ring::member::{Address, Member};
 
+use super::acl::{AclSettings, pubsub_default};
 use super::bind::BindAddresses;
 use super::descriptor::SettingDefault::{Described, Value};
 use super::descriptor::SettingDescriptor;
@@ -133,6 +134,10 @@ pub struct Settings {
     pub stream_backlog_age: Duration,
     /// The client password.
     pub requirepass: Option<Secret>,
+    /// Where the first users come from, and how their rules are read.
+    pub acl: AclSettings,
+    /// The file of the audit log, if any.
+    pub audit_log: Option<PathBuf>,
     /// Whether only clients on this machine are accepted while there is no password.
     pub protected_mode: bool,
     /// Number of logical databases.
@@ -322,6 +327,7 @@ const PEERS: SettingDescriptor = SettingDescriptor { group: "Peers", ..BASE };
 const CLIENTS: SettingDescriptor = SettingDescriptor { group: "Clients", is_mutable: true, ..BASE };
 const TLS: SettingDescriptor =
     SettingDescriptor { group: "TLS for clients", is_mutable: true, ..BASE };
+const USERS: SettingDescriptor = SettingDescriptor { group: "Users and audit", ..BASE };
 const SENTINEL: SettingDescriptor = SettingDescriptor { group: "Sentinel clients", ..BASE };
 const ADMIN: SettingDescriptor = SettingDescriptor { group: "Admin port (HTTP)", ..BASE };
 const LOG: SettingDescriptor =
@@ -694,6 +700,29 @@ pub static SETTINGS: &[SettingDescriptor] = &[
         read: |to, text| set(&mut to.tls.handshakes_max, count(text, 1..=CLIENTS_MAX as u64)),
         print: |of| of.tls.handshakes_max.to_string(), ..TLS },
 
+    SettingDescriptor { name: "aclfile", value: "FILE",
+        help: "A file with a line `user NAME RULE …` for each user, as in Redis. It gives a new \
+             cluster its users; after that, ACL LOAD applies it and ACL SAVE writes it",
+        read: |to, text| { to.acl.file = optional_path(text); Ok(()) },
+        print: |of| path_or_empty(&of.acl.file), ..USERS },
+    SettingDescriptor { name: "acl-users", value: "LINES", secret: true,
+        help: "The lines of such a file, instead of --aclfile. Other users can see flags, so prefer \
+             the variable or the configuration file",
+        read: |to, text| { to.acl.lines = (!text.is_empty()).then(|| Secret::new(text)); Ok(()) },
+        print: |of| of.acl.lines.as_ref().map_or("", Secret::reveal).to_owned(), ..USERS },
+    SettingDescriptor { name: "acl-pubsub-default", value: "RULE", default: Value("resetchannels"), is_mutable: true,
+        help: "The channels of a new user: resetchannels (none) or allchannels",
+        read: |to, text| set(&mut to.acl.has_all_channels, pubsub_default(text)),
+        print: |of| if of.acl.has_all_channels { "allchannels" } else { "resetchannels" }.to_owned(), ..USERS },
+    SettingDescriptor { name: "acllog-max-len", value: "COUNT", default: Value("128"), is_mutable: true,
+        help: "Entries that ACL LOG keeps",
+        read: |to, text| set(&mut to.acl.log_len_max, count(text, 0..=u64::MAX >> 1)),
+        print: |of| of.acl.log_len_max.to_string(), ..USERS },
+    SettingDescriptor { name: "audit-log", value: "FILE",
+        help: "A file that gets a JSON line for each failed login, denied command, and change of \
+             users, settings or members",
+        read: |to, text| { to.audit_log = optional_path(text); Ok(()) },
+        print: |of| path_or_empty(&of.audit_log), ..USERS },
     SettingDescriptor { name: "sentinel-master-name", value: "NAME", default: Value("mymaster"),
         help: "The name under which Sentinel clients ask for the master",
         read: |to, text| set(&mut to.sentinel_master_name, name(text)),

@@ -25,7 +25,7 @@ impl Settings {
             ));
         }
         let exposed = self.bind.exposed().filter(|_| self.has_tcp_clients());
-        if exposed.is_some() && self.is_protected() {
+        if exposed.is_some() && self.is_protected() && !self.acl.has_users() {
             warnings.push(
                 "protected mode: clients on other machines are rejected until requirepass is set"
                     .to_owned(),
@@ -77,8 +77,8 @@ impl Settings {
                 .push("accept-damage: vnodes that lost records are served as they are".to_owned());
         }
         let needs_certificate = self.is_tls_only() && self.tls.auth_clients == ClientAuth::Required;
-        if let Some(exposed) = exposed.filter(|_| self.requirepass.is_none() && !needs_certificate)
-        {
+        let has_login = self.requirepass.is_some() || self.acl.has_users() || needs_certificate;
+        if let Some(exposed) = exposed.filter(|_| !has_login) {
             warnings.push(format!(
                 "there is no password: any client that can reach {exposed}:{} has full access",
                 self.port

@@ -1,5 +1,5 @@
 //! One member of the metadata Raft group, as a sans-I/O state machine. It replicates the topology
-//! document and, as leader, drives topology changes step by step.
+//! document and the users and, as leader, drives topology changes step by step.
 //!
 //! ```text
 //!  request: add n4 ─► leader plans ─► commit version 2 ─► members apply it and report ─┐
@@ -36,9 +36,11 @@ use super::amnesia::{AmnesiaGuard, GroupView, RecoveryStatus};
 use super::contract_change::ContractReport;
 use super::document::{RingState, TopologyChange, TopologyDocument};
 use super::layout::LayoutFacts;
+use super::log_payload::LogPayload;
 use super::message::{MetaMessage, MetaRequest, MetaResponse};
 use super::migration::{MigrationReport, MigrationReports, next_step};
 use super::persistent_state::PersistentState;
+use super::users::UserDocument;
 use super::vnode_transfer::VnodeTransfers;
 use super::voters::{VoterCandidates, VoterPlanner, select_voters};
 
@@ -55,6 +57,7 @@ const ENTRIES_MAX: u64 = 64;
 const NO_LEADER: &str =
     "TRYAGAIN no majority of the metadata voters is reachable, nothing was done";
 const BUSY: &str = "TRYAGAIN another topology update is in progress, nothing was done";
+const USERS_CHANGED: &str = "TRYAGAIN the users were changed meanwhile, nothing was done";
 const SUPERSEDED: &str =
     "UNCERTAIN the metadata leader changed during the request; check whether it was applied";
 
@@ -90,6 +93,8 @@ pub struct MetaGroup {
     /// The document holds only the topology received on joining; the running change is not known
     /// yet.
     is_provisional: bool,
+    /// The newest users known to be committed, from any source.
+    users: Arc<UserDocument>,
     /// The epoch that this member routes by.
     applied_epoch: Epoch,
     /// The newest topology on this member's disk, from any source.
@@ -140,7 +145,7 @@ impl PersistentState {
 
     /// The newest document known to be committed.
     pub fn document(&self) -> Option<TopologyDocument> {
-        TopologyDocument::decode(&self.log.snapshot().state).ok()
+        LogPayload::decode(&self.log.snapshot().state).ok()?.topology
     }
 }
 
@@ -153,9 +158,11 @@ impl MetaGroup {
         seed: u64,
         now: MonotonicMs,
     ) -> Option<MetaGroup> {
-        let document = persisted.document()?;
+        let payload = LogPayload::decode(&persisted.log.snapshot().state).ok()?;
+        let document = payload.topology?;
         Some(MetaGroup {
             me,
+            users: Arc::new(payload.users.unwrap_or_default()),
             is_provisional: persisted.log.last() == LogId::default(),
             raft: Raft::new(me, persisted.hard_state, persisted.log, timing, seed, now),
             // Upper bound on how long a candidate waits for votes.
@@ -195,6 +202,24 @@ impl MetaGroup {
     /// The newest document known to be committed.
     pub fn document(&self) -> &TopologyDocument {
         &self.document
+    }
+
+    /// The newest users known to be committed.
+    pub fn users(&self) -> &Arc<UserDocument> {
+        &self.users
+    }
+
+    /// Takes committed users from any source. Returns whether they are newer.
+    pub fn on_users(&mut self, users: &Arc<UserDocument>) -> bool {
+        if Arc::ptr_eq(users, &self.users) {
+            return false;
+        }
+        let order = users.cmp(&self.users);
+        // Sharing an equal document makes the next comparison free.
+        if order.is_ge() {
+            self.users = users.clone();
+        }
+        order.is_gt()
     }
 
     /// The current leader, if known.
@@ -343,7 +368,7 @@ impl MetaGroup {
         let (term, known) = (self.raft.term(), self.raft.log().last().index);
         // Ahead of every other member's log, so that they accept this one.
         let last = LogId { term: Term(term.0 + epoch_jump), index: LogIndex(known.0 + epoch_jump) };
-        let state = Bytes::from(next.to_bytes());
+        let state = LogPayload::encode(Some(&next), &self.users);
         self.learn_term(self.me, last.term, now, out);
         let snapshot = RaftSnapshot { last, members: config, state: state.clone() };
         self.raft.replace_log(RaftLog::new(snapshot, []), now);
@@ -403,8 +428,8 @@ impl MetaGroup {
             MetaMessage::Response(number, answer) => out.responses.push((number, answer)),
             MetaMessage::Recovery(status) => self.on_recovery_status(from, status, now, out),
             MetaMessage::LogCopy(log) => self.on_log_copy(from, log, now, out),
-            // The node keeps track of these, and passes the result to `on_layout`.
-            MetaMessage::Layout(_) => {}
+            // The node keeps track of these, and passes the result to `on_layout` and `on_users`.
+            MetaMessage::Layout(_) | MetaMessage::Users(_) | MetaMessage::UsersApplied(_) => {}
         }
     }
 
@@ -612,7 +637,7 @@ impl MetaGroup {
         if is_new || index.0 > self.raft.log().snapshot().last.index.0 + ENTRIES_MAX {
             // The entry is on disk, so persist the snapshot with the next one. An extra write would
             // delay clients.
-            let state = Bytes::from(self.document.to_bytes());
+            let state = LogPayload::encode(Some(&self.document), &self.users);
             self.raft.compact(index, state, &mut Vec::new());
         }
         if let Some(Proposal { log_id: wanted, requester: Some(requester) }) = proposed {
@@ -622,10 +647,15 @@ impl MetaGroup {
         }
     }
 
-    /// Handles a committed document. Only a newer epoch is accepted: of two versions with the same
-    /// base, the first wins.
+    /// Handles a committed entry or snapshot. Returns whether anything in it is new.
     fn on_committed(&mut self, bytes: &[u8], out: &mut Ready) -> bool {
-        let Ok(document) = TopologyDocument::decode(bytes) else { return false };
+        let LogPayload { topology, users } = LogPayload::decode(bytes).unwrap_or_default();
+        users.is_some_and(|users| self.on_users(&Arc::new(users)))
+            | topology.is_some_and(|document| self.on_document(document, out))
+    }
+
+    /// Only a newer epoch is accepted: of two versions with the same base, the first wins.
+    fn on_document(&mut self, document: TopologyDocument, out: &mut Ready) -> bool {
         let (epoch, known) = (document.epoch(), self.document.epoch());
         let is_next = epoch > known || epoch == known && self.is_provisional;
         if is_next {
@@ -709,27 +739,32 @@ impl MetaGroup {
             MetaRequest::SetPolicy(prefix, policy) => {
                 possible(self.base_document().with_policy(prefix, *policy))
             }
+            MetaRequest::SetUsers(users) if users.version == self.users.version + 1 => {
+                return self.propose(LogPayload::encode(None, users), Some(requester), now, out);
+            }
+            MetaRequest::SetUsers(_) => Err(USERS_CHANGED.to_owned()),
         };
         match next {
-            Ok(next) => self.propose(&self.layout.align(next), Some(requester), now, out),
+            Ok(next) => {
+                self.propose(self.layout.align(next).to_bytes().into(), Some(requester), now, out);
+            }
             Err(why) => self.respond(requester, Err(why), out),
         }
     }
 
     fn propose(
         &mut self,
-        next: &TopologyDocument,
+        payload: Bytes,
         requester: Option<(NodeId, u64)>,
         now: MonotonicMs,
         out: &mut Ready,
     ) {
-        let state = Bytes::from(next.to_bytes());
         let mut taken = None;
         // A single-voter group commits at once, so record the proposal first.
         let log_id = LogId { term: self.raft.term(), index: self.raft.log().last().index.next() };
         self.proposal = Some(Proposal { log_id, requester });
         self.drive_raft(now, out, |raft, now, effects| {
-            taken = raft.propose(state, now, effects).ok()
+            taken = raft.propose(payload, now, effects).ok()
         });
         if taken.is_none()
             && let Some(Proposal { requester: Some(requester), .. }) = self.proposal.take()
@@ -798,7 +833,7 @@ impl MetaGroup {
             (&config.voters, &config.learners, config.is_joint()) == (&wanted, &learners, false);
         if let Some(next) = next.filter(|next| next.change.is_some() || is_settled && is_final) {
             self.next_step_at = MonotonicMs(now.0 + self.timing.heartbeat_ms);
-            return self.propose(&next, None, now, out);
+            return self.propose(next.to_bytes().into(), None, now, out);
         }
         if !is_settled {
             // Rejected while another configuration change runs; the next heartbeat retries.

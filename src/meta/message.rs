@@ -8,10 +8,13 @@
 //!          │                       │ 3 create: prefix s, contract   or   4 drop: prefix s
 //!          │                       │ 5, 6 create in a spread, together keyspace ring: as 3
 //!          │                       │ 7 set a policy: prefix s, policy u8
+//!          │                       │ 8 set the users: user document s
 //!          │ 4 response: number u64 │ 0, epoch v   or   1, reason s
 //!          │ 7 recovery: amnesia u8 │ term v │ last: term v, index v │ epoch v
 //!          │ 8 log copy: the log, as on disk      (5 and 6: obsolete, from older builds)
 //!          │ 16 layout: whether `together` is required u8     (older releases ignore it)
+//!          │ 17 users: user document s
+//!          │ 18 users applied: version v
 //! ```
 
 use std::collections::BTreeSet;
@@ -31,6 +34,7 @@ use super::change_plan::TopologyOp;
 use super::contract_change::ContractReport;
 use super::migration::MigrationReport;
 use super::persistent_state::{log, put_log};
+use super::users::UserDocument;
 
 /// Maximum number of operations in one change: each member may be named twice.
 const OPS_MAX: u64 = 256;
@@ -52,6 +56,8 @@ pub enum MetaRequest {
     Drop(Vec<u8>),
     /// Sets or clears the eviction policy of the keyspace of this prefix.
     SetPolicy(Vec<u8>, Option<EvictionPolicy>),
+    /// Commits this document, if it is the successor of the newest one.
+    SetUsers(UserDocument),
 }
 
 /// The epoch at which a request took effect, or the reason why it failed.
@@ -75,6 +81,10 @@ pub enum MetaMessage {
     /// Whether the sender knows `together` to be required ([`super::layout`]). Sending it also
     /// shows that the sender can read a recorded layout.
     Layout(bool),
+    /// The sender's users: on a new link, and for a member that lags.
+    Users(UserDocument),
+    /// The version of the users that the sender enforces.
+    UsersApplied(u64),
 }
 
 impl MetaRequest {
@@ -104,6 +114,10 @@ impl MetaRequest {
                 out.put_bytes(prefix);
                 out.put_u8(encode_policy(*policy));
             }
+            MetaRequest::SetUsers(users) => {
+                out.put_u8(8);
+                out.put_bytes(&users.to_bytes());
+            }
         }
     }
 
@@ -132,6 +146,7 @@ impl MetaRequest {
                 Some(Layout::Together),
             )),
             7 => Ok(MetaRequest::SetPolicy(at.bytes()?.to_vec(), decode_policy(at.u8()?)?)),
+            8 => Ok(MetaRequest::SetUsers(UserDocument::decode(at.bytes()?)?)),
             _ => Err(WireError::Malformed("metadata request")),
         }
     }
@@ -197,6 +212,14 @@ impl MetaMessage {
                 out.put_u8(16);
                 out.put_u8(u8::from(*is_required));
             }
+            MetaMessage::Users(users) => {
+                out.put_u8(17);
+                out.put_bytes(&users.to_bytes());
+            }
+            MetaMessage::UsersApplied(version) => {
+                out.put_u8(18);
+                out.put_varint(*version);
+            }
         }
         out
     }
@@ -239,6 +262,8 @@ impl MetaMessage {
             }),
             8 => MetaMessage::LogCopy(log(at)?),
             16 => MetaMessage::Layout(at.u8()? != 0),
+            17 => MetaMessage::Users(UserDocument::decode(at.bytes()?)?),
+            18 => MetaMessage::UsersApplied(at.varint()?),
             _ => return Err(WireError::Malformed("metadata message")),
         };
         cursor.end()?;

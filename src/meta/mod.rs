@@ -16,11 +16,12 @@
 //! | [`contract_change`] | the members' contracts, and retiring old ones |
 //! | [`prefix_move`] | creating and dropping keyspaces |
 //! | [`vnode_transfer`] | vnodes that a member must still fetch, and their sources |
+//! | [`users`] | the ACL users, a second document |
 //! | [`voters`] | voter selection |
 //! | [`abandon`] | recovery from the loss of the voter majority |
 //! | [`amnesia`] | voting safety after a member has lost its disk |
 //! | [`group`] | one member of the metadata Raft group |
-//! | [`persistent_state`], [`message`] | disk format and wire format |
+//! | [`persistent_state`], [`log_payload`], [`message`] | disk format and wire format |
 
 pub mod abandon;
 pub mod amnesia;
@@ -29,10 +30,12 @@ pub mod contract_change;
 pub mod document;
 pub mod group;
 pub mod layout;
+mod log_payload;
 pub mod message;
 pub mod migration;
 pub mod persistent_state;
 mod prefix_move;
+pub mod users;
 pub mod vnode_transfer;
 pub mod voters;
 

@@ -205,6 +205,11 @@ metrics! {
     Stats {
         Counter total_connections_received: "Connections accepted.",
         Counter rejected_connections: "Connections refused at the limit of clients.",
+        Counter acl_access_denied_auth: "Failed logins.",
+        Counter acl_access_denied_cmd: "Commands denied because the user may not run them.",
+        Counter acl_access_denied_key: "Commands denied because of a key.",
+        Counter acl_access_denied_channel: "Commands denied because of a channel.",
+        Counter audit_events_dropped: "Events that were not written to the audit log.",
         ShardedCounter total_commands_processed: "Commands processed, regardless of the coordinator.",
         ShardedCounter total_net_input_bytes: "Bytes read from clients.",
         ShardedCounter total_net_output_bytes: "Bytes written to clients.",

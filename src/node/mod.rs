@@ -12,6 +12,7 @@
 //! The submodules are layered, lowest first:
 //! ```text
 //!  common       shared types: requests, batches, replies
+//!  access       the users in force, and the security logs
 //!  engine       the local store and write-ahead log (WAL)
 //!  cluster      membership, routing and shared configuration
 //!  replication  replication streams and pending RPCs
@@ -24,6 +25,7 @@
 //! Invariant: no lock of a vnode, stream or in-flight table is held across an await, and nothing
 //! here awaits while it handles a batch.
 
+pub(crate) mod access;
 pub(crate) mod cluster;
 pub(crate) mod common;
 mod data_limits;
@@ -59,6 +61,7 @@ use crate::storage::node_state::NodeState;
 use crate::storage::store::Store;
 use crate::value::context_token::TokenSigner;
 
+use access::AccessControl;
 use cluster::Cluster;
 use cluster::apply_topology::peer_addresses;
 use common::batch::{Batch, ReplyTo};
@@ -85,8 +88,11 @@ pub(crate) struct Node {
     metrics: Arc<Metrics>,
     meta: topology::meta_driver::MetaDriver,
     prefix_search: topology::prefix_move::PrefixSearch,
+    users: topology::users::UserReplication,
     /// Held while a topology is applied.
     apply_lock: tokio::sync::Mutex<()>,
+    /// The users in force, and the security logs.
+    pub access: Arc<AccessControl>,
     /// The local store and WAL.
     pub engine: Arc<Engine>,
     /// Membership, routing and shared configuration.
@@ -156,6 +162,8 @@ impl Node {
         Arc::new(Node {
             meta,
             prefix_search: topology::prefix_move::PrefixSearch::default(),
+            users: topology::users::UserReplication::default(),
+            access: executor.access.clone(),
             metrics,
             apply_lock,
             engine,
@@ -231,6 +239,7 @@ impl Node {
         self.repair.poll_config_check();
         self.check_fenced();
         self.spawn_meta();
+        self.start_users().await;
         self.engine.loading.store(false, Ordering::Release);
         Ok(())
     }

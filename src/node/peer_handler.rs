@@ -117,6 +117,8 @@ impl PeerHandler for NodePeerHandler {
         let index = node.cluster.routes.index(peer).ok_or("not a member")?;
         let handshake = HandshakeInfo::decode(handshake).map_err(|error| error.to_string())?;
         node.cluster.check_peer_config(&node.engine.node_state, index, &handshake)?;
+        let supports_users = handshake.capabilities.has(Capability::Users);
+        node.check_peer_users(supports_users)?;
         node.cluster
             .routes
             .set_allows_together(index, handshake.capabilities.has(Capability::LayoutTogether));
@@ -159,6 +161,9 @@ impl PeerHandler for NodePeerHandler {
         if node.cluster.set_disowned(index, false) || is_behind {
             node.cluster.update_local_state(&node.engine);
         }
+        if supports_users {
+            node.expect_users(peer);
+        }
         node.replication.record_link_up(index);
         node.on_peer_linked(peer, index, life, handshake.is_lossy);
         node.repair.begin_stream(index, &handshake, link);
@@ -173,6 +178,9 @@ impl PeerHandler for NodePeerHandler {
         node.on_peer_epoch(index, handshake.epoch);
         node.linear.on_link_up(peer);
         node.on_meta_link_up(index, handshake.epoch > Epoch(0));
+        if supports_users {
+            node.send_users(peer);
+        }
         node.repair.on_gc_link_up(index, handshake.capabilities.has(Capability::GcWatermarks));
         node.pubsub.link_up(index, handshake.capabilities.has(Capability::PubSub));
         node.metrics.connected_peers.add(1);
@@ -182,6 +190,7 @@ impl PeerHandler for NodePeerHandler {
 
     fn on_link_down(&self, peer: NodeId, reason: &DownReason) {
         let node = &self.node;
+        node.on_users_link_down(peer);
         let Some(index) = node.cluster.routes.index(peer) else { return };
         debug!(%peer, %reason, "peer disconnected");
         node.metrics.connected_peers.sub(1);

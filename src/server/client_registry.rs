@@ -10,6 +10,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::base::time::UnixMs;
+use crate::command::acl::user::{DEFAULT_USER, User};
 use crate::node::common::publish_batch::ChannelKind;
 use crate::node::common::reply_queue::ReplyQueue;
 use crate::node::pubsub::tracking::Tracker;
@@ -80,6 +81,8 @@ pub enum CloseRequest {
 pub struct ClientAttributes {
     /// `CLIENT SETNAME`.
     pub name: String,
+    /// The user that it acts as; `None` stands for `default`.
+    pub(super) user: Option<Arc<User>>,
     /// `CLIENT SETINFO LIB-NAME`.
     pub library: String,
     /// `CLIENT SETINFO LIB-VER`.
@@ -105,6 +108,10 @@ pub struct ClientAttributes {
 }
 
 impl ClientAttributes {
+    pub(super) fn user_name(&self) -> &[u8] {
+        self.user.as_ref().map_or(DEFAULT_USER, |user| &user.name)
+    }
+
     /// The `flags` field of CLIENT LIST; `N` if none is set.
     fn flags(
         &self,
@@ -154,14 +161,14 @@ impl ClientInfo {
         let ClientAttributes {
             name, command, database, protocol, library, library_version, ..
         } = &*attributes;
-        let memory = self.memory();
+        let (memory, user) = (self.memory(), String::from_utf8_lossy(attributes.user_name()));
         let redirect = attributes.tracking.as_ref().map_or(-1, |one| one.redirect_id() as i64);
         let [sub, psub, ssub] = self.subscriptions.each_ref().map(|n| n.load(Ordering::Relaxed));
         format!(
             "id={id} addr={address} laddr={local} fd={fd} name={name} age={age} idle={idle} \
              flags={flags} db={database} sub={sub} psub={psub} ssub={ssub} multi={queued} watch={watched} qbuf={input} qbuf-free={input_free} argv-mem={arguments} \
              multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem={unread} tot-mem={memory} events=r cmd={command} \
-             user=default redir={redirect} resp={protocol} lib-name={library} lib-ver={library_version}"
+             user={user} redir={redirect} resp={protocol} lib-name={library} lib-ver={library_version}"
         )
     }
 
@@ -220,7 +227,8 @@ impl ClientInfo {
         poll_fn(|_| if is_requested() { Poll::Ready(()) } else { Poll::Pending }).await;
     }
 
-    fn wake(&self) {
+    /// Wakes its task.
+    pub(super) fn wake(&self) {
         if let Some(waker) = &*self.waker.lock() {
             waker.wake_by_ref();
         }

@@ -4,20 +4,23 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use crate::config::secret::Secret;
+
 use super::client_registry::ClientInfo;
 
 /// Open unless an import at startup is running.
 #[derive(Debug, Default)]
 pub(crate) struct ImportGate {
     is_closed: AtomicBool,
-    /// The client name of the importer's connections.
-    importer: OnceLock<String>,
+    /// The client name of the importer's connections, and the password that they log in with
+    /// whatever the users are.
+    importer: OnceLock<(String, Secret)>,
 }
 
 impl ImportGate {
     /// Rejects all clients but those of this name.
-    pub(crate) fn admit_only(&self, client_name: String) {
-        self.importer.get_or_init(|| client_name);
+    pub(crate) fn admit_only(&self, client_name: String, password: Secret) {
+        self.importer.get_or_init(|| (client_name, password));
         self.is_closed.store(true, Ordering::Release);
     }
 
@@ -33,6 +36,13 @@ impl ImportGate {
 
     #[inline]
     pub(super) fn rejects(&self, client: &ClientInfo) -> bool {
-        self.is_closed() && self.importer.get() != Some(&client.attributes.lock().name)
+        self.is_closed()
+            && self.importer.get().map(|(name, _)| name) != Some(&client.attributes.lock().name)
+    }
+
+    /// The importer's password, while it runs.
+    pub(super) fn password(&self) -> Option<&[u8]> {
+        let (_, password) = self.importer.get().filter(|_| self.is_closed())?;
+        Some(password.reveal().as_bytes())
     }
 }

@@ -44,6 +44,7 @@ impl Server {
         let rates =
             tokio::spawn(async move { server.rates.sample_loop(server.node.metrics()).await });
         let events = tokio::spawn(sentinel_events::publish_loop(self.clone()));
+        let users = tokio::spawn(self.clone().wake_on_user_changes());
         let mut spare = SpareFd::new();
         let mut warned_at: Option<Instant> = None;
         loop {
@@ -84,6 +85,7 @@ impl Server {
         }
         rates.abort();
         events.abort();
+        users.abort();
         self.clients.drain();
         let deadline = Instant::now() + session::DRAIN_TIMEOUT;
         while !self.clients.is_empty() && Instant::now() < deadline {

@@ -19,6 +19,7 @@ pub(crate) mod sockets;
 pub(crate) mod stats;
 pub(crate) mod tls_acceptor;
 pub(crate) mod transport;
+pub(crate) mod user_source;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -57,6 +58,8 @@ fn apply_settings(node: &Node, settings: &Settings) {
     let password = settings.requirepass.as_ref().map(|password| password.reveal());
     node.cluster.keyring.set_password(password, &peers);
     node.cluster.encryption.set_mode(settings.peer_encryption);
+    node.access.set_password(password);
+    node.access.denials.set_count_max(settings.acl.log_len_max);
 }
 
 /// The state that all client sessions of a node share.
@@ -73,6 +76,8 @@ pub(crate) struct Server {
     /// Set if the node has a TLS port, or `tls-cluster`.
     tls: Option<Arc<TlsAcceptor>>,
     pub(crate) import_gate: ImportGate,
+    /// Whether other machines can use the peer port without a secret. It is bound at the start.
+    is_peer_port_open: bool,
     slowlog: Slowlog,
     hot_keys: HotKeySampler,
     latency: LatencyMonitor,
@@ -111,6 +116,7 @@ impl Server {
         };
         node.cluster.set_listener_ports(node.cluster.id(), ports);
         node.pubsub.set_notify_classes(settings.notify_keyspace_events);
+        let is_peer_port_open = settings.is_peer_port_open();
         let settings = RwLock::new(Arc::new(settings));
         let (clients, stop) = (ClientRegistry::default(), Arc::default());
         let server = Arc::new(Server {
@@ -121,6 +127,7 @@ impl Server {
             clients,
             tls,
             import_gate: ImportGate::default(),
+            is_peer_port_open,
             slowlog: Slowlog::default(),
             hot_keys: HotKeySampler::default(),
             latency: LatencyMonitor::default(),
@@ -147,6 +154,14 @@ impl Server {
     /// Waits until a client sends SHUTDOWN.
     pub(crate) async fn shutdown_requested(&self) {
         self.stop.notified().await;
+    }
+
+    /// Wakes every connection when the users change, so that idle ones are checked too.
+    async fn wake_on_user_changes(self: Arc<Server>) {
+        let mut changes = self.node.access.changes();
+        while changes.changed().await.is_ok() {
+            self.clients.all().iter().for_each(|client| client.wake());
+        }
     }
 
     pub(super) fn settings(&self) -> Arc<Settings> {

@@ -54,7 +54,14 @@ impl LoadedTls {
         };
         let (admin_config, _) = files.build(&TlsSettings { auth_clients, ..settings.clone() })?;
         let (config, admin_config) = (Arc::new(config), Arc::new(admin_config));
-        Ok(LoadedTls { settings: settings.clone(), files, config, admin_config, peers, certificate })
+        Ok(LoadedTls {
+            settings: settings.clone(),
+            files,
+            config,
+            admin_config,
+            peers,
+            certificate,
+        })
     }
 
     fn name(&self) -> String {
@@ -237,8 +244,8 @@ impl TlsAcceptor {
         };
         let certificate =
             stream.client_certificate().filter(|_| loaded.settings.is_user_from_certificate);
-        let user = certificate.and_then(|der| CertificateInfo::parse(der)?.common_name);
-        origin.is_authenticated = user.is_some_and(|user| user == b"default");
+        origin.certificate_user =
+            certificate.and_then(|der| CertificateInfo::parse(der)?.common_name);
         Some(Transport::Tls(stream))
     }
 

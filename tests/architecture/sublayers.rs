@@ -24,6 +24,7 @@ const SUBLAYERS: &[(&str, &[&str])] = &[
             "txn",
             "server_specs",
             "table",
+            "acl",
             PARENT,
         ],
     ),
@@ -31,6 +32,7 @@ const SUBLAYERS: &[(&str, &[&str])] = &[
         "node",
         &[
             "common",
+            "access",
             "engine",
             "cluster",
             "replication",

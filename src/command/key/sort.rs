@@ -126,6 +126,16 @@ pub fn has_cross_slot_pattern(spec: &Spec, args: &[&[u8]]) -> bool {
         .any(|pattern| pattern.contains(&b'*') && !is_pattern_in_slot(pattern, args[1]))
 }
 
+/// The first option of a SORT that needs read access to all keys: BY with a `*`, or GET of anything
+/// but the element itself.
+pub fn pattern_option(args: &[&[u8]]) -> Option<&'static str> {
+    args[2..].windows(2).find_map(|pair| match *pair {
+        [word, pattern] if is_keyword(word, "BY") && pattern.contains(&b'*') => Some("BY"),
+        [word, pattern] if is_keyword(word, "GET") && pattern != SELF_PATTERN => Some("GET"),
+        _ => None,
+    })
+}
+
 /// The BY and GET patterns of a request.
 fn patterns<'a>(spec: &Spec, args: &[&'a [u8]]) -> impl Iterator<Item = &'a [u8]> {
     let options = if matches!(spec.name, "sort" | "sort_ro") { &args[2..] } else { &[] };

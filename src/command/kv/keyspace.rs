@@ -6,7 +6,7 @@ use crate::base::eviction_policy::EvictionPolicy;
 use crate::base::fsync::FsyncPolicy;
 use crate::command::spec::common_args::{BY_SUBCOMMAND, CONSTANT};
 use crate::command::spec::docs::{Arg, CommandGroup};
-use crate::command::spec::flags::{AclCategory, Flag};
+use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::{AdminCommand, SessionCommand};
 use crate::command::spec::parse::{is_keyword, parse_i64};
 use crate::command::spec::{ExecKind, Spec};
@@ -24,9 +24,12 @@ const fn keyspace_spec(
     flags: &[Flag],
     summary: &'static str,
 ) -> Spec {
-    Spec::new(name, arity, ExecKind::Admin(AdminCommand::Keyspace))
-        .flags(flags, &[AclCategory::Keyspace])
-        .docs(CommandGroup::Kvorum, "0.1.0", "O(N) in the number of keyspaces", summary)
+    Spec::new(name, arity, ExecKind::Admin(AdminCommand::Keyspace)).flags(flags, &[]).docs(
+        CommandGroup::Kvorum,
+        "0.1.0",
+        "O(N) in the number of keyspaces",
+        summary,
+    )
 }
 
 /// Spec of the container command.

@@ -2,7 +2,7 @@
 
 use crate::command::spec::common_args::{BY_SUBCOMMAND, CONSTANT};
 use crate::command::spec::docs::{Arg, CommandGroup};
-use crate::command::spec::flags::{AclCategory, Flag};
+use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::{AdminCommand, SessionCommand};
 use crate::command::spec::{ExecKind, Spec};
 
@@ -12,7 +12,7 @@ const PREFIX: &[Arg] = &[Arg::string("prefix").optional()];
 
 const fn linear_spec(name: &'static str, summary: &'static str) -> Spec {
     Spec::new(name, -2, ExecKind::Admin(AdminCommand::Linear))
-        .flags(&[Readonly, Admin, Noscript, Stale], &[AclCategory::Keyspace])
+        .flags(&[Readonly, Admin, Noscript, Stale], &[])
         .docs(CommandGroup::Kvorum, "0.1.0", "O(N) in the number of keyspaces", summary)
         .args(PREFIX)
 }

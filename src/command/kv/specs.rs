@@ -43,7 +43,7 @@ pub const SPECS: &[Spec] = &[
         )
         .args(&[KEY]),
     Spec::new("kv.cluster", -2, ExecKind::Admin(AdminCommand::Cluster))
-        .flags(&[Readonly, Admin, Noscript, Stale], &[AclCategory::Keyspace])
+        .flags(&[Readonly, Admin, Noscript, Stale], &[])
         .tips(&["nondeterministic_output"])
         .docs(
             CommandGroup::Kvorum,
@@ -112,7 +112,7 @@ pub const SPECS: &[Spec] = &[
             Arg::oneof("expiration", SET_EXPIRATION).optional(),
         ]),
     Spec::new("kv.divergence", -1, ExecKind::Admin(AdminCommand::Divergence))
-        .flags(&[Readonly, Noscript], &[AclCategory::Admin, AclCategory::Keyspace])
+        .flags(&[Readonly, Admin, Noscript], &[])
         .tips(&["nondeterministic_output"])
         .docs(
             CommandGroup::Kvorum,
@@ -135,7 +135,7 @@ pub const SPECS: &[Spec] = &[
         )
         .args(&[KEY]),
     Spec::new("kv.giveup", 2, ExecKind::Admin(AdminCommand::GiveUp))
-        .flags(&[Readonly, Admin, Noscript, Stale], &[AclCategory::Keyspace])
+        .flags(&[Readonly, Admin, Noscript, Stale], &[])
         .docs(
             CommandGroup::Kvorum,
             "0.1.0",
@@ -145,7 +145,7 @@ pub const SPECS: &[Spec] = &[
         )
         .args(&[Arg::string("node")]),
     Spec::new("kv.join", -2, ExecKind::Admin(AdminCommand::Join))
-        .flags(&[Readonly, Noscript, Stale, NoAuth], &[AclCategory::Keyspace])
+        .flags(&[Readonly, Noscript, Stale, NoAuth], &[])
         .docs(
             CommandGroup::Kvorum,
             "0.1.0",
@@ -183,7 +183,7 @@ pub const SPECS: &[Spec] = &[
              with the reason",
         ),
     Spec::new("kv.repair", -1, ExecKind::Admin(AdminCommand::Repair))
-        .flags(&[Readonly, Admin, Noscript], &[AclCategory::Keyspace])
+        .flags(&[Readonly, Admin, Noscript], &[])
         .tips(&["nondeterministic_output"])
         .docs(
             CommandGroup::Kvorum,

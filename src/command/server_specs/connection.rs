@@ -340,6 +340,7 @@ pub const SPECS: &[Spec] = &[
         &[Fast],
         "Always fails: the swap could not be atomic across nodes that may be unreachable",
     )
+    .flags(&[Fast], &[AclCategory::Keyspace, AclCategory::Write, AclCategory::Dangerous])
     .group(CommandGroup::Server)
     .since("4.0.0")
     .args(&[Arg::integer("index1"), Arg::integer("index2")]),

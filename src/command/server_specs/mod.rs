@@ -1,5 +1,6 @@
 //! Specs of the commands that the server layer handles itself. Their handlers are in the server.
 
+pub mod acl;
 pub mod cluster;
 pub mod connection;
 pub mod diagnostics;

@@ -219,6 +219,16 @@ impl AclCategories {
         AclCategories(bits)
     }
 
+    /// The categories of a command with these flags and its `own` categories.
+    pub const fn of_command(flags: CommandFlags, own: AclCategories) -> AclCategories {
+        let all = AclCategories::implied(flags).union(own);
+        // `+@read` must allow neither scripts nor `KV.CLUSTER` and its like, which change no key.
+        match flags.has(Flag::Admin) || flags.has(Flag::NoAuth) || own.has(AclCategory::Scripting) {
+            true => AclCategories(all.0 & !(1 << AclCategory::Read as u32)),
+            false => all,
+        }
+    }
+
     /// The union of both sets.
     #[must_use]
     pub const fn union(self, other: AclCategories) -> AclCategories {

@@ -13,6 +13,8 @@ pub enum SessionCommand {
     Help,
     /// See [`Connection`].
     Connection(Connection),
+    /// See [`Acl`].
+    Acl(Acl),
     /// See [`Client`].
     Client(Client),
     /// See [`Introspect`].
@@ -59,6 +61,10 @@ macro_rules! command_names {
 command_names! {
     /// Connection commands.
     Connection { Auth Echo Hello Ping Quit Reset Select SwapDb Wait WaitAof }
+}
+command_names! {
+    /// ACL's subcommands.
+    Acl { Cat DelUser DryRun GenPass GetUser List Load Log Save SetUser Users WhoAmI }
 }
 command_names! {
     /// CLIENT's subcommands.

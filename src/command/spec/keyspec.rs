@@ -177,26 +177,31 @@ impl KeySpec {
         }
     }
 
-    /// The position after the last occurrence of the keyword. The first key and the last argument
-    /// never count as the keyword. Of two options that override each other, either counts.
+    /// The position of the key after the last option that is the keyword. Of two options that
+    /// override each other, either counts.
     fn position_after_keyword(&self, args: &[&[u8]]) -> Option<usize> {
-        if let KeyExtent::AfterOption { keyword, alternative } = self.extent {
-            return position_after_options(args, self.first as usize, [keyword, alternative]);
+        match self.extent {
+            KeyExtent::AfterOption { keyword, alternative } => {
+                position_after_options(args, self.first as usize, &[keyword, alternative])
+            }
+            KeyExtent::AfterKeyword(keyword) => position_after_options(args, 2, &[keyword]),
+            _ => None,
         }
-        let KeyExtent::AfterKeyword(keyword) = self.extent else { return None };
-        let words = args.get(2..args.len().saturating_sub(1))?;
-        words.iter().rposition(|arg| arg.eq_ignore_ascii_case(keyword.as_bytes())).map(|at| at + 3)
     }
 }
 
-/// The position of the key after the last of `options`, searching from position `first`. A key that
-/// is spelled like an option is not one.
-fn position_after_options(args: &[&[u8]], first: usize, options: [&str; 2]) -> Option<usize> {
+/// The position of the key after the last of `options`, searching from position `first`. A key, or
+/// a pattern of SORT, that is spelled like an option is not one: the handler must not use another
+/// key than the one that was locked and checked.
+fn position_after_options(args: &[&[u8]], first: usize, options: &[&str]) -> Option<usize> {
     let (mut index, mut found) = (first, None);
     while index + 1 < args.len() {
-        if options.iter().any(|option| args[index].eq_ignore_ascii_case(option.as_bytes())) {
+        let is = |option: &&str| args[index].eq_ignore_ascii_case(option.as_bytes());
+        if options.iter().any(is) {
             index += 1;
             found = Some(index);
+        } else if ["BY", "GET"].iter().any(is) {
+            index += 1;
         }
         index += 1;
     }

@@ -161,7 +161,7 @@ impl Spec {
     #[must_use]
     pub(crate) const fn flags(mut self, flags: &[Flag], categories: &[AclCategory]) -> Spec {
         self.flags = CommandFlags::of(flags);
-        self.categories = AclCategories::implied(self.flags).union(AclCategories::of(categories));
+        self.categories = AclCategories::of_command(self.flags, AclCategories::of(categories));
         self
     }
 

@@ -6,14 +6,11 @@
 use crate::command::args::glob;
 use crate::command::spec::Spec;
 use crate::command::spec::docs::{Arg, CommandDocs};
-use crate::command::spec::flags::{
-    Access, AccessFlags, AclCategories, AclCategory, CommandFlags, Flag,
-};
+use crate::command::spec::flags::{AccessFlags, AclCategories, AclCategory, CommandFlags, Flag};
 use crate::command::spec::handler::Introspect;
-use crate::command::spec::keyspec::{KeyExtent, KeySpec, NoKeysError};
+use crate::command::spec::keyspec::{KeyExtent, KeySpec};
 use crate::command::spec::parse::is_keyword;
-use crate::command::string::compare::StringComparison;
-use crate::command::table;
+use crate::command::table::{self, key_access};
 use crate::resp::reply::Reply;
 
 /// Runs COMMAND or one of its subcommands.
@@ -313,8 +310,9 @@ fn reply_keys(args: &[&[u8]], reply: &mut Reply, each: impl Fn(&[u8], AccessFlag
     if !spec.accepts_arg_count(args.len()) {
         return reply.error("ERR Invalid number of arguments specified for command");
     }
-    match accessed_keys(spec, args) {
-        Ok(keys) => {
+    let mut keys = Vec::new();
+    match key_access::for_each_key(spec, args, |at, accesses| keys.push((args[at], accesses))) {
+        Ok(()) => {
             reply.array(keys.len());
             for (key, accesses) in keys {
                 each(key, accesses, reply);
@@ -323,53 +321,6 @@ fn reply_keys(args: &[&[u8]], reply: &mut Reply, each: impl Fn(&[u8], AccessFlag
         Err(_) if spec.flags.has(Flag::NoMandatoryKeys) => reply.array(0),
         Err(_) => reply.error("ERR Invalid arguments specified for command"),
     }
-}
-
-fn accessed_keys<'a>(
-    spec: &Spec,
-    args: &[&'a [u8]],
-) -> Result<Vec<(&'a [u8], AccessFlags)>, NoKeysError> {
-    let mut keys = Vec::new();
-    for key_spec in spec.key_specs {
-        let accesses = accesses_of(key_spec, args);
-        keys.extend(key_spec.positions(args)?.map(|position| (args[position], accesses)));
-    }
-    Ok(keys)
-}
-
-/// How a request accesses the keys of `key_spec`. For some commands this depends on the arguments:
-/// SET returns the old value with GET, SET and DELEX read it for a comparison, and BITFIELD may be
-/// read-only.
-fn accesses_of(key_spec: &KeySpec, args: &[&[u8]]) -> AccessFlags {
-    if !key_spec.accesses.has(Access::VariableFlags) {
-        return key_spec.accesses;
-    }
-    if is_keyword(args[0], "bitfield") {
-        let access = if is_read_only_bitfield(args) { Access::Ro } else { Access::Rw };
-        let update = if is_read_only_bitfield(args) { Access::Exposed } else { Access::Update };
-        AccessFlags::of(&[access, Access::Exposed, update])
-    } else if is_keyword(args[0], "delex") {
-        AccessFlags::of(&[if args.len() > 2 { Access::Rw } else { Access::Rm }, Access::Delete])
-    } else if args.iter().skip(3).any(|arg| is_keyword(arg, "get")) {
-        AccessFlags::of(&[Access::Rw, Access::Exposed, Access::Update])
-    } else if args.iter().skip(3).any(|arg| StringComparison::from_option(arg).is_some()) {
-        AccessFlags::of(&[Access::Rw, Access::Update])
-    } else {
-        AccessFlags::of(&[Access::Ow, Access::Update])
-    }
-}
-
-/// Whether a BITFIELD has only GET operations.
-fn is_read_only_bitfield(args: &[&[u8]]) -> bool {
-    let mut words = &args[2..];
-    while let [word, rest @ ..] = words {
-        words = match rest {
-            [_, _, rest @ ..] if is_keyword(word, "get") => rest,
-            [_, rest @ ..] if is_keyword(word, "overflow") => rest,
-            _ => return false,
-        };
-    }
-    true
 }
 
 fn reply_key_and_flags(key: &[u8], found: AccessFlags, reply: &mut Reply) {

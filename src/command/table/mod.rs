@@ -8,6 +8,7 @@
 pub(crate) mod error;
 pub(crate) mod help;
 pub(crate) mod introspect;
+pub(crate) mod key_access;
 
 use super::spec::{ExecKind, Spec};
 
@@ -30,6 +31,7 @@ const FAMILIES: &[&[Spec]] = &[
     super::key::sort_specs::SPECS,
     super::server_specs::connection::SPECS,
     super::server_specs::server::SPECS,
+    super::server_specs::acl::SPECS,
     super::server_specs::cluster::SPECS,
     super::server_specs::sentinel::SPECS,
     super::server_specs::pubsub::SPECS,
@@ -101,6 +103,13 @@ static INDEX: NameIndex = {
 /// All top-level specs; subcommands are nested in their containers.
 pub(crate) fn specs() -> &'static [Spec] {
     &SPECS
+}
+
+/// The position of `spec` in [`specs`]; `None` for a subcommand or an internal request.
+#[inline]
+pub(crate) fn index_of(spec: &Spec) -> Option<usize> {
+    let offset = std::ptr::from_ref(spec).addr().checked_sub(SPECS.as_ptr().addr())?;
+    Some(offset / size_of::<Spec>()).filter(|index| *index < COUNT)
 }
 
 /// The spec of the command `name`, ignoring case.

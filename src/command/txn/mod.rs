@@ -12,9 +12,10 @@
 //!                   One command whose keys are in several slots.
 //!  kv.watch     numkeys key …
 //!                   Replies with the current digests of the keys.
-//!  kv.eval      numkeys key …  digest text database databases  arg …
-//!                   A Lua script. May also appear inside a kv.exec.
-//!  kv.fcall     numkeys key …  digest text name database databases  arg …
+//!  kv.eval      numkeys key …  digest text database scope  arg …
+//!                   A Lua script. May also appear inside a kv.exec. The scope is the number
+//!                   of databases and, for a restricted user, a space and its name.
+//!  kv.fcall     numkeys key …  digest text name database scope  arg …
 //!                   A library function. Without a text, it is one from the libraries
 //!                   that the transaction has locked.
 //!  kv.function  1 key  arg …
@@ -30,6 +31,7 @@ use std::borrow::Cow;
 use smallvec::SmallVec;
 
 use crate::base::hash::Digest;
+use crate::ring::database::Database;
 use crate::value::number::parse_strict_integer;
 
 use super::args::collection::SeenNames;
@@ -52,6 +54,42 @@ pub enum TxnStep<'a> {
     Command(&'a [&'a [u8]]),
     /// The reply of a command that the session has already run.
     Replied(&'a [u8]),
+}
+
+/// What a script takes over from its client's connection.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ScriptScope<'a> {
+    /// The selected database.
+    pub database: Database,
+    /// The number of databases.
+    pub databases: u16,
+    /// The user's name, unless it is unrestricted.
+    pub user: Option<&'a [u8]>,
+}
+
+impl<'a> ScriptScope<'a> {
+    /// Its two arguments in a script's request.
+    pub fn encode(&self) -> [SmallVec<[u8; 16]>; 2] {
+        let digits =
+            |number: u16| SmallVec::from_slice(itoa::Buffer::new().format(number).as_bytes());
+        let [database, mut scope] = [self.database.0.into(), self.databases].map(digits);
+        if let Some(user) = self.user {
+            scope.push(b' ');
+            scope.extend_from_slice(user);
+        }
+        [database, scope]
+    }
+
+    /// Reads those two arguments.
+    pub fn decode(database: &[u8], scope: &'a [u8]) -> ScriptScope<'a> {
+        let mut parts = scope.splitn(2, |byte| *byte == b' ');
+        let databases = parts.next().and_then(parse_strict_integer);
+        ScriptScope {
+            database: Database(parse_strict_integer(database).unwrap_or_default() as u8),
+            databases: databases.and_then(|count| count.try_into().ok()).unwrap_or(1),
+            user: parts.next(),
+        }
+    }
 }
 
 /// The arguments of a transaction request.

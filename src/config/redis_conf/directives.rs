@@ -63,8 +63,6 @@ const SPECIAL: &[(&str, DirectiveKind)] = &[
     ("sentinel", Refused("belongs to Sentinel's own file. Start Kvorum with the redis.conf of the \
         data server, and add sentinel-port for Sentinel clients")),
     ("config", Refused("cannot be set in a file; use include")),
-    ("aclfile", Switch("is not supported: Kvorum has no ACL. Set requirepass, and remove the line \
-        only if every client may do everything")),
     ("unixsocketgroup", Switch("is not supported. Put the socket in a directory of that group with \
         the setgid bit, and remove the line")),
     ("tls-replication", Enables("tls-cluster")),
@@ -81,7 +79,7 @@ const SPECIAL: &[(&str, DirectiveKind)] = &[
 ];
 
 /// Ignored directives, beside the [tuning parameters](crate::config::tuning).
-const IGNORED: &str = "acl-pubsub-default acllog-max-len always-show-logo aof_rewrite_cpulist \
+const IGNORED: &str = "always-show-logo aof_rewrite_cpulist \
     bgsave-cpulist bgsave_cpulist bind-source-addr bio-cpulist bio_cpulist crash-log-enabled \
     crash-memcheck-enabled disable-thp dual-channel-replication-enabled enable-debug-command \
     enable-module-command enable-protected-configs events-per-io-thread \

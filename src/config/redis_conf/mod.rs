@@ -9,10 +9,10 @@
 //! Invariants: no directive that restricts access is ignored, and no message quotes the arguments
 //! of a directive that may hold a password.
 
-mod default_user;
 mod directives;
 pub(super) mod rewrite;
 mod syntax;
+mod users;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -22,9 +22,9 @@ use toml::de::DeTable;
 use super::descriptor::find_setting;
 use super::error::{ConfigError, GivenSetting, SettingSource};
 use super::suggest::suggest;
-use default_user::DefaultUser;
 use directives::{DirectiveKind, classify};
 use syntax::Directive;
+use users::DefaultUser;
 
 /// Where Redis kept its data, according to `redis.conf`. Each field has Redis's default otherwise.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -68,7 +68,9 @@ pub(super) struct RedisConf {
 const REDIS_DEFAULTS: [(&str, &str); 2] = [("bind", "* -::*"), ("protected-mode", "yes")];
 
 /// Settings that name a file. Redis resolves these in `dir`, its working directory.
-const PATH_SETTINGS: [&str; 7] = [
+const PATH_SETTINGS: [&str; 9] = [
+    "aclfile",
+    "audit-log",
     "unixsocket",
     "tls-cert-file",
     "tls-key-file",
@@ -128,9 +130,10 @@ impl<'a> ConfReader<'a> {
                 }
             }
             Some(DirectiveKind::DataFile) => self.apply_data_file(directive)?,
-            Some(DirectiveKind::User) => {
-                self.default_user = Some((directive, DefaultUser::parse(directive)?));
-            }
+            Some(DirectiveKind::User) => match DefaultUser::parse(directive) {
+                Some(user) => self.default_user = Some((directive, user)),
+                None => self.add_user(directive)?,
+            },
             Some(DirectiveKind::Refused(why)) => return Err(directive.error(why)),
             Some(DirectiveKind::Ignored) => self.ignore(directive),
             Some(kind) => {
@@ -182,6 +185,13 @@ impl<'a> ConfReader<'a> {
         Ok(())
     }
 
+    fn add_user(&mut self, directive: &Directive) -> Result<(), ConfigError> {
+        let earlier = self.conf.settings.remove("acl-users").map(|given| given.text + "\n");
+        let lines = earlier.unwrap_or_default() + &users::acl_line(directive)?;
+        self.set("acl-users", lines, directive.source());
+        Ok(())
+    }
+
     fn set(&mut self, name: &str, text: String, origin: SettingSource) {
         let descriptor = find_setting(name).expect("the name of a setting");
         self.conf.settings.insert(descriptor.name, GivenSetting { descriptor, text, origin });
@@ -212,10 +222,10 @@ impl<'a> ConfReader<'a> {
         }
         if let Some((directive, user)) = self.default_user.take() {
             let requirepass = self.conf.settings.get("requirepass").map(|given| &*given.text);
-            if let Some(password) =
-                user.password(requirepass).map_err(|why| directive.error(why))?
-            {
-                self.set("requirepass", password, directive.source());
+            match user.password(requirepass) {
+                Ok(Some(password)) => self.set("requirepass", password, directive.source()),
+                Ok(None) => {}
+                Err(()) => self.add_user(directive)?,
             }
         }
         for (name, text) in REDIS_DEFAULTS {

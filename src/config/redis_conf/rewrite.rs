@@ -8,9 +8,9 @@ use std::path::Path;
 use crate::config::descriptor::SettingDescriptor;
 
 use super::PATH_SETTINGS;
-use super::default_user::password_hash;
 use super::directives::setting_of;
 use super::syntax::{lines, quote};
+use super::users::password_hash;
 
 /// `text`, the content of the file at `path`, with these values.
 pub(in crate::config) fn with_values<'a>(
@@ -126,7 +126,7 @@ impl EditedFile<'_> {
             |rule: &str| rule.eq_ignore_ascii_case("nopass") || rule.starts_with(['>', '#']);
         for at in 0..self.lines.len() {
             let words = &self.lines[at].words;
-            if words.first().is_some_and(|first| first == "user") {
+            if matches!(&words[..], [first, name, ..] if first == "user" && name == "default") {
                 let rules = words.iter().map(|rule| if is_login(rule) { &login } else { rule });
                 self.lines[at] = self.line(rules.cloned().collect());
             }

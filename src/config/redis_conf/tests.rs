@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use fastrand::Rng;
 use tempfile::TempDir;
 
-use super::default_user::password_hash;
 use super::rewrite::with_values;
 use super::syntax::quote;
+use super::users::password_hash;
 use super::*;
 use crate::config::descriptor::server_command;
 use crate::config::secret::Secret;
@@ -104,15 +104,7 @@ fn restrictions_and_mistakes_are_refused_with_their_line_and_without_passwords()
     let dir = ConfDir::new();
     for (line, why) in [
         ("rename-command CONFIG hunter2", "rename-command is not supported"),
-        ("aclfile /etc/users.acl", "aclfile is not supported"),
-        ("user app on >hunter2 ~* &* +@all", "user is supported only"),
-        ("user default off", "user is supported only"),
-        ("user default on ~* &* +@all", "user is supported only"),
-        ("user default on >hunter2 ~* &* +@all -flushall", "user is supported only"),
-        ("user default on >hunter2 ~app:* &* +@all", "user is supported only"),
-        ("user default on >hunter2 ~* resetchannels +@all", "user is supported only"),
-        ("user default on >hunter2 >b ~* &* +@all", "user is supported only"),
-        ("user default on #00 ~* &* +@all", "does not match requirepass"),
+        ("user app on >hunter2 \"~a +@all\"", "user has a space"),
         ("tls-port 6380", "needs tls-cert-file"),
         ("tls-replication yes\ntls-cluster no", "needs tls-cert-file"),
         ("unixsocketgroup app", "unixsocketgroup is not supported"),
@@ -152,6 +144,14 @@ fn default_user_with_full_access_is_the_password() {
     ] {
         assert_eq!(dir.read(text).unwrap().requirepass, password.map(Secret::new), "{text}");
     }
+}
+
+#[test]
+fn other_user_lines_become_acl_users_without_clear_passwords() {
+    let text = "user default off\nuser app on \">a b\" ~app:* \"(+get ~x)\"";
+    let lines = ConfDir::new().read(text).unwrap().acl.lines.unwrap();
+    let app = format!("user app on #{} ~app:* (+get ~x)", password_hash("a b"));
+    assert_eq!(lines.reveal(), format!("user default off\n{app}"));
 }
 
 #[test]

@@ -31,6 +31,7 @@ use crate::meta::group::{MetaGroup, Ready};
 use crate::meta::message::{MetaMessage, MetaRequest};
 use crate::meta::persistent_state::PersistentState;
 
+mod users;
 mod voters;
 
 const TIMING: RaftTiming = RaftTiming { heartbeat_ms: 50, election_timeout_ms: 250 };

@@ -25,6 +25,8 @@ pub(in crate::node) enum Capability {
     Linear = 8,
     /// Dependent records, requests for their entries, states in parts, and streams.
     PartialValues = 9,
+    /// ACL users, in the metadata group and in scripts.
+    Users = 10,
     /// Requests for its part of `KV.REPORT`.
     Reports = 12,
 }
@@ -46,6 +48,7 @@ impl Capabilities {
         Capability::Handover,
         Capability::Linear,
         Capability::PartialValues,
+        Capability::Users,
         Capability::Reports,
     ]);
 

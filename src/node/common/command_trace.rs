@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::command::spec::parse::is_keyword;
+use crate::config::descriptor::find_setting;
 use crate::ring::database::Database;
 
 /// Longer arguments are truncated.
@@ -17,16 +18,43 @@ const ARGUMENT_SIZE_MAX: usize = 128;
 /// With more arguments, the last entry says how many were left out.
 const ARGUMENTS_MAX: usize = 32;
 
-/// Whether argument `at` is a password and must be redacted.
-fn is_hidden(args: &[&[u8]], at: usize) -> bool {
-    let follows =
-        |word: &str, most: usize| (1..=most.min(at)).any(|back| is_keyword(args[at - back], word));
-    match args[0] {
-        name if is_keyword(name, "auth") => at > 0,
-        name if is_keyword(name, "hello") => follows("auth", 2),
-        name if is_keyword(name, "config") => follows("requirepass", 1),
-        _ => false,
+/// Whether argument `at` is a password and must be redacted. The command begins at `start`.
+fn is_hidden(args: &[&[u8]], start: usize, at: usize) -> bool {
+    let is = |at: usize, word: &str| args.get(at).is_some_and(|arg| is_keyword(arg, word));
+    if at <= start {
+        return false;
     }
+    match () {
+        () if is(start, "auth") => true,
+        () if is(start, "hello") => is(at - 1, "auth") || at > 1 && is(at - 2, "auth"),
+        () if is(start, "config") => is_secret_setting(args[at - 1]),
+        // All rules, because a mistyped one may be a password.
+        () if is(start, "acl") && is(start + 1, "setuser") => at > start + 2,
+        () if is(start, "acl") && is(start + 1, "dryrun") => at > start + 3,
+        () => is(start, "kv.join") && at > start + 1,
+    }
+}
+
+/// The position of the command's name: after the options of KV.QUORUM, which wraps a command.
+fn wrapped_command_start(args: &[&[u8]]) -> usize {
+    let mut start = 0;
+    loop {
+        match args.get(start) {
+            Some(word) if is_keyword(word, "kv.quorum") => start += 1,
+            Some(word) if start > 0 && (is_keyword(word, "r") || is_keyword(word, "w")) => {
+                start += 2
+            }
+            _ => return start,
+        }
+    }
+}
+
+/// Whether the value of this parameter of CONFIG SET is a secret, in Kvorum or in Redis.
+fn is_secret_setting(name: &[u8]) -> bool {
+    let name = String::from_utf8_lossy(&name[..name.len().min(64)]).to_ascii_lowercase();
+    find_setting(&name).is_some_and(|descriptor| descriptor.secret)
+        || matches!(&*name, "masterauth" | "primaryauth")
+        || name.ends_with("-file-pass")
 }
 
 /// Appends an argument, quoted and escaped.
@@ -52,9 +80,10 @@ fn quote(arg: &[u8], line: &mut String) {
 pub fn monitor_line(database: Database, client: impl Display, args: &[&[u8]]) -> Vec<u8> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let mut line = format!("+{}.{:06} [{database} {client}]", now.as_secs(), now.subsec_micros());
+    let start = wrapped_command_start(args);
     for (at, arg) in args.iter().enumerate() {
         line.push(' ');
-        quote(if is_hidden(args, at) { b"(redacted)" } else { arg }, &mut line);
+        quote(if is_hidden(args, start, at) { b"(redacted)" } else { arg }, &mut line);
     }
     line.push_str("\r\n");
     line.into_bytes()
@@ -72,7 +101,7 @@ pub struct SlowCommand {
 impl SlowCommand {
     /// Builds the entry for a command.
     pub fn of(args: &[&[u8]], duration: Duration) -> SlowCommand {
-        SlowCommand { duration, args: truncate_args(args) }
+        SlowCommand { duration, args: redacted_args(args) }
     }
 
     /// Encodes it for a peer: microseconds, then the arguments.
@@ -93,9 +122,11 @@ impl SlowCommand {
     }
 }
 
-fn truncate_args(args: &[&[u8]]) -> Vec<Vec<u8>> {
+/// The arguments without passwords, truncated as in SLOWLOG.
+pub(in crate::node) fn redacted_args(args: &[&[u8]]) -> Vec<Vec<u8>> {
+    let start = wrapped_command_start(args);
     let shown = |(at, arg): (usize, &&[u8])| match arg.len() {
-        _ if is_hidden(args, at) => b"(redacted)".to_vec(),
+        _ if is_hidden(args, start, at) => b"(redacted)".to_vec(),
         0..=ARGUMENT_SIZE_MAX => arg.to_vec(),
         size => {
             let more = format!("... ({} more bytes)", size - ARGUMENT_SIZE_MAX);
@@ -125,11 +156,16 @@ mod tests {
     fn passwords_are_hidden() {
         let hidden = |line: &str| {
             let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-            (0..args.len()).filter(|&at| is_hidden(&args, at)).collect::<Vec<_>>()
+            (0..args.len())
+                .filter(|&at| is_hidden(&args, wrapped_command_start(&args), at))
+                .collect::<Vec<_>>()
         };
         assert_eq!(hidden("AUTH name word"), [1, 2]);
         assert_eq!(hidden("hello 3 auth name word setname x"), [3, 4]);
         assert_eq!(hidden("config set timeout 1 requirepass x"), [5]);
+        assert_eq!(hidden("config set SECRET x masterauth y"), [3, 5]);
+        assert_eq!(hidden("acl setuser app on >x"), [3, 4]);
+        assert_eq!(hidden("kv.quorum r 1 w 2 auth app x"), [6, 7]);
         assert_eq!(hidden("set auth x"), [0; 0]);
     }
 
@@ -143,8 +179,8 @@ mod tests {
         let all = slow.args;
         assert_eq!((all.len(), &all[31][..]), (32, &b"... (9 more arguments)"[..]));
         assert!(all[1].ends_with(b"x... (2 more bytes)"), "{:?}", all[1]);
-        assert_eq!(truncate_args(&args[..32]).len(), 32);
+        assert_eq!(redacted_args(&args[..32]).len(), 32);
         let secret: [&[u8]; 6] = [b"CONFIG", b"SET", b"maxclients", b"7", b"requirepass", b"hush"];
-        assert_eq!(truncate_args(&secret)[3..], [&b"7"[..], b"requirepass", b"(redacted)"]);
+        assert_eq!(redacted_args(&secret)[3..], [&b"7"[..], b"requirepass", b"(redacted)"]);
     }
 }

@@ -24,6 +24,7 @@ use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
 
 use crate::base::id::MemberIndex;
+use crate::command::acl::user::User;
 use crate::coordinator::member_set::AtomicMemberSet;
 use crate::node::common::batch::Batch;
 use crate::node::common::blocked_clients::BlockedAt;
@@ -73,6 +74,8 @@ pub struct TrackerOptions {
     pub prefixes: Option<Vec<Bytes>>,
     /// Whether its own writes cause no invalidation (NOLOOP).
     pub is_noloop: bool,
+    /// Its user, if that is restricted. A broadcast names only keys that the user may read.
+    pub(crate) user: Option<Arc<User>>,
 }
 
 impl Tracker {
@@ -98,7 +101,9 @@ impl Tracker {
     }
 
     fn matches_prefix(&self, name: &[u8]) -> bool {
-        self.options.read().prefixes.iter().flatten().any(|prefix| name.starts_with(prefix))
+        let options = self.options.read();
+        options.prefixes.iter().flatten().any(|prefix| name.starts_with(prefix))
+            && options.user.as_ref().is_none_or(|user| user.can_read(name))
     }
 }
 

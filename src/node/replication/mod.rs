@@ -213,8 +213,12 @@ impl Replication {
 
     /// A member that is not known to support level `linear`, if there is one.
     pub(super) fn member_without_linear(&self) -> Option<NodeId> {
-        let lacks_it =
-            |peer: &MemberIndex| !self.peers[usize::from(*peer)].supports(Capability::Linear);
+        self.member_without(Capability::Linear)
+    }
+
+    /// A member that lacks `capability`, or has not been reached since this node started.
+    pub(super) fn member_without(&self, capability: Capability) -> Option<NodeId> {
+        let lacks_it = |peer: &MemberIndex| !self.peers[usize::from(*peer)].supports(capability);
         self.cluster.peers().find(lacks_it).map(|peer| self.cluster.routes.node(peer))
     }
 

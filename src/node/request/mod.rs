@@ -43,6 +43,7 @@ use crate::resp::reply::{Protocol, Reply};
 use crate::ring::slot::slot_of;
 use crate::storage::store::eviction::Victim;
 
+use super::access::AccessControl;
 use super::cluster::Cluster;
 use super::common::batch::{Batch, ReplyTo};
 use super::common::blocked_clients::BlockedClients;
@@ -67,6 +68,7 @@ const DIVERGENCE_TIMEOUT_MS: u32 = 60_000;
 
 /// Executes the requests of clients and peers, and tracks those in flight.
 pub(crate) struct Executor {
+    pub(super) access: Arc<AccessControl>,
     pub(super) engine: Arc<Engine>,
     pub(super) cluster: Arc<Cluster>,
     pub(super) replication: Arc<Replication>,
@@ -139,6 +141,7 @@ impl Executor {
         metrics: &Arc<Metrics>,
     ) -> Executor {
         Executor {
+            access: Arc::new(AccessControl::new(metrics)),
             engine: engine.clone(),
             cluster: cluster.clone(),
             replication: replication.clone(),

@@ -113,6 +113,7 @@ impl Node {
             self.executor.handover.pause();
             coordinators()
         });
+        self.access.audit.record_members(&previous, &topology);
         cluster.apply_topology(topology);
         cluster.log_layout(&previous, layout);
         before.is_some_and(|before| before != coordinators())

@@ -64,7 +64,7 @@ enum MetaEvent {
     Linked(NodeId),
     /// The node is shutting down, so another voter should lead.
     Resign,
-    Message(NodeId, Vec<u8>),
+    Message(NodeId, MetaMessage),
     Proposal(MetaRequest, oneshot::Sender<MetaResponse>),
     /// The topology of this epoch no longer lists this node.
     Removed(Epoch),
@@ -245,11 +245,17 @@ impl Node {
         }
     }
 
-    /// Queues a metadata group message from `peer`.
+    /// Handles a metadata group message from `peer`. The users do not wait for the driver, which
+    /// may be busy or not started yet.
     pub(in crate::node) fn on_meta_message(&self, peer: MemberIndex, body: &[u8]) {
-        let event = MetaEvent::Message(self.cluster.routes.node(peer), body.to_vec());
-        // A message dropped here is retransmitted.
-        let _ = self.meta.events.try_send(event);
+        let from = self.cluster.routes.node(peer);
+        match MetaMessage::decode(body) {
+            Ok(MetaMessage::Users(users)) => self.on_peer_users(from, users),
+            Ok(MetaMessage::UsersApplied(version)) => self.on_peer_users_applied(from, version),
+            // A message dropped here is retransmitted.
+            Ok(message) => _ = self.meta.events.try_send(MetaEvent::Message(from, message)),
+            Err(why) => debug!(%from, %why, "cannot decode a metadata group message"),
+        }
     }
 
     /// Asks the driver task to persist that this node was removed.
@@ -264,7 +270,7 @@ impl Node {
         peer.is_some_and(|peer| !self.replication.is_linked(peer))
     }
 
-    fn send_meta_message(&self, to: NodeId, message: &MetaMessage) {
+    pub(super) fn send_meta_message(&self, to: NodeId, message: &MetaMessage) {
         let peer = self.cluster.routes.index(to);
         let supports_meta = |peer: &MemberIndex| {
             self.meta.supports_meta[usize::from(*peer)].load(Ordering::Acquire)
@@ -346,6 +352,7 @@ impl Node {
                 event = receiver.recv() => {
                     let now = self.cluster.monotonic_now();
                     group.on_layout(self.cluster.layout_facts());
+                    group.on_users(&self.access.document());
                     match event {
                         Some(MetaEvent::Removed(epoch)) => self.persist_removal(epoch),
                         Some(MetaEvent::Proposal(_, sender) | MetaEvent::Abandon(_, sender))
@@ -355,11 +362,12 @@ impl Node {
                         }
                         // A removed node must not form a majority with other removed nodes.
                         Some(_) if self.cluster.config_check.is_removed() => {}
-                        Some(MetaEvent::Message(from, bytes)) => match MetaMessage::decode(&bytes) {
-                            Ok(MetaMessage::Layout(is_required)) => self.cluster.on_layout_report(from, is_required),
-                            Ok(message) => group.on_meta_message(from, message, now, &mut out),
-                            Err(why) => debug!(%from, %why, "cannot decode a metadata group message"),
-                        },
+                        Some(MetaEvent::Message(from, MetaMessage::Layout(is_required))) => {
+                            self.cluster.on_layout_report(from, is_required);
+                        }
+                        Some(MetaEvent::Message(from, message)) => {
+                            group.on_meta_message(from, message, now, &mut out);
+                        }
                         Some(MetaEvent::Resign) => group.resign(now, &mut out),
                         Some(MetaEvent::Linked(peer)) => {
                             self.report_layout(peer);
@@ -405,6 +413,7 @@ impl Node {
             if self.engine.node_state.incarnation().start != start {
                 return;
             }
+            self.access.on_document(group.users());
             out.messages.iter().for_each(|(to, message)| self.send_meta_message(*to, message));
             for (number, answer) in out.responses {
                 if let Some(sender) = waiting.remove(&number) {

@@ -1,5 +1,5 @@
-//! Membership and topology changes: the metadata Raft driver, the admin commands, and applying a
-//! new topology to the running node.
+//! Membership and topology changes: the metadata Raft driver, the admin commands, applying a
+//! new topology to the running node, and the replication of the users.
 
 pub(super) mod abandon;
 pub mod apply;
@@ -9,3 +9,4 @@ mod linear;
 pub mod meta_driver;
 pub mod prefix_move;
 pub mod progress;
+pub(super) mod users;

@@ -1,15 +1,17 @@
 //! HELLO and AUTH: protocol negotiation and client authentication.
 //!
-//! There is one user, `default`, whose password is `requirepass`, or `sentinel-password` on the
-//! Sentinel port; without it every client is accepted. Invariant: the time a rejection takes does
-//! not depend on how much of the password was right.
+//! A client logs in as an ACL user. The Sentinel port has only `default`, with `sentinel-password`.
+//! Invariant: the time a rejection takes does not depend on how much of the password was right.
 
 use tracing::warn;
 
 use crate::base::invisible_chars;
+use crate::command::acl::user::DEFAULT_USER;
 use crate::command::spec::parse::is_keyword;
+use crate::node::access::denial_log::DeniedAccess;
 use crate::node::request::txn::script::REDIS_VERSION;
 use crate::resp::reply::{Protocol, Reply};
+use crate::server::session::admission::LOADING_ERROR;
 use crate::value::number::parse_strict_integer;
 
 use super::client::{INVALID_NAME, is_valid_name};
@@ -28,42 +30,69 @@ const NOT_AUTHENTICATED: &str = "NOAUTH HELLO must be called with the client alr
     authenticate the client and select the RESP protocol version at the same time";
 
 /// AUTH \[user\] password.
-pub(in crate::server) fn auth(session: &mut Session, args: &[&[u8]], out: &mut Reply) {
-    let (user, password) = match args {
-        [_, password] if session.password().is_some() => (&b"default"[..], password),
+pub(in crate::server) fn auth(
+    server: &Server,
+    session: &mut Session,
+    args: &[&[u8]],
+    out: &mut Reply,
+) {
+    let has_password = match session.role {
+        ListenerRole::Sentinel => session.settings.sentinel_password.is_some(),
+        _ => !server.node.access.table().is_default_open() || server.import_gate.is_closed(),
+    };
+    let login = match args {
+        [_, password] if has_password => (DEFAULT_USER, *password),
         [_, _] => return out.error(NO_PASSWORD),
-        [_, user, password] => (*user, password),
+        [_, user, password] => (*user, *password),
         _ => return out.error("ERR syntax error"),
     };
-    if authenticate(session, user, password) {
-        out.ok();
-    } else {
-        out.error(WRONG_PASSWORD);
+    match authenticate(server, session, "auth", login) {
+        Ok(()) => out.ok(),
+        Err(why) => out.error(why),
     }
 }
 
-/// Authenticates the session if the credentials are right.
-fn authenticate(session: &mut Session, user: &[u8], password: &[u8]) -> bool {
-    let known = match session.password() {
-        Some(expected) => {
-            let expected = expected.reveal().as_bytes();
-            let is_known = is_password(expected, password);
-            if !is_known
-                && is_password(invisible_chars::strip(expected), invisible_chars::strip(password))
-            {
-                warn!(
-                    client = session.client.id,
-                    "client password rejected: it matches except for surrounding spaces, line \
-                     breaks or a byte-order mark"
-                );
-            }
-            is_known
-        }
-        None => true,
+/// Logs the session in if the credentials are right. `Err` is the error reply.
+fn authenticate(
+    server: &Server,
+    session: &mut Session,
+    command: &'static str,
+    (name, password): (&[u8], &[u8]),
+) -> Result<(), &'static str> {
+    let (table, settings) = (server.node.access.table(), server.settings());
+    let is_sentinel = session.role == ListenerRole::Sentinel;
+    let configured = if is_sentinel { &settings.sentinel_password } else { &settings.requirepass };
+    let configured = configured.as_ref().map(|secret| secret.reveal().as_bytes());
+    let is_internal = match is_sentinel {
+        true => configured.is_none_or(|expected| is_password(expected, password)),
+        false => server.import_gate.password().is_some_and(|own| is_password(own, password)),
     };
-    let is_accepted = known && user == b"default";
-    session.authenticated |= is_accepted;
-    is_accepted
+    if is_internal && name == DEFAULT_USER {
+        session.log_in_internally();
+        return Ok(());
+    }
+    if !is_sentinel && !table.can_decide(name) {
+        return Err(LOADING_ERROR);
+    }
+    if let Some(user) = table.authenticate(name, password).filter(|_| !is_sentinel) {
+        session.log_in(user.clone(), table.clone());
+        return Ok(());
+    }
+    let is_near = |expected: &[u8]| {
+        !is_password(expected, password)
+            && is_password(invisible_chars::strip(expected), invisible_chars::strip(password))
+    };
+    if configured.is_some_and(is_near) {
+        warn!(
+            client = session.client.id,
+            "client password rejected: it matches except for surrounding spaces, line breaks or a \
+             byte-order mark"
+        );
+    }
+    session.set_last_command(command);
+    let origin = session.denial_origin(false);
+    server.node.access.record_denial(DeniedAccess::login(name, command, origin));
+    Err(WRONG_PASSWORD)
 }
 
 /// Compares the BLAKE3 digests in constant time, so timing reveals nothing about the password.
@@ -125,12 +154,12 @@ pub(in crate::server) fn hello(
         Ok(hello_args) => hello_args,
         Err(text) => return out.error(text),
     };
-    if let Some((user, password)) = hello_args.login
-        && !authenticate(session, user, password)
+    if let Some(Err(why)) =
+        hello_args.login.map(|login| authenticate(server, session, "hello", login))
     {
-        return out.error(WRONG_PASSWORD);
+        return out.error(why);
     }
-    if !session.is_logged_in() {
+    if !session.login.is_logged_in() {
         return out.error(NOT_AUTHENTICATED);
     }
     let mut attributes = session.client.attributes.lock();

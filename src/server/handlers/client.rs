@@ -179,7 +179,12 @@ fn list(
     args: &[&[u8]],
     out: &mut Reply,
 ) -> Result<(), ErrorLine> {
-    let filter = ClientFilter::parse(&args[2..], FilterUse::List, session.settings.databases)?;
+    let filter = ClientFilter::parse(
+        &args[2..],
+        FilterUse::List,
+        session.settings.databases,
+        &server.node.access.table(),
+    )?;
     let mut clients = select(server, session, &filter);
     clients.sort_by_key(|client| filter.position_of(client));
     let mut text = String::new();
@@ -221,7 +226,12 @@ fn kill(
     let is_old_form = args.len() == 3;
     let filter = match is_old_form {
         true => ClientFilter::of_address(args[2]),
-        false => ClientFilter::parse(&args[2..], FilterUse::Kill, session.settings.databases)?,
+        false => ClientFilter::parse(
+            &args[2..],
+            FilterUse::Kill,
+            session.settings.databases,
+            &server.node.access.table(),
+        )?,
     };
     let clients = select(server, session, &filter);
     for client in &clients {

@@ -7,6 +7,7 @@ use std::mem::discriminant;
 
 use crate::base::time::UnixMs;
 use crate::command::spec::parse::is_keyword;
+use crate::node::access::user_table::UserTable;
 use crate::value::number::parse_strict_integer;
 
 use super::{ErrorLine, syntax_error};
@@ -26,8 +27,7 @@ enum ClientProperty<'a> {
     Address(&'a [u8]),
     LocalAddress(&'a [u8]),
     Ip(&'a [u8]),
-    /// There is only the user `default`.
-    DefaultUser,
+    User(&'a [u8]),
     Name(&'a [u8]),
     Library(&'a [u8]),
     LibraryVersion(&'a [u8]),
@@ -69,6 +69,7 @@ impl<'a> ClientFilter<'a> {
         mut words: &[&'a [u8]],
         usage: FilterUse,
         databases: u16,
+        users: &UserTable,
     ) -> Result<ClientFilter<'a>, ErrorLine> {
         let mut filter =
             ClientFilter { conditions: Vec::new(), skips_caller: usage == FilterUse::Kill };
@@ -90,7 +91,8 @@ impl<'a> ClientFilter<'a> {
                 "SKIPME" if is_keyword(value, "no") => filter.skips_caller = false,
                 "MAXAGE" => filter.add(ClientProperty::Age(parse_seconds("maxage", value)?), true),
                 "IDLE" => filter.add(ClientProperty::Idle(parse_seconds("idle", value)?), true),
-                _ => filter.add(ClientProperty::parse(&word, name, value, databases)?, is_wanted),
+                _ => filter
+                    .add(ClientProperty::parse(&word, name, value, databases, users)?, is_wanted),
             }
         }
         Ok(filter)
@@ -146,6 +148,7 @@ impl<'a> ClientProperty<'a> {
         name: &str,
         value: &'a [u8],
         databases: u16,
+        users: &UserTable,
     ) -> Result<ClientProperty<'a>, ErrorLine> {
         let unknown_letters = |what: &str| {
             let filter = if word == name { "provided" } else { word };
@@ -162,7 +165,7 @@ impl<'a> ClientProperty<'a> {
             "ADDR" => ClientProperty::Address(value),
             "LADDR" => ClientProperty::LocalAddress(value),
             "IP" => ClientProperty::Ip(value),
-            "USER" if value == b"default" => ClientProperty::DefaultUser,
+            "USER" if users.find(value).is_some() => ClientProperty::User(value),
             "USER" => return Err([b"ERR No such user '", value, b"'"].concat()),
             "NAME" => ClientProperty::Name(value),
             "LIB-NAME" => ClientProperty::Library(value),
@@ -201,7 +204,7 @@ impl<'a> ClientProperty<'a> {
             ClientProperty::Ip(value) => {
                 !client.address.is_unix() && is_set_to(&client.address.ip().to_string(), value)
             }
-            ClientProperty::DefaultUser => true,
+            ClientProperty::User(name) => attributes().user_name() == name,
             ClientProperty::Name(value) => is_set_to(&attributes().name, value),
             ClientProperty::Library(value) => is_set_to(&attributes().library, value),
             ClientProperty::LibraryVersion(value) => {
@@ -229,7 +232,7 @@ mod tests {
 
     fn parse(filters: &str) -> Result<ClientFilter<'_>, String> {
         let words: Vec<&[u8]> = filters.split(' ').map(str::as_bytes).collect();
-        let parsed = ClientFilter::parse(&words, FilterUse::Kill, 16);
+        let parsed = ClientFilter::parse(&words, FilterUse::Kill, 16, &UserTable::default());
         parsed.map_err(|text| String::from_utf8(text).expect("UTF-8"))
     }
 

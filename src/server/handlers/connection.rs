@@ -45,6 +45,9 @@ pub(in crate::server) fn run(
             session.stop_monitor(server);
             session.stop_tracking(server);
             session.replies.take_pushes(&mut out.bytes);
+            session.log_in_implicitly(server, None);
+            // An export must not go on without its user.
+            session.closing |= session.login.has_export;
             reset(session, out);
             Ok(())
         }
@@ -60,7 +63,7 @@ pub(in crate::server) fn run(
             Ok(())
         }
         Connection::Auth => {
-            auth::auth(session, args, out);
+            auth::auth(server, session, args, out);
             Ok(())
         }
     };
@@ -92,7 +95,6 @@ fn ping<'a>(
 
 /// Resets the connection to its initial state, except for its id and library information.
 fn reset(session: &mut Session, out: &mut Reply) {
-    session.authenticated = session.password().is_none();
     session.protocol = Protocol::Resp2;
     session.replies.set_protocol(Protocol::Resp2);
     session.quorum_override = QuorumOverride::default();

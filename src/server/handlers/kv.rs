@@ -105,7 +105,10 @@ fn quorum(server: &Server, session: &mut Session, args: &[&[u8]], out: &mut Repl
         Ok(Spec { run: ExecKind::Session(SessionCommand::Kv(Kv::Quorum)), .. }) => {
             out.error("ERR KV.QUORUM cannot be nested");
         }
-        Ok(spec) => session.run(server, spec, command, None, merged, out),
+        Ok(spec) => match session.admit(server, spec, command) {
+            Ok(()) => session.run(server, spec, command, None, merged, out),
+            Err(rejection) => session.reject(server, rejection, (spec, command), out),
+        },
         Err(error) => error.write(command, out),
     }
 }

@@ -1,5 +1,6 @@
 //! Handlers of the commands that a session answers itself.
 
+pub(super) mod acl;
 pub(super) mod auth;
 pub(super) mod client;
 mod client_filter;

@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 
 use crate::command::spec::Spec;
 use crate::command::spec::handler::{Function, Script, SessionCommand};
-use crate::command::txn::specs;
+use crate::command::txn::{ScriptScope, specs};
 use crate::node::request::txn::busy_script::ScriptKind;
 use crate::resp::reply::Reply;
 use crate::script::flags::ScriptFlag;
@@ -116,14 +116,18 @@ impl ScriptCall {
             (_, false) => &specs::EVAL,
             (_, true) => &specs::EVAL_RO,
         };
-        let digits =
-            |number: u16| SmallVec::from_slice(itoa::Buffer::new().format(number).as_bytes());
+        let user = session.login.restricted_user().map(|user| &user.name[..]);
+        if let Some(node) = user.and_then(|_| server.node.member_without_users()) {
+            let why = format!("{node} runs an older release or has not been reached yet");
+            return Err(format!("TRYAGAIN a restricted user cannot run scripts while {why}").into());
+        }
+        let (database, databases) = (session.database, session.databases(server));
         Ok(ResolvedScript {
             spec,
             digest: digest.map(|digest| digest.digits()),
             text,
             is_function: matches!(self.source, ScriptRef::Function),
-            databases: [session.database.0.into(), session.databases(server)].map(digits),
+            scope: ScriptScope { database, databases, user }.encode(),
             key_count,
         })
     }
@@ -148,8 +152,7 @@ pub(in crate::server) struct ResolvedScript {
     digest: Option<[u8; DIGEST_LEN]>,
     text: Bytes,
     is_function: bool,
-    /// The selected database and the number of databases, in digits.
-    databases: [SmallVec<[u8; 8]>; 2],
+    scope: [SmallVec<[u8; 16]>; 2],
     /// The number of its keys.
     key_count: usize,
 }
@@ -161,7 +164,7 @@ impl ResolvedScript {
         let head = [self.spec.name.as_bytes(), args[2]];
         let source = [self.digest.as_slice().as_flattened(), &self.text, args[1]];
         let source = &source[..2 + usize::from(self.is_function)];
-        [&head, keys, source, &[&self.databases[0], &self.databases[1]], argv].concat()
+        [&head, keys, source, &[&self.scope[0], &self.scope[1]], argv].concat()
     }
 }
 

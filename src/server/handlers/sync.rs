@@ -92,6 +92,7 @@ pub(super) fn sync(server: &Server, session: &mut Session, out: &mut Reply) {
         Ok(_) => session.sync_options.is_file_only = false,
         Err(why) => return out.error(format!("ERR cannot start the export: {why}")),
     }
+    session.login.has_export = true;
     session.enable_pushes();
 }
 

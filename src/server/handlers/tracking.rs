@@ -257,7 +257,8 @@ impl Session {
             target.request_pushes();
             (target.id, target.replies.clone())
         });
-        let options = TrackerOptions { redirect, prefixes, is_noloop: options.no_loop };
+        let user = self.login.restricted_user().cloned();
+        let options = TrackerOptions { redirect, prefixes, is_noloop: options.no_loop, user };
         let tracker = match self.tracking.take() {
             Some(before) => {
                 *before.tracker.options.write() = options;

@@ -112,6 +112,14 @@ impl Session {
         let (database, is_monitored) = (self.database, server.node.pubsub.is_monitored());
         for queued in queue.commands() {
             let (spec, args) = (queued.spec, &queued.args()[..]);
+            // The user may have changed since the command was queued.
+            if let Err(denial) = self.login.check(spec, args) {
+                self.record_denial(server, denial, (spec, args), true);
+                let mark = local_replies.bytes.len();
+                local_replies.error(denial.line_at_exec());
+                draft.push_reply(&local_replies.bytes[mark..]);
+                continue;
+            }
             self.count_queued(server, spec);
             if self.tracking.is_some() {
                 self.track_queued_reads(server, spec, args);

@@ -1,9 +1,11 @@
 //! The session's admission check: whether this connection may run a command now.
 //!
 //! Invariant: the general path and every fast path call [`Session::admit`], so a rule added there
-//! holds on all of them. A fast path never rejects: it leaves the request to the general path.
+//! holds on all of them. A fast path never rejects: it leaves the request to the general path. The
+//! later requests of a run share the first one's command, and need only [`Session::is_permitted`].
 
 use super::subscriptions::{MONITOR_ONLY_ERROR, is_allowed_for_monitor, is_allowed_for_subscriber};
+use crate::command::acl::denial::Denial;
 use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::{Client, Connection, Info, Pubsub, SessionCommand};
 use crate::command::spec::{ExecKind, Spec};
@@ -14,19 +16,34 @@ use crate::server::transport::ListenerRole;
 
 use super::{ReplyMode, Session};
 
+pub(in crate::server) const LOADING_ERROR: &str = "LOADING Redis is loading the dataset in memory";
+
 /// Why a connection may not run a command.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum SessionRejection {
+pub(in crate::server) enum SessionRejection {
     Monitor,
     Subscriber,
     NoAuth,
     SentinelPort,
     Loading,
+    Denied(Denial),
 }
 
-impl SessionRejection {
-    pub(super) fn reply(self, spec: &Spec, out: &mut Reply) {
-        match self {
+impl Session {
+    /// Replies to a rejected request, and records a denial.
+    #[cold]
+    pub(in crate::server) fn reject(
+        &mut self,
+        server: &Server,
+        rejection: SessionRejection,
+        (spec, args): (&'static Spec, &[&[u8]]),
+        out: &mut Reply,
+    ) {
+        match rejection {
+            SessionRejection::Denied(denial) => {
+                self.record_denial(server, denial, (spec, args), false);
+                out.error(denial.line(&self.login.user().name, spec));
+            }
             SessionRejection::Monitor => out.error(MONITOR_ONLY_ERROR),
             SessionRejection::Subscriber => out.error(format!(
                 "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / \
@@ -38,9 +55,7 @@ impl SessionRejection {
                 "ERR unknown command '{}' on the Sentinel port; send it to the client port",
                 spec.name
             )),
-            SessionRejection::Loading => {
-                out.error("LOADING Redis is loading the dataset in memory");
-            }
+            SessionRejection::Loading => out.error(LOADING_ERROR),
         }
     }
 }
@@ -66,27 +81,44 @@ fn is_allowed_on_sentinel_port(spec: &Spec) -> bool {
 }
 
 impl Session {
-    /// Checks a command that the client has sent.
+    /// Checks a request as the client has sent it, alone or wrapped in another.
     #[inline]
-    pub(super) fn admit(&self, server: &Server, spec: &Spec) -> Result<(), SessionRejection> {
+    pub(in crate::server) fn admit(
+        &self,
+        server: &Server,
+        spec: &Spec,
+        args: &[&[u8]],
+    ) -> Result<(), SessionRejection> {
         if self.is_monitor && !is_allowed_for_monitor(spec) {
             return Err(SessionRejection::Monitor);
         }
         if self.is_subscriber_mode() && !is_allowed_for_subscriber(spec) {
             return Err(SessionRejection::Subscriber);
         }
-        self.authorize(server, spec)
+        self.authorize(server, spec)?;
+        self.login.check(spec, args).map_err(SessionRejection::Denied)
     }
 
-    /// The part of [`Session::admit`] that also applies to a command that another one wraps.
+    /// Whether the connection's user may run a request.
+    #[inline]
+    pub(super) fn is_permitted(&self, spec: &Spec, args: &[&[u8]]) -> bool {
+        self.login.check(spec, args).is_ok()
+    }
+
+    /// The part of [`Session::admit`] that also applies to the internal request of a transaction.
     #[inline]
     pub(super) fn authorize(&self, server: &Server, spec: &Spec) -> Result<(), SessionRejection> {
         if !self.is_authenticated() {
             if self.role == ListenerRole::Sentinel && !is_allowed_on_sentinel_port(spec) {
                 return Err(SessionRejection::SentinelPort);
             }
-            if !self.is_logged_in() && !spec.flags.has(Flag::NoAuth) {
-                return Err(SessionRejection::NoAuth);
+            if !self.login.is_logged_in() && !spec.flags.has(Flag::NoAuth) {
+                let is_undecided = self.role != ListenerRole::Sentinel && self.login.is_undecided();
+                return Err(if is_undecided {
+                    SessionRejection::Loading
+                } else {
+                    SessionRejection::NoAuth
+                });
             }
         }
         let is_loading =
@@ -111,6 +143,6 @@ impl Session {
             && self.tracking.is_none()
             && !self.multi.is_open()
             && !server.node.pubsub.is_monitored();
-        is_plain.then(|| resolve(args).ok())?.filter(|spec| self.admit(server, spec).is_ok())
+        is_plain.then(|| resolve(args).ok())?.filter(|spec| self.admit(server, spec, args).is_ok())
     }
 }

@@ -25,8 +25,9 @@ use crate::server::{Server, linger};
 const INDIVIDUAL_TIMING_BELOW: Duration = Duration::from_millis(1);
 
 /// Error codes that mean the command was not run.
-const REJECTION_CODES: [&[u8]; 9] = [
+const REJECTION_CODES: [&[u8]; 10] = [
     b"NOAUTH",
+    b"NOPERM",
     b"OOM",
     b"LOADING",
     b"BUSY",

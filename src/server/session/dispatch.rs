@@ -32,8 +32,8 @@ use super::{BlockingWait, ReplyMode, Session};
 use crate::server::Server;
 use crate::server::handlers::monitor::MonitorTiming;
 use crate::server::handlers::{
-    client, cluster, config, connection, functions, info, kv, latency, memory, persistence, pubsub,
-    scripting, sentinel, slowlog, transaction,
+    acl, client, cluster, config, connection, functions, info, kv, latency, memory, persistence,
+    pubsub, scripting, sentinel, slowlog, transaction,
 };
 
 impl Session {
@@ -60,9 +60,9 @@ impl Session {
             }
             Ok(spec) => 'run: {
                 self.last_command = spec.name;
-                if let Err(rejection) = self.admit(server, spec) {
+                if let Err(rejection) = self.admit(server, spec, args) {
                     self.timer.ran = None;
-                    break 'run rejection.reply(spec, out);
+                    break 'run self.reject(server, rejection, (spec, args), out);
                 }
                 self.timer.ran = Some(spec);
                 let is_monitored = server.node.pubsub.is_monitored() && self.is_authenticated();
@@ -150,7 +150,7 @@ impl Session {
         out: &mut Reply,
     ) {
         if let Err(rejection) = self.authorize(server, spec) {
-            return rejection.reply(spec, out);
+            return self.reject(server, rejection, (spec, args), out);
         }
         let placement = server.node.cluster.key_placement();
         let is_as_sent = || {
@@ -161,13 +161,17 @@ impl Session {
         // A transaction's or script's keys are translated command by command.
         let is_txn = matches!(spec.run, ExecKind::Atomic(_));
         if is_txn || is_as_sent() {
-            return self.run_stored(server, spec, args, slot, quorum, out);
-        }
-        match self.renamed(server, spec, args) {
-            Ok(renamed) => {
-                self.run_stored(server, spec, &renamed.apply(args), slot, quorum, out);
+            self.run_stored(server, spec, args, slot, quorum, out);
+        } else {
+            match self.renamed(server, spec, args) {
+                Ok(renamed) => {
+                    self.run_stored(server, spec, &renamed.apply(args), slot, quorum, out);
+                }
+                Err(error) => out.error(error.line()),
             }
-            Err(error) => out.error(error.line()),
+        }
+        if self.blocked.is_some() && spec.flags.has(Flag::Blocking) {
+            self.login.record_blocking(args);
         }
     }
 
@@ -205,7 +209,9 @@ impl Session {
         if let ExecKind::Session(command) = spec.run {
             return self.run_session_command(server, spec, command, args, out);
         }
+        let mark = out.bytes.len();
         self.submit(server, spec, args, slot, quorum, out, Node::submit);
+        self.audit(server, spec, args, &out.bytes[mark..]);
     }
 
     /// Passes a request to the node through `submit`.
@@ -279,6 +285,7 @@ impl Session {
         args: &[&[u8]],
         out: &mut Reply,
     ) {
+        let mark = out.bytes.len();
         match command {
             // A container command is valid only with a subcommand, which has its own spec.
             SessionCommand::Container => error::write_arity_error(spec, out),
@@ -286,6 +293,7 @@ impl Session {
             SessionCommand::Connection(what) => {
                 connection::run(server, self, what, spec, args, out)
             }
+            SessionCommand::Acl(what) => acl::run(server, self, what, args, out),
             SessionCommand::Client(what) => client::run(server, self, what, spec, args, out),
             SessionCommand::Introspect(what) => introspect::run(what, args, out),
             SessionCommand::Config(what) => config::run(server, self, what, args, out),
@@ -303,6 +311,7 @@ impl Session {
             SessionCommand::Latency(what) => latency::run(server, what, args, out),
             SessionCommand::Memory(what) => memory::run(server, what, out),
         }
+        self.audit(server, spec, args, out.bytes.get(mark..).unwrap_or_default());
     }
 
     /// Records a request whose reply comes later, if later ones may have to wait for it.
@@ -329,7 +338,7 @@ impl Session {
 
     /// Whether a request must wait until the earlier ones are answered.
     pub(in crate::server) fn conflicts(&self, server: &Server, args: &[&[u8]]) -> bool {
-        if self.multi.unsettled.is_some() {
+        if self.multi.unsettled.is_some() || self.is_changing_users {
             return true;
         }
         // It counts on the earlier writes being committed.

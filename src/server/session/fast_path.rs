@@ -94,6 +94,7 @@ impl Session {
     ) -> bool {
         let request = self.request(spec, args, Some(slot));
         is_stored_verbatim(self.database, args[1], server.node.cluster.key_placement())
+            && self.is_permitted(spec, args)
             && server.node.executor.execute_single_node(&mut self.batch, permit, &request, out)
     }
 
@@ -133,7 +134,10 @@ impl Session {
         let request = self.request(spec, args, Some(slots[0]));
         self.record_w(server, &request);
         let others = alike.map(|(args, _)| &args[..]);
-        let others = others.take_while(|args| spec.accepts_arg_count(args.len()));
+        let login = &self.login;
+        let others = others.take_while(|args| {
+            spec.accepts_arg_count(args.len()) && login.check(spec, args).is_ok()
+        });
         let (executor, batch, full) = (&server.node.executor, &mut self.batch, self.write_at);
         let mut errors = Vec::new();
         let run = if self.database.is_stored_verbatim(args[1]) {
@@ -172,6 +176,7 @@ impl Session {
             is_same(args[0], first[0])
                 && spec.accepts_arg_count(args.len())
                 && is_stored_verbatim(self.database, args[1], placement)
+                && self.is_permitted(spec, args)
         };
         let all = requests.iter().zip(slots).map(|((args, _), &slot)| (&args[..], slot));
         let limit = if self.measures_each() { 1 } else { requests.len() };

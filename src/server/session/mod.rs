@@ -14,12 +14,14 @@
 //! Invariants: a later reply is never written before an earlier one. The session waits in one
 //! place, for every event that can come next.
 
-mod admission;
+pub(super) mod admission;
+mod audit;
 pub(super) mod command_stats;
 pub(super) mod dispatch;
 pub(super) mod fast_path;
 pub(super) mod flow_control;
 pub(super) mod key_order;
+pub(super) mod login;
 pub(super) mod multi;
 pub(super) mod pipeline;
 pub(super) mod script_fetch;
@@ -43,7 +45,6 @@ use tokio::time::{Instant, timeout};
 use tracing::{debug, warn};
 
 use crate::command::args::blocking::is_null_reply;
-use crate::config::secret::Secret;
 use crate::config::settings::Settings;
 use crate::coordinator::blocked_queue::UnblockReason;
 use crate::coordinator::quorum::QuorumOverride;
@@ -62,6 +63,7 @@ use super::transport::{ConnectionOrigin, DENIED_ERROR, ListenerRole, Transport, 
 use command_stats::CommandTimer;
 use flow_control::FlowWindow;
 use key_order::KeyOrder;
+use login::Login;
 use multi::MultiState;
 use pipeline::{StopReason, WRITE_EARLY};
 use script_fetch::ScriptFetch;
@@ -112,7 +114,9 @@ pub(super) struct Session {
     pub(super) protocol: Protocol,
     /// A copy of the client's, for the admission check.
     pub(super) role: ListenerRole,
-    pub(super) authenticated: bool,
+    pub(super) login: Login,
+    /// Whether its last request changes the users. Later ones wait for the reply.
+    pub(super) is_changing_users: bool,
     pub(super) quorum_override: QuorumOverride,
     pub(super) readonly: bool,
     /// Whether its commands count as key accesses (off with `CLIENT NO-TOUCH`).
@@ -180,7 +184,7 @@ enum SessionEvent {
     Writable,
     /// This many bytes were read.
     Read(usize),
-    /// Peer backpressure or a client pause may have ended.
+    /// Peer backpressure or a client pause may have ended, or the users have changed.
     Resumed,
     /// Replies may be ready.
     Ready,
@@ -203,16 +207,16 @@ pub(super) async fn run(server: Arc<Server>, stream: Transport, mut origin: Conn
         metrics.rejected_connections.bump();
         return stream.reject(MAX_CLIENTS_ERROR);
     }
-    if origin.is_denied(&server.settings()) {
+    if origin.is_denied(&server.settings(), &server.node.access.table()) {
         metrics.rejected_connections.bump();
         return stream.reject(DENIED_ERROR);
     }
-    let is_authenticated = origin.is_authenticated && origin.role != ListenerRole::Sentinel;
+    let certificate_user = origin.certificate_user.take();
     let client = server.clients.register(origin, stream.as_raw_fd(), clock::now());
     metrics.connected_clients.add(1);
     let _place = ClientGuard { server: &server, client: client.id };
     let mut session = Session::new(&server, client.clone());
-    session.authenticated |= is_authenticated;
+    session.log_in_implicitly(&server, certificate_user);
     let outcome = unless_killed(&client, session.run_loop(&server, &mut stream)).await;
     session.unsubscribe_all(&server);
     session.stop_monitor(&server);
@@ -285,13 +289,6 @@ pub(super) async fn stopped(stop: &mut watch::Receiver<bool>) {
     let _ = stop.wait_for(|stop| *stop).await;
 }
 
-fn password_of(settings: &Settings, role: ListenerRole) -> Option<&Secret> {
-    match role {
-        ListenerRole::Client | ListenerRole::Replica => settings.requirepass.as_ref(),
-        ListenerRole::Sentinel => settings.sentinel_password.as_ref(),
-    }
-}
-
 impl Session {
     fn new(server: &Server, client: Arc<ClientInfo>) -> Session {
         let settings = server.settings();
@@ -301,7 +298,8 @@ impl Session {
             settings_generation: server.settings_generation.load(Ordering::Acquire),
             protocol: Protocol::Resp2,
             role: client.role,
-            authenticated: password_of(&settings, client.role).is_none(),
+            login: Login::anonymous(server),
+            is_changing_users: false,
             settings,
             quorum_override: QuorumOverride::default(),
             readonly: client.role == ListenerRole::Replica,
@@ -346,19 +344,9 @@ impl Session {
         }
     }
 
-    /// Whether the client may send any command. One on the Sentinel port never may.
+    /// Whether the client may send the commands of its user. One on the Sentinel port never may.
     pub(super) fn is_authenticated(&self) -> bool {
-        self.role != ListenerRole::Sentinel && self.is_logged_in()
-    }
-
-    /// Whether the client has given its listener's password, or needs none.
-    pub(super) fn is_logged_in(&self) -> bool {
-        self.authenticated || self.password().is_none()
-    }
-
-    /// The password of the client's listener.
-    pub(super) fn password(&self) -> Option<&Secret> {
-        password_of(&self.settings, self.role)
+        self.role != ListenerRole::Sentinel && self.login.is_logged_in()
     }
 
     async fn run_loop(&mut self, server: &Server, stream: &mut Transport) -> io::Result<()> {
@@ -370,6 +358,9 @@ impl Session {
         let client = self.client.clone();
         let mut reason = StopReason::Drained;
         loop {
+            if !self.refresh_user(server) {
+                return self.close_revoked(&mut writer, &mut out).await;
+            }
             if self.can_resume(server, reason, input.len(), out.bytes.len()) {
                 let input_size = input.len();
                 self.buffer_size_max = self.buffer_size_max.max(input_size);
@@ -419,11 +410,15 @@ impl Session {
                 () = server.pauses.wait_for_end(&client), if reason == StopReason::ClientPause => SessionEvent::Resumed,
                 () = replies.ready(), if self.pending > 0 || self.accepts_pushes => SessionEvent::Ready,
                 () = client.pushes_requested(), if !self.accepts_pushes => SessionEvent::PushesRequested,
+                () = self.login.changed(server) => SessionEvent::Resumed,
                 () = sleep_until(until), if until.is_some() => SessionEvent::BlockTimeout,
                 () = close_requested(&client) => return self.finish(&mut writer, &mut out).await,
                 () = idle_for(idle), if idle.is_some() => return Ok(()),
                 () = idle_for(rest), if rest.is_some() => SessionEvent::Rested,
             };
+            if !self.refresh_user(server) {
+                return self.close_revoked(&mut writer, &mut out).await;
+            }
             match event {
                 SessionEvent::Resumed => {}
                 SessionEvent::PushesRequested => self.enable_pushes(),
@@ -535,6 +530,7 @@ impl Session {
         if self.pending == 0 {
             self.blocked = None;
             self.may_publish = false;
+            self.is_changing_users = false;
         }
     }
 
@@ -584,6 +580,17 @@ impl Session {
             out.bytes = BytesMut::new();
         }
         Ok(())
+    }
+
+    /// Ends a connection whose user has lost its access. If it has done that itself, it still gets
+    /// the reply.
+    async fn close_revoked(
+        &mut self,
+        writer: &mut TransportWriter<'_>,
+        out: &mut Reply,
+    ) -> io::Result<()> {
+        debug!(client = self.client.id, "the user's access was revoked; closing the connection");
+        if self.is_changing_users { self.finish(writer, out).await } else { Ok(()) }
     }
 
     /// On shutdown: answers the in-flight requests, within a timeout.

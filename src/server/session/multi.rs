@@ -155,9 +155,23 @@ impl Session {
         out: &mut Reply,
     ) -> bool {
         let limit = self.settings.client_query_buffer_limit;
-        let is_authenticated = self.is_authenticated();
+        let (is_authenticated, resolved) = (self.is_authenticated(), resolve(args));
         let Some(queue) = &mut self.multi.queue else { return false };
-        let rejection = match resolve(args) {
+        if let Ok(spec) = resolved
+            && is_authenticated
+            && let Err(denial) = self.login.check(spec, args)
+        {
+            queue.is_aborted = true;
+            self.record_denial(server, denial, (spec, args), true);
+            let mut line = denial.line(&self.login.user().name, spec);
+            if spec.name == "exec" {
+                self.end_multi();
+                line.splice(..0, *b"EXECABORT Transaction discarded because of: ");
+            }
+            out.error(line);
+            return true;
+        }
+        let rejection = match resolved {
             Ok(spec) if runs_at_once(spec) => return false,
             Ok(_) if !is_authenticated => Some("NOAUTH Authentication required.".to_owned()),
             Ok(spec) => match multi_rejection(spec, server.node.executor.is_together()) {

@@ -60,7 +60,10 @@ impl Default for ScriptFetch {
 impl Session {
     /// Whether a request must wait for a fetch, which this starts.
     pub(in crate::server) fn must_fetch(&mut self, server: &Server, args: &[&[u8]]) -> bool {
+        // SCRIPT FLUSH and KILL reach the peers from here, before the request is dispatched.
+        let is_permitted = || resolve(args).is_ok_and(|spec| self.is_permitted(spec, args));
         self.is_authenticated()
+            && (self.login.restricted_user().is_none() || is_permitted())
             && (self.fetch_scripts(server, args)
                 || self.fetch_libraries(server, args)
                 || self.query_peer_scripts(server, args))

@@ -112,7 +112,8 @@ impl Session {
         Ok(group.writes())
     }
 
-    /// Whether `args` calls this command, spelled `name`, on a key that is open in the main ring.
+    /// Whether `args` calls this command, spelled `name`, on a permitted key that is open in the
+    /// main ring.
     #[inline]
     fn can_join_group(
         &self,
@@ -123,6 +124,7 @@ impl Session {
         is_same(args[0], name)
             && spec.accepts_arg_count(args.len())
             && is_stored_verbatim(self.database, args[1], server.node.cluster.key_placement())
+            && self.is_permitted(spec, args)
     }
 
     /// Starts a precheck for the run of writes at the start of `input`. It looks past the

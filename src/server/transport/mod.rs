@@ -18,6 +18,7 @@ use tokio::io::{AsyncRead, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpStream, UnixStream, tcp, unix};
 
 use crate::config::settings::Settings;
+use crate::node::access::user_table::UserTable;
 
 use tls_stream::{TlsState, TlsStream};
 
@@ -72,8 +73,8 @@ pub(crate) struct ConnectionOrigin {
     pub(crate) role: ListenerRole,
     /// Whether the listener speaks TLS.
     pub(crate) is_tls: bool,
-    /// Whether the client's certificate has logged it in.
-    pub(crate) is_authenticated: bool,
+    /// The user that the client's certificate names, if certificates log clients in.
+    pub(crate) certificate_user: Option<Vec<u8>>,
 }
 
 /// The reply to a client that protected mode rejects.
@@ -89,12 +90,12 @@ impl ConnectionOrigin {
         role: ListenerRole,
         is_tls: bool,
     ) -> ConnectionOrigin {
-        ConnectionOrigin { remote, local, role, is_tls, is_authenticated: false }
+        ConnectionOrigin { remote, local, role, is_tls, certificate_user: None }
     }
 
     /// Whether protected mode rejects this connection.
-    pub(crate) fn is_denied(&self, settings: &Settings) -> bool {
-        settings.is_protected() && !self.remote.ip().is_loopback()
+    pub(crate) fn is_denied(&self, settings: &Settings, users: &UserTable) -> bool {
+        settings.protected_mode && users.is_default_nopass() && !self.remote.ip().is_loopback()
     }
 }
 

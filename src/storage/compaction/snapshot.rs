@@ -92,6 +92,7 @@ pub fn snapshot(
     let mut summary = link_segments(log, compaction, &part)?;
     add_groups(&part)?;
     topology_file::copy(parent_of(log.dir()), &part)?;
+    node_state::user_files::copy(parent_of(log.dir()), &part)?;
     node_state::write(&part, &restored_state(state))?;
     fs::rename(&part, target)?;
     log.disk().sync_dir(parent)?;

@@ -9,6 +9,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
+use super::user_files::UserFile;
 use super::{
     FILE, GROUP, GROUPS_DIR, TOGETHER, lock, peer_addresses, peer_incarnations, peer_keys,
     topology_file, with_path,
@@ -61,6 +62,8 @@ pub fn wipe(dir: &Path) -> io::Result<()> {
         peer_incarnations::FILE,
         peer_addresses::FILE,
         peer_keys::FILE,
+        UserFile::Users.name(),
+        UserFile::Source.name(),
         TOGETHER,
     ] {
         ignore_not_found(fs::remove_file(dir.join(name)))?;

@@ -10,6 +10,7 @@
 //! - `life` ([`state_file`]): this node's state, replaced atomically.
 //! - `met` ([`peer_incarnations`]): the known incarnations of peers.
 //! - `topology`: present once the topology has changed.
+//! - `users` and `users-source` ([`user_files`]): present once there are ACL users.
 //! - `lock`: locked by the running process, and contains its process id.
 
 pub(crate) mod absent_peers;
@@ -20,6 +21,7 @@ pub(crate) mod peer_incarnations;
 pub(crate) mod peer_keys;
 pub(crate) mod state_file;
 pub(in crate::storage) mod topology_file;
+pub(crate) mod user_files;
 
 #[cfg(test)]
 mod tests;
@@ -27,6 +29,7 @@ mod tests;
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -300,7 +303,7 @@ impl NodeState {
     /// # Errors
     /// The directory cannot be written. The previous state stays.
     pub(crate) fn persist_raft_state(&self, bytes: &[u8]) -> io::Result<()> {
-        replace(&self.dir, GROUP, bytes)
+        replace_private(&self.dir, GROUP, bytes)
     }
 
     /// As [`NodeState::persist_raft_state`], for state that was loaded in the incarnation `start`.
@@ -524,6 +527,15 @@ pub(crate) fn replace(dir: &Path, name: &str, text: impl AsRef<[u8]>) -> io::Res
     file.sync_all()?;
     fs::rename(&fresh, dir.join(name))?;
     File::open(dir)?.sync_all()
+}
+
+/// As [`replace`], for a file with keys or password hashes, which only its owner may read.
+fn replace_private(dir: &Path, name: &str, text: impl AsRef<[u8]>) -> io::Result<()> {
+    // `replace` truncates this file, which keeps its mode.
+    let fresh = dir.join(format!("{name}.new"));
+    let created = OpenOptions::new().append(true).create(true).mode(0o600).open(&fresh);
+    created.map_err(|error| with_path(&fresh, &error))?;
+    replace(dir, name, text)
 }
 
 /// A random nonce that identifies one start. Never 0, which means none.

@@ -8,13 +8,12 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::fs::{self, OpenOptions};
+use std::fs;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::OpenOptionsExt;
 
 use crate::base::id::NodeId;
 
-use super::{NodeState, replace, with_path};
+use super::{NodeState, replace_private, with_path};
 
 pub(super) const FILE: &str = "peer-keys";
 const HEAD: &str = "kvorum-peer-keys 1";
@@ -47,10 +46,7 @@ impl NodeState {
     /// # Errors
     /// The directory cannot be written. The old keys stay.
     pub fn store_peer_keys(&self, keys: &PeerKeys) -> io::Result<()> {
-        // `replace` truncates this file, which keeps its mode.
-        let fresh = self.dir.join(format!("{FILE}.new"));
-        OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(fresh)?;
-        replace(&self.dir, FILE, format(keys))
+        replace_private(&self.dir, FILE, format(keys))
     }
 }
 

@@ -15,7 +15,7 @@ use crate::base::wire::Cursor;
 use crate::meta::persistent_state::PersistentState;
 use crate::ring::topology::Topology;
 
-use super::{GROUP, replace, with_path};
+use super::{GROUP, replace, replace_private, with_path};
 
 pub(super) const FILE: &str = "topology";
 const HEAD: &[u8] = b"kvorum-topology 1\n";
@@ -64,7 +64,7 @@ pub(in crate::storage) fn copy(from: &Path, to: &Path) -> io::Result<()> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(with_path(&path, &error)),
     };
-    replace(to, GROUP, raft_state.with_amnesia().to_bytes())
+    replace_private(to, GROUP, raft_state.with_amnesia().to_bytes())
 }
 
 /// Marks the Raft state in `dir` as that of an older copy; durable when it returns. Without a
@@ -77,7 +77,7 @@ pub(super) fn mark_raft_state_amnesiac(dir: &Path) -> io::Result<()> {
         .and_then(|bytes| PersistentState::decode(&bytes).ok())
     {
         Some(raft_state) if !raft_state.has_amnesia => {
-            replace(dir, GROUP, raft_state.with_amnesia().to_bytes())
+            replace_private(dir, GROUP, raft_state.with_amnesia().to_bytes())
         }
         _ => Ok(()),
     }

@@ -21,6 +21,7 @@ mod linear;
 mod nodes;
 mod proxy;
 mod schedule;
+mod users;
 mod workload;
 
 use std::collections::BTreeMap;

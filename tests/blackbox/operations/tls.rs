@@ -136,6 +136,11 @@ fn large_pipeline_arrives_whole_and_certificate_may_replace_the_password() {
     let replies = exchange(client, &"GET k\r\n".repeat(20)).unwrap();
     let reply = format!("${}\r\n{value}\r\n", value.len());
     assert!(replies == format!("+OK\r\n{}+OK\r\n", reply.repeat(20)), "{} bytes", replies.len());
+
+    exchange(authority.connect(port, "default"), "ACL SETUSER node on +acl|whoami\r\nPING")
+        .unwrap();
+    let replies = exchange(authority.connect(port, "node"), "ACL WHOAMI\r\nGET k").unwrap();
+    assert!(replies.starts_with("$4\r\nnode\r\n-NOPERM"), "{replies}");
 }
 
 #[test]

@@ -53,6 +53,7 @@ impl Executor {
                 gate,
                 topology_lock: Default::default(),
             }),
+            access: self.access.clone(),
             blocked: group.blocked.clone(),
             scripting: self.scripting.for_group(engine, cluster),
             expired_events: Arc::default(),

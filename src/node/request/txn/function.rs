@@ -15,6 +15,7 @@ use smallvec::{SmallVec, smallvec};
 use crate::command::spec::ExecKind;
 use crate::command::spec::handler::{AtomicCommand, Function, SessionCommand};
 use crate::command::table::{lookup, resolve};
+use crate::command::txn::ScriptScope;
 use crate::coordinator::quorum::QuorumOverride;
 use crate::node::common::batch::{Batch, ReplyTo};
 use crate::node::common::function_cache::{LIBRARIES_KEY, LibraryVersion};
@@ -241,7 +242,7 @@ impl TxnExecutor<'_, '_> {
         args: &[&[u8]],
         out: &mut Reply,
     ) {
-        let Some((keys, [digest, text, name, database, databases, args @ ..])) =
+        let Some((keys, [digest, text, name, database, scope, args @ ..])) =
             ScriptArgs::split(args)
         else {
             return out.error("ERR malformed internal FCALL request, nothing was done");
@@ -258,7 +259,8 @@ impl TxnExecutor<'_, '_> {
             Err(why) => return out.error(why),
         };
         let function = Some(*name);
-        let parts = ScriptArgs { keys, args, databases: [database, databases], function };
+        let parts =
+            ScriptArgs { keys, args, scope: ScriptScope::decode(database, scope), function };
         let length =
             self.run_script(&parts, what == AtomicCommand::FCallRo, |engine, request, host| {
                 engine.call(&library, name, request, host, out);

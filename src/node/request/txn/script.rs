@@ -17,13 +17,14 @@ use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use smallvec::SmallVec;
 
+use crate::command::acl::user::User;
 use crate::command::key::database::{KeyRewrite, parse_db_index};
 use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::{AtomicCommand, Connection, Info, Pubsub, SessionCommand};
 use crate::command::spec::{ExecKind, Spec};
 use crate::command::table::error::LookupError;
 use crate::command::table::resolve;
-use crate::command::txn::specs;
+use crate::command::txn::{ScriptScope, specs};
 use crate::node::cluster::Cluster;
 use crate::node::common::batch::Batch;
 use crate::node::common::function_cache::FunctionCache;
@@ -180,6 +181,8 @@ struct ScriptHost<'h, 'r, 'u> {
     /// The selected database, and the number of databases.
     database: Database,
     databases: u16,
+    /// `None` if the client's user is unrestricted.
+    user: Option<Arc<User>>,
     begun: Instant,
     /// The script's keys and arguments.
     parts: &'h ScriptArgs<'h>,
@@ -193,8 +196,7 @@ pub(in crate::node::request) struct ScriptArgs<'a> {
     /// The keys, by their stored names.
     pub(in crate::node::request) keys: &'a [&'a [u8]],
     pub(in crate::node::request) args: &'a [&'a [u8]],
-    /// The selected database, and the number of databases.
-    pub(in crate::node::request) databases: [&'a [u8]; 2],
+    pub(in crate::node::request) scope: ScriptScope<'a>,
     /// The function's name, for FCALL.
     pub(in crate::node::request) function: Option<&'a [u8]>,
 }
@@ -243,9 +245,9 @@ impl TxnExecutor<'_, '_> {
         }
     }
 
-    /// Runs a script: `kv.eval number key … digest text database databases arg …`.
+    /// Runs a script: `kv.eval number key … digest text database scope arg …`.
     fn eval(&mut self, what: AtomicCommand, args: &[&[u8]], out: &mut Reply) {
-        let Some((keys, [digest, text, database, databases, args @ ..])) = ScriptArgs::split(args)
+        let Some((keys, [digest, text, database, scope, args @ ..])) = ScriptArgs::split(args)
         else {
             return out.error("ERR malformed internal EVAL request, nothing was done");
         };
@@ -255,7 +257,8 @@ impl TxnExecutor<'_, '_> {
             Ok(script) => script,
             Err(why) => return out.error(why),
         };
-        let parts = ScriptArgs { keys, args, databases: [database, databases], function: None };
+        let parts =
+            ScriptArgs { keys, args, scope: ScriptScope::decode(database, scope), function: None };
         let length =
             self.run_script(&parts, what == AtomicCommand::EvalRo, |engine, request, host| {
                 engine.eval(&script, request, host, out);
@@ -272,8 +275,6 @@ impl TxnExecutor<'_, '_> {
     ) -> ScriptDuration {
         let requests = self.executor;
         let _holding = requests.engine.store.enter_script();
-        let number =
-            |text: &[u8]| parse_strict_integer(text).and_then(|number| u16::try_from(number).ok());
         let now = RunConditions {
             is_read_only,
             is_cluster: !self.owns_ring,
@@ -281,14 +282,14 @@ impl TxnExecutor<'_, '_> {
         };
         let random = self.random.u64(..);
         let keys: SmallVec<[&[u8]; 8]> = parts.keys.iter().map(|key| name_of(key)).collect();
-        let [database, databases] = parts.databases.map(number);
-        let database = Database(database.unwrap_or_default() as u8);
-        let databases = databases.unwrap_or(1);
+        let ScriptScope { database, databases, user } = parts.scope;
+        let user = user.map(|name| self.script_user(name));
         let begun = Instant::now();
         let mut host = ScriptHost {
             txn: self,
             database,
             databases,
+            user,
             begun,
             parts,
             busy: None,
@@ -430,6 +431,11 @@ impl LuaHost for ScriptHost<'_, '_, '_> {
         if spec.flags.has(Flag::Noscript) {
             return CallOutcome::Refused(ScriptCallError::NotInScripts);
         }
+        if let Some(user) = &self.user
+            && let Err(line) = self.txn.check_script_call(user, spec, args)
+        {
+            return CallOutcome::Refused(ScriptCallError::Other(line));
+        }
         if self.busy.is_some() && self.last_yield.elapsed() > YIELD_INTERVAL {
             self.txn.txn.release_metadata();
             self.last_yield = Instant::now();
@@ -474,7 +480,8 @@ impl LuaHost for ScriptHost<'_, '_, '_> {
     }
 
     fn may_call(&mut self, args: &[&[u8]]) -> Option<bool> {
-        resolve(args).ok().map(|_| true)
+        let spec = resolve(args).ok()?;
+        Some(self.user.as_ref().is_none_or(|user| user.check(spec, args).is_ok()))
     }
 
     fn log(&mut self, level: ScriptLogLevel, text: &[u8]) {

@@ -1,0 +1,142 @@
+//! ACL LOG: a node's recent failed logins and denied commands.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use parking_lot::Mutex;
+
+use crate::base::time::UnixMs;
+use crate::command::acl::denial::Denial;
+use crate::command::spec::Spec;
+
+/// A denial is counted with an equal one among this many latest entries, if that is recent.
+const GROUPED_AMONG: usize = 10;
+const GROUPED_WITHIN_MS: u64 = 60_000;
+
+/// A longer name is cut, so that a client cannot fill the memory or the disk through the logs.
+const NAME_SIZE_MAX: usize = 256;
+
+/// What was denied.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum DenialReason {
+    Auth,
+    Command,
+    Key,
+    Channel,
+}
+
+impl DenialReason {
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            DenialReason::Auth => "auth",
+            DenialReason::Command => "command",
+            DenialReason::Key => "key",
+            DenialReason::Channel => "channel",
+        }
+    }
+}
+
+/// The client that was denied, and where.
+#[derive(Clone, Debug)]
+pub(crate) struct DenialOrigin {
+    /// `toplevel`, `multi` or `lua`.
+    pub(crate) context: &'static str,
+    /// Its address; for a script, the node that it is connected to.
+    pub(crate) address: String,
+    /// Its line in CLIENT LIST.
+    pub(crate) client_info: String,
+}
+
+/// One failed login or denied command.
+#[derive(Clone, Debug)]
+pub(crate) struct DeniedAccess {
+    pub(crate) reason: DenialReason,
+    pub(crate) user: Vec<u8>,
+    pub(crate) command: &'static str,
+    /// The command, key or channel.
+    pub(crate) object: Vec<u8>,
+    pub(crate) origin: DenialOrigin,
+}
+
+pub(super) fn shortened(name: &[u8]) -> &[u8] {
+    &name[..name.len().min(NAME_SIZE_MAX)]
+}
+
+impl DeniedAccess {
+    /// A failed login by `command`.
+    pub(crate) fn login(user: &[u8], command: &'static str, origin: DenialOrigin) -> DeniedAccess {
+        let user = shortened(user).to_vec();
+        DeniedAccess { reason: DenialReason::Auth, user, command, object: command.into(), origin }
+    }
+
+    /// A denied request.
+    pub(crate) fn request(
+        denial: Denial,
+        user: &[u8],
+        (spec, args): (&Spec, &[&[u8]]),
+        origin: DenialOrigin,
+    ) -> DeniedAccess {
+        let (reason, object) = match denial {
+            Denial::Command => (DenialReason::Command, spec.name.as_bytes()),
+            Denial::Key(at) => (DenialReason::Key, args[at]),
+            Denial::Channel(at) => (DenialReason::Channel, args[at]),
+            Denial::SortPattern(_) | Denial::AllKeys => (DenialReason::Key, &b"*"[..]),
+        };
+        let (user, object) = (shortened(user).to_vec(), shortened(object).to_vec());
+        DeniedAccess { reason, user, command: spec.name, object, origin }
+    }
+}
+
+/// One or more equal denials.
+#[derive(Clone, Debug)]
+pub(crate) struct DenialEntry {
+    pub(crate) id: u64,
+    pub(crate) count: u64,
+    pub(crate) created: UnixMs,
+    pub(crate) updated: UnixMs,
+    /// The latest of them.
+    pub(crate) denied: DeniedAccess,
+}
+
+/// The entries, latest first.
+#[derive(Debug, Default)]
+pub(crate) struct DenialLog {
+    /// With the id of the next one.
+    entries: Mutex<(VecDeque<DenialEntry>, u64)>,
+    count_max: AtomicUsize,
+}
+
+impl DenialLog {
+    /// Follows `acllog-max-len`.
+    pub(crate) fn set_count_max(&self, count_max: usize) {
+        self.count_max.store(count_max, Ordering::Relaxed);
+    }
+
+    pub(super) fn record(&self, denied: DeniedAccess, now: UnixMs) {
+        let (entries, next_id) = &mut *self.entries.lock();
+        let is_alike = |DenialEntry { denied: other, updated, .. }: &DenialEntry| {
+            (other.reason, other.origin.context) == (denied.reason, denied.origin.context)
+                && (&other.object, &other.user) == (&denied.object, &denied.user)
+                && now.0.abs_diff(updated.0) <= GROUPED_WITHIN_MS
+        };
+        let alike = entries.iter().take(GROUPED_AMONG).position(is_alike);
+        let entry = match alike.and_then(|at| entries.remove(at)) {
+            Some(entry) => DenialEntry { count: entry.count + 1, updated: now, denied, ..entry },
+            None => {
+                *next_id += 1;
+                DenialEntry { id: *next_id - 1, count: 1, created: now, updated: now, denied }
+            }
+        };
+        entries.push_front(entry);
+        entries.truncate(self.count_max.load(Ordering::Relaxed));
+    }
+
+    /// At most `count` entries, latest first.
+    pub(crate) fn latest(&self, count: usize) -> Vec<DenialEntry> {
+        self.entries.lock().0.iter().take(count).cloned().collect()
+    }
+
+    pub(crate) fn clear(&self) {
+        self.entries.lock().0.clear();
+    }
+}

@@ -1,0 +1,160 @@
+//! Access control on one node: the users in force, the log of denials, and the audit log.
+//!
+//! ```text
+//!  the cluster's user document ─┐
+//!  an edit of the ACL file ─────┼─► user table ─► sessions, scripts, tracking
+//!  requirepass ─────────────────┘
+//! ```
+//!
+//! Invariant: the document only moves to a newer version. `node::topology::users` replicates it.
+
+pub(crate) mod audit_log;
+pub(crate) mod denial_log;
+pub(crate) mod user_change;
+pub(crate) mod user_table;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use crate::command::acl::user::PasswordHash;
+use crate::meta::users::UserDocument;
+use crate::metrics::counters::Metrics;
+
+use super::common::clock;
+use audit_log::AuditLog;
+use denial_log::{DenialLog, DenialReason, DeniedAccess};
+use user_change::UserChange;
+use user_table::UserTable;
+
+/// What the user table is built from.
+#[derive(Debug, Default)]
+struct UserSources {
+    document: Arc<UserDocument>,
+    /// A change from the ACL file, and the version that it applies to. It is in force here before
+    /// it is committed, so that the node is never open meanwhile.
+    file_change: Option<(u64, UserChange)>,
+    password: Option<PasswordHash>,
+    is_current: bool,
+}
+
+/// The users and the security logs of a node.
+#[derive(Debug)]
+pub(crate) struct AccessControl {
+    sources: Mutex<UserSources>,
+    table: watch::Sender<Arc<UserTable>>,
+    /// That of the table, for a check without a lock.
+    generation: AtomicU64,
+    metrics: Arc<Metrics>,
+    pub(crate) denials: DenialLog,
+    pub(crate) audit: AuditLog,
+}
+
+impl AccessControl {
+    /// Starts with the unrestricted user `default`.
+    pub(in crate::node) fn new(metrics: &Arc<Metrics>) -> AccessControl {
+        AccessControl {
+            sources: Mutex::default(),
+            table: watch::Sender::new(Arc::default()),
+            generation: AtomicU64::new(0),
+            metrics: metrics.clone(),
+            denials: DenialLog::default(),
+            audit: AuditLog::new(metrics),
+        }
+    }
+
+    /// The users in force.
+    pub(crate) fn table(&self) -> Arc<UserTable> {
+        self.table.borrow().clone()
+    }
+
+    /// Whether `table` has been replaced.
+    #[inline]
+    pub(crate) fn has_replaced(&self, table: &UserTable) -> bool {
+        self.generation.load(Ordering::Acquire) != table.generation
+    }
+
+    /// Signals each new table.
+    pub(crate) fn changes(&self) -> watch::Receiver<Arc<UserTable>> {
+        self.table.subscribe()
+    }
+
+    /// The newest committed users that this node knows.
+    pub(crate) fn document(&self) -> Arc<UserDocument> {
+        self.sources.lock().document.clone()
+    }
+
+    /// The hash of `requirepass`.
+    pub(crate) fn password(&self) -> Option<PasswordHash> {
+        self.sources.lock().password
+    }
+
+    /// Follows `requirepass`.
+    pub(crate) fn set_password(&self, password: Option<&str>) {
+        let password = password.map(|password| PasswordHash::of(password.as_bytes()));
+        self.update(|sources| std::mem::replace(&mut sources.password, password) != password);
+    }
+
+    /// Takes committed users, if they are newer.
+    pub(in crate::node) fn on_document(&self, document: &Arc<UserDocument>) {
+        self.update(|sources| {
+            if Arc::ptr_eq(document, &sources.document) || *document <= sources.document {
+                return false;
+            }
+            self.audit.record_users(&sources.document, document);
+            sources.document = document.clone();
+            sources.file_change.take_if(|(base, _)| *base != document.version);
+            true
+        });
+    }
+
+    /// Starts from the users on disk, and puts a change from the ACL file in force.
+    pub(in crate::node) fn load(&self, document: UserDocument, file_change: Option<UserChange>) {
+        self.update(|sources| {
+            sources.file_change = file_change.map(|change| (document.version, change));
+            sources.document = Arc::new(document);
+            true
+        });
+    }
+
+    /// The change from the ACL file that is not committed yet, and the version that it applies to.
+    pub(in crate::node) fn file_change(&self) -> Option<(u64, UserChange)> {
+        self.sources.lock().file_change.clone()
+    }
+
+    /// Records that the starting node has compared its users with those of its peers.
+    pub(in crate::node) fn set_current(&self) {
+        self.update(|sources| !std::mem::replace(&mut sources.is_current, true));
+    }
+
+    /// Builds a new table if `change` returns `true`.
+    fn update(&self, change: impl FnOnce(&mut UserSources) -> bool) {
+        let mut sources = self.sources.lock();
+        if !change(&mut sources) {
+            return;
+        }
+        let with_file = sources.file_change.as_ref().map(|(_, change)| {
+            Arc::new(change.apply(&sources.document, None).expect("checked at the start"))
+        });
+        let document = with_file.unwrap_or_else(|| sources.document.clone());
+        let table = self.table().successor(document, sources.password, sources.is_current);
+        let generation = table.generation;
+        self.table.send_replace(Arc::new(table));
+        self.generation.store(generation, Ordering::Release);
+    }
+
+    /// Counts a failed login or a denied command, and records it in both logs.
+    #[cold]
+    pub(crate) fn record_denial(&self, denied: DeniedAccess) {
+        match denied.reason {
+            DenialReason::Auth => self.metrics.acl_access_denied_auth.bump(),
+            DenialReason::Command => self.metrics.acl_access_denied_cmd.bump(),
+            DenialReason::Key => self.metrics.acl_access_denied_key.bump(),
+            DenialReason::Channel => self.metrics.acl_access_denied_channel.bump(),
+        }
+        self.audit.record_denial(&denied);
+        self.denials.record(denied, clock::now());
+    }
+}

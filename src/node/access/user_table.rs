@@ -1,0 +1,135 @@
+//! The users in force on a node, parsed and ready for checks. A table never changes: a new one
+//! replaces it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tracing::error;
+
+use crate::command::acl::selector::RuleOptions;
+use crate::command::acl::user::{Credentials, DEFAULT_USER, PasswordHash, User};
+use crate::meta::users::{StoredUser, UserDocument};
+
+/// The users at one time.
+#[derive(Debug)]
+pub(crate) struct UserTable {
+    pub(super) generation: u64,
+    document: Arc<UserDocument>,
+    /// Always has `default`.
+    users: BTreeMap<Vec<u8>, Arc<User>>,
+    /// Whether the node has compared its users with its peers' since it started. Until then they
+    /// may include a deleted one.
+    is_current: bool,
+}
+
+impl Default for UserTable {
+    fn default() -> UserTable {
+        let users = [(DEFAULT_USER.to_vec(), Arc::new(User::unrestricted()))].into();
+        UserTable { generation: 0, document: Arc::default(), users, is_current: false }
+    }
+}
+
+/// Parses a stored user. One that this release cannot read may do nothing.
+pub(super) fn parse_stored(name: &[u8], stored: &StoredUser) -> User {
+    let options = RuleOptions { is_stored: true, ..RuleOptions::default() };
+    User::new(name, options).with_rules(&stored.rules, options).unwrap_or_else(|rejected| {
+        let (user, why) = (name.escape_ascii(), rejected.error);
+        error!(%user, %why, "cannot read a user's rules; the user is disabled on this node");
+        User::new(name, options)
+    })
+}
+
+/// The user `default` of `document`, before `requirepass` is applied.
+pub(super) fn stored_default(document: &UserDocument) -> User {
+    let stored = document.users.get(DEFAULT_USER);
+    stored.map_or_else(User::unrestricted, |stored| parse_stored(DEFAULT_USER, stored))
+}
+
+/// Applies `requirepass` to `default`: it replaces the user's passwords, unless it is one of them.
+/// So it always works, and setting it anew always retires the old one, as in Redis.
+pub(super) fn with_password(mut default: User, password: Option<PasswordHash>) -> User {
+    if let Some(hash) = password.filter(|hash| !default.credentials.hashes.contains(hash)) {
+        default.credentials = Credentials::only(hash);
+    }
+    default
+}
+
+impl UserTable {
+    /// The table of `document`. It shares the users that have not changed with this one.
+    pub(crate) fn successor(
+        &self,
+        document: Arc<UserDocument>,
+        password: Option<PasswordHash>,
+        is_current: bool,
+    ) -> UserTable {
+        let parse = |(name, stored): (&Vec<u8>, &StoredUser)| {
+            let known =
+                self.users.get(name).filter(|_| self.document.users.get(name) == Some(stored));
+            (name.clone(), known.cloned().unwrap_or_else(|| Arc::new(parse_stored(name, stored))))
+        };
+        let mut users: BTreeMap<_, _> = document.users.iter().map(parse).collect();
+        let default = with_password(stored_default(&document), password);
+        users.insert(DEFAULT_USER.to_vec(), Arc::new(default));
+        UserTable { generation: self.generation + 1, document, users, is_current }
+    }
+
+    pub(crate) fn find(&self, name: &[u8]) -> Option<&Arc<User>> {
+        self.users.get(name)
+    }
+
+    pub(crate) fn default_user(&self) -> &Arc<User> {
+        &self.users[DEFAULT_USER]
+    }
+
+    /// All users, by name.
+    pub(crate) fn all(&self) -> impl ExactSizeIterator<Item = &Arc<User>> {
+        self.users.values()
+    }
+
+    /// Whether there are other users than an unchanged `default`.
+    pub(crate) fn has_users(&self) -> bool {
+        !self.document.users.is_empty()
+    }
+
+    pub(crate) fn is_current(&self) -> bool {
+        self.is_current
+    }
+
+    /// The user `name` of `earlier`, unless it has been deleted since, even if it was made again.
+    pub(crate) fn find_same(&self, name: &[u8], earlier: &UserTable) -> Option<&Arc<User>> {
+        let created = |table: &UserTable| table.document.users.get(name).map(|user| user.created);
+        self.find(name).filter(|_| name == DEFAULT_USER || created(self) == created(earlier))
+    }
+
+    /// Whether `default` depends on this node's settings alone, and so cannot be out of date.
+    pub(crate) fn is_default_local(&self) -> bool {
+        !self.document.users.contains_key(DEFAULT_USER)
+    }
+
+    /// Whether a login as `name` can be decided now.
+    pub(crate) fn can_decide(&self, name: &[u8]) -> bool {
+        self.is_current || name == DEFAULT_USER && self.is_default_local()
+    }
+
+    /// The user `name`, if it may log in now.
+    pub(crate) fn enabled(&self, name: &[u8]) -> Option<&Arc<User>> {
+        self.find(name).filter(|user| user.is_enabled && self.can_decide(name))
+    }
+
+    /// The user `name`, if it may log in with `password`.
+    pub(crate) fn authenticate(&self, name: &[u8], password: &[u8]) -> Option<&Arc<User>> {
+        // First, so that an unknown name takes as long as a wrong password.
+        let hash = PasswordHash::of(password);
+        self.enabled(name).filter(|user| user.credentials.accepts(&hash))
+    }
+
+    /// Whether a new connection is `default` without a login.
+    pub(crate) fn is_default_open(&self) -> bool {
+        self.can_decide(DEFAULT_USER) && self.is_default_nopass()
+    }
+
+    /// Whether `default` is on and has no password, as far as this node knows.
+    pub(crate) fn is_default_nopass(&self) -> bool {
+        self.default_user().is_enabled && self.default_user().credentials.is_nopass
+    }
+}

@@ -1,0 +1,107 @@
+//! The files `users`, with the cluster's users, and `users-source`, with those that this node's ACL
+//! file held when it was last read or written. Only their owner may read them.
+//!
+//! ```text
+//!  "kvorum-users 1\n" │ crc32 of the document u32 │ the document (`meta::users`)
+//! ```
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+use crate::meta::users::UserDocument;
+
+use super::{NodeState, replace_private, with_path};
+
+const HEAD: &[u8] = b"kvorum-users 1\n";
+
+/// One of the two files.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum UserFile {
+    Users,
+    Source,
+}
+
+impl UserFile {
+    pub(super) const fn name(self) -> &'static str {
+        match self {
+            UserFile::Users => "users",
+            UserFile::Source => "users-source",
+        }
+    }
+
+    fn read(self, dir: &Path) -> io::Result<Option<UserDocument>> {
+        let path = dir.join(self.name());
+        let bytes = match fs::read(&path) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(with_path(&path, &error)),
+        };
+        let damaged = io::Error::other("damaged; copy the file from another member or a snapshot");
+        parse(&bytes).map(Some).ok_or_else(|| with_path(&path, &damaged))
+    }
+
+    fn write(self, dir: &Path, users: &UserDocument) -> io::Result<()> {
+        let document = users.to_bytes();
+        let crc = crc32fast::hash(&document).to_le_bytes();
+        replace_private(dir, self.name(), [HEAD, &crc, &document].concat())
+    }
+}
+
+impl NodeState {
+    /// The users in `file`; none if it does not exist.
+    ///
+    /// # Errors
+    /// The file cannot be read, or is damaged.
+    pub(crate) fn users(&self, file: UserFile) -> io::Result<UserDocument> {
+        Ok(file.read(&self.dir)?.unwrap_or_default())
+    }
+
+    /// Replaces `file`, atomically and durably. Calls for one file must not overlap.
+    ///
+    /// # Errors
+    /// The directory cannot be written. The old file stays.
+    pub(crate) fn store_users(&self, file: UserFile, users: &UserDocument) -> io::Result<()> {
+        file.write(&self.dir, users)
+    }
+}
+
+/// Copies both files, where they exist, from the directory `from` to `to`.
+pub(in crate::storage) fn copy(from: &Path, to: &Path) -> io::Result<()> {
+    for file in [UserFile::Users, UserFile::Source] {
+        if let Some(users) = file.read(from)? {
+            file.write(to, &users)?;
+        }
+    }
+    Ok(())
+}
+
+fn parse(bytes: &[u8]) -> Option<UserDocument> {
+    let (crc, document) = bytes.strip_prefix(HEAD)?.split_first_chunk::<4>()?;
+    let is_intact = crc32fast::hash(document) == u32::from_le_bytes(*crc);
+    UserDocument::decode(document).ok().filter(|_| is_intact)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    #[test]
+    fn file_is_stable_private_and_rejected_after_any_flipped_bit() {
+        let dir = tempfile::tempdir().unwrap();
+        let (users, path) =
+            (UserDocument { version: 7, ..UserDocument::default() }, dir.path().join("users"));
+        UserFile::Users.write(dir.path(), &users).unwrap();
+        let bytes = fs::read(&path).unwrap();
+        assert_eq!(bytes, b"kvorum-users 1\n\x38\x84\x98\x0e\x07\x00");
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(UserFile::Users.read(dir.path()).unwrap(), Some(users));
+        for bit in 0..bytes.len() * 8 {
+            let mut damaged = bytes.clone();
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(parse(&damaged), None, "bit {bit}");
+        }
+    }
+}
