@@ -476,6 +476,7 @@ fn a_child_reads_the_same_settings() {
     let flags = [
         "--members", "1=[::1]:7000@9000;zone=a;weight=2,5=h:6379", "--node-id", "1", "--bind", "::1 -10.0.0.1",
         "--unixsocket", "/s", "--unixsocketperm", "770", "--sentinel-port", "7", "--sentinel-password", "q",
+        "--aclfile", "/u", "--acl-users", "user a", "--audit-log", "/a",
         "--admin-port", "6", "--admin-bind", "::1", "--admin-hosts", "a.example,*",
         "--tls-port", "8", "--tls-cert-file", "a", "--tls-key-file", "b", "--tls-ca-cert-file", "c", "--tls-ca-cert-dir", "d",
         "--tls-client-cert-file", "e", "--tls-client-key-file", "f", "--tls-protocols", "TLSv1.3", "--tls-auth-clients", "optional",
