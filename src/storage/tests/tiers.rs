@@ -530,6 +530,24 @@ impl TierHarness {
         assert_eq!((merged, model), (MergeOutcome::Done, MergeOutcome::Done));
     }
 
+    fn deliver_whole(&self, key: &[u8]) {
+        let mut out = BytesMut::new();
+        if read(&self.other, self.now, |keys| keys.record(key, &mut out)) {
+            self.deliver(&out);
+        }
+    }
+
+    /// The order of writes that wait for an earlier one is kept only in memory. After a spill or a
+    /// replay their context is compacted by repair, where the model needs only the missing write.
+    fn deliver_or_repair(&self, bytes: &[u8]) {
+        let key = record::decode_key(bytes).unwrap();
+        let entry = read(&self.model, self.now, |keys| keys.entry(key));
+        match entry.is_some_and(|entry| entry.context().has_out_of_order_writes()) {
+            true => self.deliver_whole(key),
+            false => self.deliver(bytes),
+        }
+    }
+
     fn spill(&self, located: bool) {
         self.ours.set_budget(1);
         self.ours.spill_if_needed(UnixMs(self.now));
@@ -577,15 +595,10 @@ impl TierHarness {
             }
             Step::Deliver(nth) => {
                 if let Some(nth) = nth.checked_rem(self.theirs.len()) {
-                    self.deliver(&self.theirs[nth]);
+                    self.deliver_or_repair(&self.theirs[nth]);
                 }
             }
-            Step::DeliverWhole(key) => {
-                let mut out = BytesMut::new();
-                if read(&self.other, self.now, |keys| keys.record(&name(*key), &mut out)) {
-                    self.deliver(&out);
-                }
-            }
+            Step::DeliverWhole(key) => self.deliver_whole(&name(*key)),
             Step::Share(nth) => {
                 if let Some(nth) = nth.checked_rem(self.sent.len()) {
                     let bytes = &self.sent[nth];
