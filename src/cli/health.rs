@@ -63,7 +63,6 @@ pub(crate) fn run_health(flags: &ArgMatches) -> ExitCode {
                 .to_owned())
         }
         Ok(HealthState::Alive) => Ok("answers"),
-        Ok(HealthState::Ready | HealthState::NotReady(_)) if !wants_ready => Ok("answers"),
         Ok(HealthState::Ready) => Ok("is ready"),
         Ok(HealthState::NotReady(why)) => Err(format!("is not ready: {why}")),
         Err(why) => Err(why),
@@ -127,9 +126,9 @@ fn probe((host, port): (&str, u16), timeout: Duration, wants_ready: bool) -> io:
     let open = |within| Client::open(host, port, Timeout::Until(start + within));
     if !wants_ready {
         return match open(timeout / 2).and_then(|mut client| client.round_trip(&["PING"])) {
-            // CLIENT PAUSE holds up everything but KV.READY.
+            // CLIENT PAUSE holds up everything but KV.READY, any reply to which proves liveness.
             Err(why) if matches!(why.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
-                open(timeout)?.round_trip(&["KV.READY"])
+                open(timeout)?.round_trip(&["KV.READY"]).map(|_| RespValue::Simple("PONG".into()))
             }
             reply => reply,
         };
