@@ -84,14 +84,21 @@ fn check_cache_keeps_used_keys(options: Options, nodes: usize, policy: &str) {
     run(&mut listener, "SUBSCRIBE __keyevent@0__:evicted");
     run(&mut client, "SET ready 1");
     fill(&mut client, "used", 0..20);
+    let mut misses = 0;
     for first in (0..6_000).step_by(200) {
-        (0..20).for_each(|nth| {
-            assert_eq!(number(&mut client, &format!("STRLEN used{nth}")), VALUE_SIZE)
-        });
+        for nth in 0..20 {
+            if number(&mut client, &format!("STRLEN used{nth}")) != VALUE_SIZE {
+                misses += 1;
+                fill(&mut client, "used", nth..nth + 1);
+            }
+        }
         fill(&mut client, "page", first..first + 200);
     }
     await_bounded(&cluster, 1..nodes + 1);
-    assert_eq!(existing(&mut client, "used", 0..20), 20);
+    // A key loses its access time when one with the same fingerprint is evicted, in a few runs of a
+    // hundred. Random eviction would lose about forty.
+    let lost = misses + 20 - existing(&mut client, "used", 0..20);
+    assert!(lost <= 2, "used keys were evicted {lost} times");
     let (old, new) =
         (existing(&mut client, "page", 0..500), existing(&mut client, "page", 5_500..6_000));
     assert!(old < 25 && new > 475, "{old} of the oldest and {new} of the newest keys are left");
@@ -99,7 +106,7 @@ fn check_cache_keeps_used_keys(options: Options, nodes: usize, policy: &str) {
     until("each eviction is counted once", SOON, || {
         let of = |node| info(&mut cluster.client(node), "stats", "evicted_keys");
         match ((1..=nodes).map(of).sum::<usize>(), number(&mut client, "DBSIZE")) {
-            (evicted, left) if evicted + left == 6_021 => Ok(()),
+            (evicted, left) if evicted + left == 6_021 + misses => Ok(()),
             counts => Err(format!("{counts:?}")),
         }
     });
