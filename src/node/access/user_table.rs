@@ -46,7 +46,7 @@ pub(super) fn stored_default(document: &UserDocument) -> User {
 }
 
 /// Applies `requirepass` to `default`: it replaces the user's passwords, unless it is one of them.
-/// So it always works, and setting it anew always retires the old one, as in Redis.
+/// So it always works, and changing it always retires the old one, as in Redis.
 pub(super) fn with_password(mut default: User, password: Option<PasswordHash>) -> User {
     if let Some(hash) = password.filter(|hash| !default.credentials.hashes.contains(hash)) {
         default.credentials = Credentials::only(hash);
