@@ -43,6 +43,8 @@ pub(crate) struct Options {
     pub(crate) secret: String,
     /// Whether `--members` lists only the initial members, even on a joining node.
     pub(crate) lists_only_initial_members: bool,
+    /// Whether nodes are started without `--members`.
+    pub(crate) omits_members: bool,
     /// An extra entry for `--members` that names a node which does not exist.
     pub(crate) phantom_member: Option<String>,
     /// Whether peer links pass through relays that a test can cut.
@@ -74,6 +76,7 @@ impl Options {
             password: None,
             secret: SECRET.to_owned(),
             lists_only_initial_members: false,
+            omits_members: false,
             phantom_member: None,
             are_links_cuttable: false,
             are_links_recorded: false,
@@ -301,7 +304,9 @@ impl Cluster {
         command.arg("server").arg("--node-id").arg(node.to_string());
         command.arg("--port").arg(self.nodes[node - 1].port.to_string());
         command.arg("--peer-port").arg(self.nodes[node - 1].peer_port.to_string());
-        command.arg("--members").arg(self.members(node - 1));
+        if !self.options.omits_members {
+            command.arg("--members").arg(self.members(node - 1));
+        }
         if !self.options.secret.is_empty() {
             command.args(["--secret", &self.options.secret]);
         }
@@ -323,8 +328,8 @@ impl Cluster {
         (1..=self.options.nodes).try_for_each(|node| self.ready(node, READY_WITHIN))
     }
 
-    /// Waits until every node sees all nodes as quorum-eligible, and has no unsettled vnode and no
-    /// stream gap. A fault injected earlier would not test a running cluster.
+    /// Waits until every node sees all nodes as up and quorum-eligible, and has no unsettled vnode
+    /// and no stream gap. A fault injected earlier would not test a running cluster.
     pub(crate) fn await_settled(&self) {
         for node in 1..=self.options.nodes {
             until("the nodes know each other", READY_WITHIN, || {
@@ -337,10 +342,18 @@ impl Cluster {
                 number("peers", "streams_with_gap")?;
                 let lines = client.run("KV.STATUS").map_err(|error| error.to_string())?.lines();
                 let words: Vec<&str> = lines.iter().map(|line| line.trim()).collect();
-                let is_eligible = |two: &&[&str]| two[0] == "\"counting\"" && two[1] == ":1";
-                match words.windows(2).filter(is_eligible).count() {
-                    count if count == self.options.nodes => Ok(()),
-                    count => Err(format!("n{node} sees {count} quorum-eligible nodes")),
+                let count = |field: &str, values: &[&str]| {
+                    words
+                        .windows(2)
+                        .filter(|two| two[0] == field && values.contains(&two[1]))
+                        .count()
+                };
+                // `counting` is the member's own last report, which may be from before a restart.
+                let eligible = count("\"counting\"", &[":1"]);
+                let up = count("\"state\"", &["\"up\"", "\"skewed\""]);
+                match eligible == self.options.nodes && up >= eligible {
+                    true => Ok(()),
+                    false => Err(format!("n{node} sees {up} nodes up, {eligible} quorum-eligible")),
                 }
             });
         }
@@ -541,6 +554,11 @@ impl Cluster {
     pub(crate) fn set_secret(&mut self, secret: &str, words: &str) {
         self.options.secret = secret.to_owned();
         self.set_args(words);
+    }
+
+    /// Leaves out `--members` in all later starts.
+    pub(crate) fn omit_members(&mut self) {
+        self.options.omits_members = true;
     }
 
     /// Sets or removes the password for all later starts and clients.
