@@ -485,3 +485,9 @@ fn shutdown_command_stops_the_node_without_loss() {
     }
     assert_eq!(cluster.client(1).run("DBSIZE").expect("an answer"), Value::Integer(4));
 }
+
+#[test]
+fn name_of_a_new_data_directory_is_synced() {
+    let cluster = Cluster::with(Options::new(1, 1, 1, 1).on_machines());
+    assert!(cluster.machine(1).has_synced(cluster.data_dir(1).parent().unwrap()));
+}

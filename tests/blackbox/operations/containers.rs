@@ -3,9 +3,9 @@
 
 use std::ffi::OsString;
 use std::fs;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::{Command, ExitStatus};
+use std::process::{Child, Command, ExitStatus};
 use std::time::Duration;
 
 use kvorum::config::descriptor::server_command;
@@ -88,10 +88,25 @@ fn node_given_the_initial_members_bootstraps_joins_or_rejoins() {
         assert_eq!(status.success(), scale.is_some(), "{scale:?}");
         await_members(cluster, joiner, "n4", true);
     }
-    assert!(hook.run(cluster, joiner, Some(3)).success());
+    // A node that does not answer has not left.
+    hook.set_busy(true);
+    let mut leaving = hook.start(cluster, joiner, Some(3));
+    hook.await_retry(&mut leaving, "cluster status");
+    hook.set_busy(false);
+    assert!(leaving.wait().expect("a child").success());
     await_members(cluster, joiner, "n4", false);
     assert!(cluster.terminate(joiner).success());
-    assert!(hook.run(cluster, 3, Some(3)).success());
+
+    // In a rolling update, a pod waits for another that is down.
+    cluster.kill(2);
+    until("n3 has noticed", WITHIN, || match cluster.tool(3, &["status"]) {
+        (status, output) if status.success() => Err(output),
+        _ => Ok(()),
+    });
+    let mut updated = hook.start(cluster, 3, Some(3));
+    hook.await_retry(&mut updated, "status");
+    cluster.launch(2);
+    assert!(updated.wait().expect("a child").success());
     await_members(cluster, 3, "n3", true);
     write(cluster, 2);
 
@@ -120,13 +135,44 @@ impl PreStopHook {
         let text = "#!/bin/sh\ncase \"$*\" in\n  *https://kubernetes.default.svc/apis/apps/v1/namespaces/here/statefulsets/kvorum/scale*) cat \"$0.says\" ;;\n  *) exit 3 ;;\nesac\n";
         fs::write(&curl, text).expect("a file");
         fs::set_permissions(&curl, fs::Permissions::from_mode(0o755)).expect("its owner's");
-        symlink(program().get_program(), dir.path().join("kvorum")).expect("a link");
+        let kvorum = dir.path().join("kvorum");
+        let text = format!(
+            "#!/bin/sh\n[ ! -e \"$0.busy\" ] && '{}' \"$@\" && exit\necho \"$*\" >>\"$0.failed\"\nexit 1\n",
+            program().get_program().display()
+        );
+        fs::write(&kvorum, text).expect("a file");
+        fs::set_permissions(&kvorum, fs::Permissions::from_mode(0o755)).expect("its owner's");
         PreStopHook(dir)
     }
 
     /// Runs the hook in the pod of `node`, with the StatefulSet scaled to `replicas`. With `None`
     /// the API request fails.
     fn run(&self, cluster: &Cluster, node: usize, replicas: Option<usize>) -> ExitStatus {
+        self.start(cluster, node, replicas).wait().expect("a child")
+    }
+
+    /// Makes every `kvorum` command fail, as at `maxclients`, or ends that.
+    fn set_busy(&self, is_busy: bool) {
+        let file = self.0.path().join("kvorum.busy");
+        if is_busy { fs::write(file, "") } else { fs::remove_file(file) }.expect("a file");
+    }
+
+    /// Waits until the running `hook` has tried `kvorum <command>` again after it failed.
+    fn await_retry(&self, hook: &mut Child, command: &str) {
+        until("the hook tries again", WITHIN, || {
+            assert_eq!(hook.try_wait().expect("a child"), None, "it has ended early");
+            let failed =
+                fs::read_to_string(self.0.path().join("kvorum.failed")).unwrap_or_default();
+            if failed.lines().filter(|line| *line == command).count() > 1 {
+                Ok(())
+            } else {
+                Err(failed)
+            }
+        });
+    }
+
+    fn start(&self, cluster: &Cluster, node: usize, replicas: Option<usize>) -> Child {
+        let _ = fs::remove_file(self.0.path().join("kvorum.failed"));
         let response_file = self.0.path().join("curl.says");
         let scale = |replicas| {
             format!(
@@ -146,7 +192,7 @@ impl PreStopHook {
         command.arg("-ec").arg(script).env("PATH", format!("{}:{path}", self.0.path().display()));
         command.env("KVORUM_NODE_ID", node.to_string()).env("POD_NAMESPACE", "here");
         command.env("KVORUM_PORT", cluster.address(node).port().to_string());
-        command.status().expect("there is a shell")
+        command.spawn().expect("there is a shell")
     }
 }
 

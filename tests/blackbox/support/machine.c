@@ -88,6 +88,9 @@ static void record(const char *event, const struct stat *file) {
 static int sync_file(long call, int fd) {
     struct stat before;
     if (!is_regular(fd, &before)) {
+        if (control != NULL && fstat(fd, &before) == 0) {
+            record("synced-directory", &before);
+        }
         return syscall(call, fd);
     }
     int64_t delay_ms = control->sync_delay_ms;

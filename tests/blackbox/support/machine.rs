@@ -6,11 +6,11 @@
 //! | file | |
 //! |---|---|
 //! | `control` | native `i64`: clock offset, delay of each sync, count of starts, monotonic lag |
-//! | `journal` | lines of `synced INODE LENGTH` and `truncated INODE LENGTH` |
+//! | `journal` | lines of `EVENT INODE LENGTH`: `synced`, `truncated` or `synced-directory` |
 //! | `boot_id` | what the node reads instead of the kernel's boot id |
 //!
 //! A power cut loses unsynced appends to WAL segments. Creating, renaming, truncating and removing
-//! a file count as durable at once, so a missing sync of a directory goes unnoticed.
+//! a file count as durable at once, so only [`Machine::has_synced`] shows a directory's sync.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -25,6 +25,8 @@ const CLOCK_OFFSET: u64 = 0;
 const SYNC_DELAY: u64 = 8;
 const STARTS: u64 = 16;
 const MONOTONIC_LAG: u64 = 24;
+
+const SYNCED_DIRECTORY: &str = "synced-directory";
 
 /// Compiles the preloaded library into `dir`, and returns its path.
 pub(crate) fn compile_library(dir: &Path) -> PathBuf {
@@ -76,6 +78,15 @@ impl Machine {
         starts != [0; 8]
     }
 
+    /// Whether the entries of `dir` were synced since the last boot.
+    pub(crate) fn has_synced(&self, dir: &Path) -> bool {
+        let inode = fs::metadata(dir).expect("a directory").ino().to_string();
+        let journal = fs::read_to_string(self.dir.join("journal")).expect("a file");
+        let is_its =
+            |line: &str| line.split_ascii_whitespace().take(2).eq([SYNCED_DIRECTORY, &inode]);
+        journal.lines().any(is_its)
+    }
+
     /// Sets the wall clock relative to the real one. The monotonic clock is not affected.
     pub(crate) fn set_clock_offset_s(&self, offset_s: i64) {
         self.control.write_all_at(&offset_s.to_ne_bytes(), CLOCK_OFFSET).expect("the control file");
@@ -115,7 +126,7 @@ impl Machine {
 /// The durable length of each inode in a journal.
 fn synced_lengths(journal: &str) -> HashMap<u64, u64> {
     let mut lengths = HashMap::new();
-    for line in journal.lines() {
+    for line in journal.lines().filter(|line| !line.starts_with(SYNCED_DIRECTORY)) {
         let words: Vec<&str> = line.split_ascii_whitespace().collect();
         let [inode, len] = [1, 2].map(|i| words[i].parse::<u64>().expect("a number"));
         let durable = lengths.entry(inode).or_insert(0);
