@@ -99,6 +99,8 @@ pub(super) struct EvictionState {
     /// The number of tombstones, and the approximate size of each. Every measurement corrects them.
     tombstones: AtomicIsize,
     tombstone_size: AtomicUsize,
+    /// Each key's share of the hash tables, which grow for tombstones too.
+    table_share: AtomicUsize,
     access_table_bytes: AtomicUsize,
     is_over_disk_limit: AtomicBool,
 }
@@ -119,8 +121,10 @@ impl EvictionState {
         self.tombstones.fetch_add(if is_added { 1 } else { -1 }, Relaxed);
     }
 
+    /// The memory that tombstones take.
     pub(super) fn tombstone_bytes(&self) -> usize {
-        self.tombstones.load(Relaxed).max(0) as usize * self.tombstone_size.load(Relaxed)
+        let each = self.tombstone_size.load(Relaxed) + self.table_share.load(Relaxed);
+        self.tombstones.load(Relaxed).max(0) as usize * each
     }
 }
 
@@ -134,9 +138,13 @@ impl Store {
         }
         // A tombstone is about as large as the stub of a cold key.
         let stubs = self.min_memory().saturating_sub(self.table_memory());
-        self.eviction.tombstone_size.store(stubs / blocks.max(1), Relaxed);
-        self.eviction.tombstones.store((blocks - keys) as isize, Relaxed);
-        let tombstones = self.eviction.tombstone_bytes();
+        let state = &self.eviction;
+        let tables = self.table_memory().saturating_sub(state.access_table_bytes.load(Relaxed));
+        let tombstone_size = stubs / blocks.max(1);
+        state.tombstone_size.store(tombstone_size, Relaxed);
+        state.table_share.store(tables / blocks.max(1), Relaxed);
+        state.tombstones.store((blocks - keys) as isize, Relaxed);
+        let tombstones = (blocks - keys) * tombstone_size;
         let log = log.saturating_sub(tombstones);
         StoreSize { memory: self.data_memory(spills), log, tombstones, keys }
     }
