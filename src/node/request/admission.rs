@@ -78,16 +78,25 @@ impl Executor {
             if !admission.can_store(vnode) {
                 return Err(Rejection::Routing(AdmissionError::HintsFull));
             }
-            if let Some(error) = self.engine.peek_write_error(request.spec.flags, now) {
+            if let Some(error) = self.write_error(request, vnode, now) {
                 return Err(Rejection::Write(error));
-            }
-            if self.engine.is_too_large(request, vnode, now) {
-                return Err(Rejection::Write(WriteError::Oom));
             }
         }
         let is_unsettled = |vnode| self.cluster.unsettled.contains(vnode);
         let may_be_stale = || self.engine.any_vnode(request, vnode, is_unsettled);
         admission.plan(vnode, &request.traits(), may_be_stale).map_err(Rejection::Routing)
+    }
+
+    /// Why the local engine does not take a write, if it does not.
+    #[inline]
+    fn write_error(
+        &self,
+        request: &Request<'_>,
+        vnode: VnodeId,
+        now: UnixMs,
+    ) -> Option<WriteError> {
+        let error = self.engine.peek_write_error(request.spec.flags, now);
+        error.or_else(|| self.engine.is_too_large(request, vnode, now).then_some(WriteError::Oom))
     }
 
     /// Admits a client's request to a fast path: the general path would run it here and now, on
@@ -151,8 +160,8 @@ impl Executor {
         vnode: VnodeId,
         now: UnixMs,
     ) -> Option<FastPathPermit> {
-        // These rules of `admit` differ from key to key.
-        if self.engine.damaged.any() || self.engine.has_memory_limit() {
+        // This rule of `admit` differs from key to key.
+        if self.engine.damaged.any() {
             return None;
         }
         let plan = self.plan_fast_path(first, vnode, now)?;
@@ -173,13 +182,17 @@ impl Executor {
         permit: &FastPathPermit,
         request: &Request<'_>,
         vnode: VnodeId,
+        now: UnixMs,
     ) -> bool {
+        // Under a memory limit, each write may be the one that does not fit.
+        let may_not_fit = self.engine.has_memory_limit() && request.writes();
         (permit.allows_writes || !request.writes())
             && (permit.allows_growth || !request.spec.flags.has(Flag::Denyoom))
             && self.parked.is_idle()
             && !self.handover.has_queued_requests(vnode)
             && !self.cluster.unsettled.contains(vnode)
             && self.cluster.quorum_for(request) == permit.quorum
+            && !(may_not_fit && self.write_error(request, vnode, now).is_some())
     }
 
     /// Replies with the reason for a rejection, and counts it.

@@ -456,7 +456,9 @@ impl Executor {
         let count = parts.len();
         // Prefetch: the keys are in scattered cache lines.
         let slots = self.prefetch(parts.clone().map(|keyed| keyed[0]), request.writes());
-        let is_single_node = self.single_node_permit(batch, request, slots[0]).is_some();
+        // Under a memory limit, each part needs its own admission.
+        let is_single_node = !self.engine.has_memory_limit()
+            && self.single_node_permit(batch, request, slots[0]).is_some();
         let put = if is_single_node { self.put_pairs(batch, request, &slots) } else { 0 };
         if put > 0 && put == count {
             out.ok();

@@ -51,7 +51,8 @@ impl Session {
             if self.measures_each() || !spec.subcommands.is_empty() { 1 } else { requests.len() };
         while run < limit && out.bytes.len() < self.write_at {
             let (args, mark) = (&requests[run].0, out.bytes.len());
-            if run > 0 && (args.len() != first.len() || !is_same(args[0], first[0])) {
+            let is_alike = || args.len() == first.len() && is_same(args[0], first[0]);
+            if run > 0 && !(is_alike() && self.is_permitted(spec, args)) {
                 break;
             }
             if writes && slots.get(run + 1) == Some(&slots[run]) {
@@ -94,7 +95,6 @@ impl Session {
     ) -> bool {
         let request = self.request(spec, args, Some(slot));
         is_stored_verbatim(self.database, args[1], server.node.cluster.key_placement())
-            && self.is_permitted(spec, args)
             && server.node.executor.execute_single_node(&mut self.batch, permit, &request, out)
     }
 

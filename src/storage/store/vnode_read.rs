@@ -73,9 +73,8 @@ impl KeyReader for VnodeRead<'_> {
 
     fn history(&self, key: &[u8]) -> Option<Entry> {
         let hash = self.seed.hash_key(key);
-        if let Some(block) = self.find(hash, key).filter(|_| self.tracks_access) {
-            block.visit();
-            self.accesses.record(hash, self.now);
+        if let Some(block) = self.find(hash, key) {
+            self.record_access(block, hash);
         }
         self.entry(key)
     }
@@ -101,18 +100,17 @@ impl<'a> VnodeRead<'a> {
     }
 
     /// Fast path for GET: the string of `key`, or `Some(None)` if there is none. `None` unless
-    /// the key is missing or an uncompressed plain string, and accesses are not tracked.
+    /// the key is missing or an uncompressed plain string. An answer counts as an access.
     #[inline]
     pub fn plain_string(&self, key: &[u8]) -> Option<Option<&'a [u8]>> {
-        if self.tracks_access {
-            return None;
-        }
-        match self.find(self.seed.hash_key(key), key).map(Block::encoding) {
-            None => Some(None),
-            Some(Encoding::Plain(plain)) if !plain.value.lz4 => {
+        let hash = self.seed.hash_key(key);
+        let Some(block) = self.find(hash, key) else { return Some(None) };
+        match block.encoding() {
+            Encoding::Plain(plain) if !plain.value.lz4 => {
+                self.record_access(block, hash);
                 Some(plain.is_visible(self.now).then_some(plain.value.bytes))
             }
-            Some(_) => None,
+            _ => None,
         }
     }
 
@@ -120,11 +118,16 @@ impl<'a> VnodeRead<'a> {
     pub(super) fn lookup(&self, key: &[u8]) -> Option<KeyView<'a>> {
         let hash = self.seed.hash_key(key);
         let block = self.find(hash, key)?;
+        self.record_access(block, hash);
+        self.checked_view_of(block)
+    }
+
+    #[inline]
+    fn record_access(&self, block: &Block, hash: u64) {
         if self.tracks_access {
             block.visit();
             self.accesses.record(hash, self.now);
         }
-        self.checked_view_of(block)
     }
 
     /// A command's view of a block. For a cold hash with expired fields, only the value can tell

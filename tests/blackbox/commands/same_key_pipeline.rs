@@ -176,8 +176,10 @@ fn statistics(client: &mut Client) -> Vec<String> {
 /// at W=1 and write groups at W=2.
 #[test]
 fn fast_paths_match_general_path_in_replies_data_and_statistics() {
-    for (nodes, r, w) in [(1, 1, 1), (3, 1, 1), (3, 1, 2), (3, 2, 2)] {
-        let options = || Options::new(nodes, nodes, r, w).together();
+    let unlimited = [(1, 1, 1, "0"), (3, 1, 1, "0"), (3, 1, 2, "0"), (3, 2, 2, "0")];
+    for (nodes, r, w, limit) in unlimited.into_iter().chain([(1, 1, 1, "1gb"), (3, 1, 2, "1gb")]) {
+        let args = format!("--maxmemory {limit}");
+        let options = || Options::new(nodes, nodes, r, w).together().args(&args);
         let clusters = [(); 2].map(|()| Cluster::with(options()));
         let [mut fast, mut general] = [0, 1].map(|nth| clusters[nth].client(1));
         // A connection with NO-TOUCH takes no fast path.

@@ -56,7 +56,8 @@ impl Executor {
             return false;
         };
         let vnode = self.cluster.vnode_at(request.args[1], slot);
-        if !permit.as_ref().is_some_and(|permit| self.is_covered(permit, request, vnode)) {
+        if !permit.as_ref().is_some_and(|permit| self.is_covered(permit, request, vnode, batch.now))
+        {
             *permit = self.single_node_permit(batch, request, slot);
         }
         let is_done = permit.is_some() && self.run_single_node(batch, request, vnode, out);

@@ -103,7 +103,7 @@ impl Executor {
             && !group.is_closed
             // Clients blocked on a key are served before the next write.
             && batch.ready_keys.is_empty()
-            && self.is_covered(&group.permit, request, vnode);
+            && self.is_covered(&group.permit, request, vnode, batch.now);
         let mark = out.bytes.len();
         let is_run = fits
             && (self.put_in_write_group(batch, request, vnode, out)
