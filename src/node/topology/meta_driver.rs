@@ -51,6 +51,9 @@ const POLL_INTERVAL_MS: u64 = 500;
 /// Pause before retrying after the data directory could not be written.
 const DISK_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
+/// How long a proposal waits for an election. A new cluster's first one takes the longest.
+const ELECTION_WAIT_MAX: Duration = Duration::from_secs(7);
+
 /// How long a caller waits for a proposal; longer than an election.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -173,12 +176,33 @@ impl Node {
         self.meta.view.lock().clone()
     }
 
-    /// Submits a proposal to the metadata group and waits for the result.
+    /// Submits a proposal to the metadata group and waits for the result. During an election, as
+    /// in a new cluster, it waits for the leader first.
     ///
     /// # Errors
     /// The proposal was rejected, or its outcome is unknown.
     pub async fn propose(&self, proposal: MetaRequest) -> MetaResponse {
-        self.send_meta_request(|sender| MetaEvent::Proposal(proposal, sender)).await
+        let wait = if self.can_elect_missing_leader() { ELECTION_WAIT_MAX } else { Duration::ZERO };
+        let deadline = tokio::time::Instant::now() + wait;
+        loop {
+            let event = |sender| MetaEvent::Proposal(proposal.clone(), sender);
+            let response = self.send_meta_request(event).await;
+            let may_retry = response.as_ref().is_err_and(|why| why.starts_with("TRYAGAIN "));
+            if !may_retry || tokio::time::Instant::now() >= deadline {
+                return response;
+            }
+            tokio::time::sleep(TICK).await;
+        }
+    }
+
+    /// Whether the group has no leader, although the members that must elect one are reachable.
+    fn can_elect_missing_leader(&self) -> bool {
+        let is_linked = |node: &NodeId| self.cluster.reachability(*node).is_linked();
+        self.topology_view().is_some_and(|view| {
+            view.leader.is_none()
+                && 2 * view.voters.iter().filter(|node| is_linked(node)).count() > view.voters.len()
+                && view.awaited.iter().all(is_linked)
+        })
     }
 
     /// Continues without the permanently `lost` members, which include the voter majority.

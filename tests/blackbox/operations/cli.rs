@@ -60,6 +60,9 @@ fn dev_cluster_is_quiet_by_default_and_keeps_its_data_across_restarts() {
     assert!(!output.iter().any(|line| line.contains("INFO")), "{output:?}");
     let mut client = Client::connect(address).expect("it takes connections");
     assert_eq!(client.run("SET greeting hello").expect("an answer"), Value::ok());
+    // This comes before the first election of the metadata group.
+    let created = client.run("KV.KEYSPACE CREATE bank: LEVEL linear").expect("an answer");
+    assert_eq!(created, Value::ok());
     dev.terminate();
     let (exit, output) = tool(&["dev", "--nodes", "3", "--data-dir"], dir.path());
     assert!(!exit.success() && output.contains("start it with --nodes 2"), "{output}");
