@@ -48,9 +48,10 @@ pub(crate) fn run_health(flags: &ArgMatches) -> ExitCode {
     let (host, port) = node_address(flags);
     let wants_ready = flags.get_flag("ready");
     let state = match probe((host, port), PROBE_TIMEOUT, wants_ready) {
-        Ok(reply) => {
-            HealthState::of(&reply).ok_or_else(|| format!("sent an unexpected reply: {reply:?}"))
-        }
+        Ok(reply) => HealthState::of(&reply).ok_or_else(|| match &reply {
+            RespValue::Error(text) => format!("rejects the probe: {}", text.escape_ascii()),
+            _ => format!("sent an unexpected reply: {reply:?}"),
+        }),
         Err(why) => Err(format!("does not answer: {}", explain_timeout(why, PROBE_TIMEOUT))),
     };
     let message = match state {

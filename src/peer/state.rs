@@ -31,6 +31,8 @@ pub enum DownReason {
     Broken(ErrorKind),
     /// Nothing arrived for too long.
     IdleTimeout,
+    /// The peer has left or was declared dead.
+    PeerDown,
     /// The peer sent malformed data.
     Malformed(FrameError),
     /// The peer opened a newer link.
@@ -55,6 +57,7 @@ impl fmt::Display for DownReason {
             DownReason::Closed => f.write_str("the peer closed the link"),
             DownReason::Broken(kind) => write!(f, "the connection broke: {kind}"),
             DownReason::IdleTimeout => f.write_str("timed out waiting for data from the peer"),
+            DownReason::PeerDown => f.write_str("the peer has left or was declared dead"),
             DownReason::Malformed(error) => write!(f, "protocol error from the peer: {error}"),
             DownReason::Replaced => f.write_str("replaced by a newer link"),
             DownReason::Aborted => f.write_str("the link's task ended abnormally"),

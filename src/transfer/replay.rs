@@ -156,7 +156,10 @@ impl<'t> Replayer<'t> {
                 return Ok(());
             }
             ("swapdb", _) => {
-                return Err(io::Error::other("the source ran SWAPDB, which Kvorum lacks"));
+                return Err(io::Error::other(
+                    "the source ran SWAPDB, which Kvorum lacks; to start again, delete the --spool \
+                     directory and run FLUSHALL on Kvorum",
+                ));
             }
             _ => held.hold_in(&name, &mut args, now_ms()),
         }
@@ -304,7 +307,7 @@ impl<'t> Replayer<'t> {
                     rejection = Some(io::Error::other(printable(&text)));
                     continue;
                 }
-                Err(text) => return Err(BatchError::Fatal(io::Error::other(printable(&text)))),
+                Err(text) => return Err(BatchError::Fatal(explain_rejection(&text))),
             };
             let commands = self.batch.remove(&scope).unwrap_or_default();
             for (reply, origin) in replies.into_iter().zip(origins) {
@@ -386,6 +389,17 @@ impl<'t> Replayer<'t> {
         }
         writer.drain()
     }
+}
+
+/// The error for a batch that the cluster has rejected as a whole.
+fn explain_rejection(reply: &[u8]) -> io::Error {
+    let advice = match reply.starts_with(b"CROSSSLOT ") {
+        true => {
+            "; a move cannot replay writes to a keyspace with its own N, layout or level linear"
+        }
+        false => "",
+    };
+    io::Error::other(format!("{}{advice}", printable(reply)))
 }
 
 impl ReplayAttempt {

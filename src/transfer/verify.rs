@@ -284,18 +284,16 @@ pub fn verify(
         format!("\n  {}: {}", describe_key(one.database, &one.key), one.reason)
     };
     let mut list: String = suspects.iter().take(LISTED_MAX).map(line).collect();
-    if comparison.differing_libraries()?.is_some() {
+    let do_libraries_differ = comparison.differing_libraries()?.is_some();
+    if do_libraries_differ {
         list += "\n  the function libraries differ";
     }
     let compared = format!("compared {}", counted(compared, "key"));
     if list.is_empty() {
         return Ok(format!("{compared}: no difference"));
     }
-    let differing = suspects.len() as u64 + overflow;
-    Err(io::Error::other(format!(
-        "{compared}: {} found{list}",
-        counted(differing.max(1), "difference")
-    )))
+    let differing = suspects.len() as u64 + overflow + u64::from(do_libraries_differ);
+    Err(io::Error::other(format!("{compared}: {} found{list}", counted(differing, "difference"))))
 }
 
 /// Those of `suspects` that still differ.

@@ -35,7 +35,7 @@ impl RepairService {
             // Closing the link notifies everything that waits for the peer. It will be reconnected.
             PeerStatus::Down if linked => {
                 if let Some(link) = self.replication.outbox(peer) {
-                    link.close(DownReason::IdleTimeout);
+                    link.close(DownReason::PeerDown);
                 }
             }
             PeerStatus::Down => self.on_peer_dead(peer),

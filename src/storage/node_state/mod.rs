@@ -273,6 +273,8 @@ impl NodeState {
     /// # Errors
     /// The directory cannot be written.
     pub(crate) fn record_decommission(&self, epoch: Epoch) -> io::Result<()> {
+        // The metadata group and the topology may report it at once, and share a temporary file.
+        let _writes = self.raft_writes.lock();
         replace(&self.dir, decommission::LEFT, format!("{}\n", epoch.0))
     }
 
