@@ -59,7 +59,8 @@ impl AdminPort {
         let admin = Arc::new(AdminPort { phase: RwLock::default(), hosts, tls: tls.clone() });
         if settings.admin_port != 0 {
             let scheme = if tls.is_some() { "https" } else { "http" };
-            for listener in listen_tcp(&settings.admin_bind, settings.admin_port, "admin-port")? {
+            let (port, backlog) = (settings.admin_port, settings.tcp_backlog);
+            for listener in listen_tcp(&settings.admin_bind, port, "admin-port", backlog)? {
                 info!("the admin port is at {scheme}://{}/", listener.local_addr()?);
                 tokio::spawn(listener::accept_loop(admin.clone(), listener));
             }

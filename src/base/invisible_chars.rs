@@ -1,14 +1,20 @@
 //! Invisible characters around a password or secret: a byte-order mark, spaces, line endings.
 //!
 //! They count as part of the text, because existing nodes and clients may all be configured with
-//! them. But when two texts differ only in these characters, the operator must be warned.
+//! them. But when two texts differ only in these characters, the operator must be warned. Only the
+//! cluster's secret is accepted both with and without the mark.
 
 /// The UTF-8 byte-order mark, which Windows puts at the start of files.
 const BOM: &[u8] = "\u{feff}".as_bytes();
 
 /// The text without surrounding invisible characters.
 pub fn strip(text: &[u8]) -> &[u8] {
-    text.strip_prefix(BOM).unwrap_or(text).trim_ascii()
+    strip_byte_order_mark(text).trim_ascii()
+}
+
+/// The text without a byte-order mark in front.
+pub fn strip_byte_order_mark(text: &[u8]) -> &[u8] {
+    text.strip_prefix(BOM).unwrap_or(text)
 }
 
 /// Describes the invisible characters, as the rest of a sentence that starts with the text's name.

@@ -23,6 +23,7 @@ mod import;
 mod join;
 mod keyspace;
 mod log;
+mod peer_secrets;
 mod ports;
 mod pre_join;
 mod progress;

@@ -9,11 +9,12 @@ use std::sync::Arc;
 use crate::admin::AdminPort;
 use crate::config::environment::{LOG_COLOR, STOP_WITH_STDIN};
 use crate::config::keywords::LogFormat;
+use crate::config::memory_limit::container_limit;
 use crate::config::settings::Settings;
 use crate::meta::persistent_state::PersistentState;
+use crate::node::Node;
 use crate::node::cluster::config_fingerprint::flags_of;
 use crate::node::common::options::Options;
-use crate::node::{self, Node};
 use crate::peer::encryption::LinkEncryption;
 use crate::peer::keyring::Keyring;
 use crate::peer::options::ClusterSecret;
@@ -37,6 +38,7 @@ use tracing_subscriber::EnvFilter;
 
 use super::client_tls;
 use super::join;
+use super::peer_secrets::{accepted_secrets, cluster_identity};
 use super::pre_join::{self, PreJoinState};
 use super::redis_files::StartupImport;
 
@@ -58,6 +60,13 @@ pub(crate) fn run_server(mut settings: Settings) -> ExitCode {
     server::fd_limit::raise_limit();
     for warning in settings.warnings() {
         tracing::warn!("{warning}");
+    }
+    if let Some(limit_bytes) = container_limit().filter(|_| settings.maxmemory == 0) {
+        tracing::warn!(
+            limit_bytes,
+            "memory is limited but maxmemory is not set, so the node is killed at the limit; with \
+             --maxmemory 60% it moves values to disk instead"
+        );
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(settings.threads)
@@ -153,7 +162,8 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
     let admin = AdminPort::open(settings, &tls)?;
     let waiting = Arc::<PreJoinState>::default();
     let (joining, waits) = (settings.clone(), waiting.clone());
-    let keyring = keyring(settings);
+    let secrets = accepted_secrets(settings)?;
+    let keyring = keyring(settings, secrets.clone());
     let to_prove = keyring.to_prove(None);
     tokio::select! {
         joined = tokio::task::spawn_blocking(move || join::join(&joining, &to_prove, &waits)) => {
@@ -175,11 +185,12 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
     // The Unix socket's permissions would be of no use beside an open peer port.
     let is_private = !settings.has_tcp_clients() && settings.members.len() == 1;
     let listen_for_peers = || match settings.peer_bind() {
-        Some(addresses) => listen_tcp(&addresses, settings.peer_port, "peer-port"),
+        Some(addresses) => {
+            listen_tcp(&addresses, settings.peer_port, "peer-port", settings.tcp_backlog)
+        }
         None => Ok(Vec::new()),
     };
     let mut peers = if is_private { Vec::new() } else { listen_for_peers()? };
-    let secrets = secrets(settings);
     let import = StartupImport::find(settings, clients.plain_address())?;
     let (node_state, log) = open_data_dir(settings, &secrets)?;
     let is_together_requested =
@@ -277,18 +288,10 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
     Ok(if why == RESTART_REASON { ExitAction::Restart } else { ExitAction::Stop })
 }
 
-/// The cluster's secret (empty if it has none), followed by the second accepted secret.
-fn secrets(settings: &Settings) -> Vec<ClusterSecret> {
-    let first = settings.secret.as_ref().map_or("", |secret| secret.reveal());
-    let also = settings.secret_also.as_ref().map(|secret| secret.reveal());
-    let all = std::iter::once(first).chain(also.filter(|also| *also != first));
-    all.map(|secret| ClusterSecret(secret.as_bytes().to_vec())).collect()
-}
-
-fn keyring(settings: &Settings) -> Keyring {
+fn keyring(settings: &Settings, secrets: Vec<ClusterSecret>) -> Keyring {
     let password = settings.requirepass.as_ref().map(|password| password.reveal());
     let is_also_empty = settings.secret_also.as_ref().is_some_and(|also| also.reveal().is_empty());
-    Keyring::new(secrets(settings), password, settings.secret.is_none() && is_also_empty)
+    Keyring::new(secrets, password, settings.secret.is_none() && is_also_empty)
 }
 
 fn link_encryption(settings: &Settings, tls: Option<Arc<TlsAcceptor>>) -> Arc<LinkEncryption> {
@@ -301,11 +304,7 @@ fn open_data_dir(
     settings: &Settings,
     secrets: &[ClusterSecret],
 ) -> io::Result<(Arc<NodeState>, Arc<Log>)> {
-    let claim = |secret: &ClusterSecret| {
-        let seed = node::hash_seed(&secret.0);
-        let cluster = format!("{}\n{}", settings.cluster, seed.0);
-        ClusterIdentity { cluster: xxhash_rust::xxh3::xxh3_64(cluster.as_bytes()), seed }
-    };
+    let claim = |secret| cluster_identity(&settings.cluster, secret);
     let claims: Vec<ClusterIdentity> = secrets.iter().map(claim).collect();
     let wanted =
         LogLayout { vnodes: settings.vnodes, lanes: settings.lanes, cluster: claims[0].cluster };
@@ -316,8 +315,8 @@ fn open_data_dir(
     Ok((node_state, log))
 }
 
-/// The stored topology, if the cluster has changed since it was created. Otherwise `first`, from
-/// the flags, with the last committed contract.
+/// The stored topology, if the cluster has changed since it was created or the flags name no other
+/// member. Otherwise `first`, from the flags, with the last committed contract.
 ///
 /// `is_together_requested` affects placement only when a cluster is created: a restart with another
 /// `--layout` must find the keys where they are.
@@ -326,37 +325,41 @@ fn startup_topology(
     is_together_requested: bool,
     node_state: &NodeState,
 ) -> io::Result<Topology> {
-    let Some(stored) = node_state.topology()?.filter(|stored| stored.epoch() > first.epoch())
-    else {
-        let group = node_state.raft_state()?.and_then(|bytes| PersistentState::decode(&bytes).ok());
-        let agreed = group.and_then(|group| group.document()).map(|document| document.topology);
-        let together = first.clone().with_initial_together();
-        let known = agreed.and_then(|agreed| {
-            let is_same = |one: &&Topology| {
-                (one.placement_hash(), one.layout()) == (agreed.placement_hash(), agreed.layout())
-            };
-            Some(
-                [&first, &together]
-                    .into_iter()
-                    .find(is_same)?
-                    .clone()
-                    .with_contract(agreed.contract()),
-            )
-        });
-        return Ok(known.unwrap_or(if is_together_requested { together } else { first }));
+    let agreed = agreed_topology(node_state)?;
+    // An initial member that is started without `--members` must not become a cluster of its own.
+    let replaces_flags = |known: &Topology| {
+        known.epoch() > first.epoch() || first.members().len() == 1 && known.members().len() > 1
     };
-    tracing::info!(
-        "using the stored topology of epoch {} for members and placement instead of --members",
-        stored.epoch().0
-    );
-    Ok(stored.with_addresses_of(first.members()))
+    // A later topology counts only once it is applied, which stores it.
+    let initial = || agreed.clone().filter(|agreed| agreed.epoch() == first.epoch());
+    if let Some(stored) = node_state.topology()?.or_else(initial).filter(replaces_flags) {
+        tracing::info!(
+            "using the stored topology of epoch {} for members and placement instead of --members",
+            stored.epoch().0
+        );
+        return Ok(stored.with_addresses_of(first.members()));
+    }
+    let together = first.clone().with_initial_together();
+    let known = agreed.and_then(|agreed| {
+        let is_same = |one: &&Topology| {
+            (one.placement_hash(), one.layout()) == (agreed.placement_hash(), agreed.layout())
+        };
+        let same = [&first, &together].into_iter().find(is_same)?;
+        Some(same.clone().with_contract(agreed.contract()))
+    });
+    Ok(known.unwrap_or(if is_together_requested { together } else { first }))
+}
+
+/// The topology in this node's state of the metadata group.
+fn agreed_topology(node_state: &NodeState) -> io::Result<Option<Topology>> {
+    let group = node_state.raft_state()?.and_then(|bytes| PersistentState::decode(&bytes).ok());
+    Ok(group.and_then(|group| group.document()).map(|document| document.topology))
 }
 
 /// Rejects a start that would hide the stored keys: those of level `linear` are in other files than
 /// the rest.
 fn check_level(settings: &Settings, node_state: &NodeState) -> io::Result<()> {
-    let group = node_state.raft_state()?.and_then(|bytes| PersistentState::decode(&bytes).ok());
-    let agreed = group.and_then(|group| group.document()).map(|document| document.topology);
+    let agreed = agreed_topology(node_state)?;
     let stored = node_state.topology()?.or(agreed).map(|topology| topology.contract());
     match stored.filter(|stored| stored.linear_fsync() != settings.contract().linear_fsync()) {
         None => Ok(()),

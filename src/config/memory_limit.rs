@@ -31,14 +31,21 @@ fn cgroup_limit_files(groups: &str) -> Vec<String> {
     ancestors.map(of).chain([CGROUP_V1_LIMIT.to_owned()]).collect()
 }
 
+fn read(file: &str) -> String {
+    fs::read_to_string(file).unwrap_or_default()
+}
+
+/// The limit of this process's cgroups, in bytes, if it is below the machine's memory.
+pub(crate) fn container_limit() -> Option<u64> {
+    let files = cgroup_limit_files(&read("/proc/self/cgroup"));
+    let limit = files.into_iter().filter_map(|file| number(&read(&file))).min()?;
+    // An unlimited cgroup reports `max`, or a number larger than any machine's memory.
+    total_memory(&read("/proc/meminfo")).is_none_or(|total| limit < total).then_some(limit)
+}
+
 /// The memory limit of this process, in bytes; 0 if unknown.
 pub(crate) fn memory_limit() -> u64 {
-    let read = |file: &str| fs::read_to_string(file).unwrap_or_default();
-    // An unlimited cgroup reports `max`, or a number larger than any machine's memory.
-    let limits = cgroup_limit_files(&read("/proc/self/cgroup"))
-        .into_iter()
-        .filter_map(|file| number(&read(&file)));
-    limits.chain(total_memory(&read("/proc/meminfo"))).min().unwrap_or(0)
+    container_limit().or_else(|| total_memory(&read("/proc/meminfo"))).unwrap_or(0)
 }
 
 /// Parses `maxmemory`: a size, or a percentage of the limit.

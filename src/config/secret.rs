@@ -5,6 +5,7 @@ use std::path::Path;
 
 use super::encoding::read_text;
 use super::parse::InvalidValue;
+use super::tls::files::provider;
 
 /// A password or shared secret. Neither `Debug` nor `Display` shows it.
 #[derive(Clone, PartialEq, Eq)]
@@ -65,11 +66,10 @@ pub(super) fn read_secret_file(
 }
 
 /// This many hexadecimal digits from the system's random source.
-#[allow(deprecated, reason = "ring is the only provider that is built")]
 pub(crate) fn random_hex(digits: usize) -> std::io::Result<String> {
     let mut bytes = vec![0; digits];
-    let source = rustls::crypto::ring::default_provider().secure_random;
-    source
+    provider()
+        .secure_random
         .fill(&mut bytes)
         .map_err(|_| std::io::Error::other("the system's random source failed"))?;
     Ok(bytes.iter().map(|byte| char::from(b"0123456789abcdef"[usize::from(byte % 16)])).collect())

@@ -56,6 +56,8 @@ pub struct Settings {
     pub unixsocket: Option<PathBuf>,
     /// Its permissions; 0 leaves them to the umask.
     pub unixsocketperm: u32,
+    /// Connections that may wait to be accepted, on each listening socket.
+    pub tcp_backlog: i32,
     /// The port for peers.
     pub peer_port: u16,
     /// The host advertised to clients and peers, if configured.
@@ -362,6 +364,11 @@ pub static SETTINGS: &[SettingDescriptor] = &[
         help: "The permissions of the Unix socket, such as 770; 0 leaves them to the umask",
         read: |to, text| set(&mut to.unixsocketperm, file_mode(text)),
         print: |of| format!("{:o}", of.unixsocketperm), ..NODE },
+    SettingDescriptor { name: "tcp-backlog", value: "COUNT", default: Value("1024"),
+        help: "Connections that may wait to be accepted, on each port. The kernel lowers it to \
+             its somaxconn",
+        read: |to, text| set(&mut to.tcp_backlog, count(text, 0..=i32::MAX as u64)),
+        print: |of| of.tcp_backlog.to_string(), ..NODE },
     SettingDescriptor { name: "peer-port", value: "PORT", default: Described("the client port + 10000"),
         help: "The port for node-to-node traffic",
         read: |to, text| set(&mut to.peer_port, port(text)),
@@ -404,7 +411,7 @@ pub static SETTINGS: &[SettingDescriptor] = &[
         print: |of| of.members.iter().map(member_text).collect::<Vec<_>>().join(","), ..CLUSTER },
     SettingDescriptor { name: "join", value: "HOST:PORT", default: Described("the nodes in --members, if --node-id is not among them"),
         help: "Join a running cluster through this node, or through one of several separated by \
-             commas. Applies only with an empty data directory, and needs an unused --node-id",
+             commas. A member that cannot find its peers asks these for their addresses",
         read: |to, text| set(&mut to.join, join(text).map(Some)),
         print: |of| of.join.clone().unwrap_or_default(), ..CLUSTER },
     SettingDescriptor { name: "rejoin", value: "yes|no", default: Value("no"),
@@ -540,7 +547,7 @@ pub static SETTINGS: &[SettingDescriptor] = &[
         read: |to, text| set(&mut to.fsync, fsync(text)),
         print: |of| of.fsync.name().to_owned(), ..STORAGE },
     SettingDescriptor { name: "segment-size", value: "SIZE", default: Value("64mb"),
-        help: "Size of the write-ahead log's segment files, from 1mb to 1gb",
+        help: "Maximum size of the write-ahead log's segment files, from 1mb to 1gb",
         read: |to, text| set(&mut to.segment_size, size(text, MB..=GB)),
         print: |of| of.segment_size.to_string(), ..STORAGE },
     SettingDescriptor { name: "lanes", value: "COUNT", default: Described("1 if the layout is together, else half the threads"),
@@ -675,7 +682,7 @@ pub static SETTINGS: &[SettingDescriptor] = &[
         read: |to, text| set(&mut to.tls.auth_clients, ClientAuth::parse(text)),
         print: |of| of.tls.auth_clients.name().to_owned(), ..TLS },
     SettingDescriptor { name: "tls-auth-clients-user", value: "CN|off", default: Value("off"),
-        help: "CN: a client whose certificate has the common name default needs no AUTH",
+        help: "CN: a client is logged in as the user named by its certificate's common name",
         read: |to, text| set(&mut to.tls.is_user_from_certificate, user_field(text)),
         print: |of| if of.tls.is_user_from_certificate { "CN" } else { "off" }.to_owned(), ..TLS },
     SettingDescriptor { name: "tls-protocols", value: "VERSIONS", default: Value("TLSv1.2 TLSv1.3"),

@@ -1,8 +1,10 @@
 //! Warnings about settings that are valid but probably unintended.
 
-use crate::base::invisible_chars;
+use crate::base::invisible_chars::{self, strip_byte_order_mark};
 
+use super::descriptor::{SettingDescriptor, find_setting};
 use super::memory_limit::memory_limit;
+use super::secret::Secret;
 use super::settings::Settings;
 use super::tls::{ClientAuth, PeerEncryption};
 
@@ -51,10 +53,10 @@ impl Settings {
             );
         }
         for (name, secret) in self.secrets() {
-            let margin = secret
-                .as_ref()
-                .and_then(|secret| invisible_chars::describe(secret.reveal().as_bytes()));
-            if let Some(margin) = margin {
+            let text = secret.as_ref().map_or("", Secret::reveal).as_bytes();
+            let is_for_peers = find_setting(name).is_some_and(SettingDescriptor::is_peer_secret);
+            let text = if is_for_peers { strip_byte_order_mark(text) } else { text };
+            if let Some(margin) = invisible_chars::describe(text) {
                 warnings.push(format!("{name} {margin}, which counts as a part of it"));
             }
         }

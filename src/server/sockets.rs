@@ -19,9 +19,6 @@ use crate::config::settings::Settings;
 
 use super::transport::{ConnectionOrigin, Endpoint, ListenerRole, Transport};
 
-/// Connections that may wait to be accepted. The kernel caps it at `somaxconn`.
-const BACKLOG: i32 = 1_024;
-
 /// All sockets on which a node accepts clients.
 #[derive(Debug)]
 pub(crate) struct ClientListeners {
@@ -52,7 +49,7 @@ impl ClientListeners {
             ),
         ];
         for (port, flag, role, is_tls) in ports.into_iter().filter(|(port, ..)| *port != 0) {
-            let listeners = listen_tcp(&settings.bind, port, flag)?;
+            let listeners = listen_tcp(&settings.bind, port, flag, settings.tcp_backlog)?;
             all.extend(listeners.into_iter().map(|listener| ClientListener::Tcp {
                 listener,
                 role,
@@ -60,7 +57,8 @@ impl ClientListeners {
             }));
         }
         if let Some(path) = &settings.unixsocket {
-            let file = SocketFile::listen(path, settings.unixsocketperm).await.map_err(|why| {
+            let opened = SocketFile::listen(path, settings.unixsocketperm, settings.tcp_backlog);
+            let file = opened.await.map_err(|why| {
                 let text = format!("cannot listen on the Unix socket {}: {why}", path.display());
                 io::Error::new(why.kind(), text)
             })?;
@@ -142,13 +140,14 @@ pub(crate) fn listen_tcp(
     addresses: &BindAddresses,
     port: u16,
     flag: &str,
+    backlog: i32,
 ) -> io::Result<Vec<TcpListener>> {
     // `::` would otherwise take the port on the IPv4 addresses too.
     let has_v4 = addresses.iter().any(|address| address.ip.is_ipv4());
     let mut listeners = Vec::new();
     for BindAddress { ip, is_optional, is_v6_only } in addresses.iter() {
         let address = SocketAddr::new(ip, port);
-        match listen_at(address, is_v6_only || has_v4) {
+        match listen_at(address, is_v6_only || has_v4, backlog) {
             Ok(listener) => listeners.push(listener),
             Err(why) if is_optional && is_address_missing(&why) => {
                 tracing::info!("not listening on the optional address {address}: {why}");
@@ -169,7 +168,7 @@ fn bind_flag(port_flag: &str) -> &'static str {
     if port_flag == "admin-port" { "admin-bind" } else { "bind" }
 }
 
-fn listen_at(address: SocketAddr, is_v6_only: bool) -> io::Result<TcpListener> {
+fn listen_at(address: SocketAddr, is_v6_only: bool, backlog: i32) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     socket.set_nonblocking(true)?;
     socket.set_reuse_address(true)?;
@@ -177,7 +176,7 @@ fn listen_at(address: SocketAddr, is_v6_only: bool) -> io::Result<TcpListener> {
         socket.set_only_v6(true)?;
     }
     socket.bind(&address.into())?;
-    socket.listen(BACKLOG)?;
+    socket.listen(backlog)?;
     TcpListener::from_std(socket.into())
 }
 
@@ -216,7 +215,7 @@ struct SocketFile {
 
 impl SocketFile {
     /// Listens at `path`. With a `mode` of 0 the umask decides the permissions.
-    async fn listen(path: &Path, mode: u32) -> io::Result<SocketFile> {
+    async fn listen(path: &Path, mode: u32, backlog: i32) -> io::Result<SocketFile> {
         remove_stale_socket(path).await?;
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
         socket.set_nonblocking(true)?;
@@ -225,7 +224,7 @@ impl SocketFile {
         if mode != 0 {
             fs::set_permissions(path, Permissions::from_mode(mode))?;
         }
-        socket.listen(BACKLOG)?;
+        socket.listen(backlog)?;
         Ok(SocketFile {
             listener: UnixListener::from_std(OwnedFd::from(socket).into())?,
             path: path.to_owned(),

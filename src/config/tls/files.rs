@@ -152,7 +152,7 @@ fn root_store(files: &[PemFile]) -> Result<Arc<RootCertStore>, String> {
 }
 
 #[allow(deprecated, reason = "ring lacks post-quantum key exchange, but builds without cmake")]
-pub(super) fn provider() -> Arc<CryptoProvider> {
+pub(in crate::config) fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 

@@ -62,6 +62,16 @@ pub struct NodeStateFile {
     pub rotated_identity: Option<RotatedIdentity>,
 }
 
+impl NodeStateFile {
+    /// The cluster ids for the secrets that were accepted in the last run, in that run's order.
+    pub(crate) fn cluster_ids(self) -> Vec<u64> {
+        match self.rotated_identity {
+            Some(rotated) => rotated.clusters,
+            None => self.layout.iter().map(|layout| layout.cluster).collect(),
+        }
+    }
+}
+
 /// Formats the file's text.
 pub(super) fn format(state: &NodeStateFile) -> String {
     let NodeStateFile {

@@ -183,3 +183,38 @@ fn secret_is_rotated_node_by_node_under_load() {
     await_equal(&cluster, 256, SOON);
     assert_eq!(cluster.client(3).run("GET key").expect("an answer"), Value::bulk("other"));
 }
+
+#[test]
+fn byte_order_mark_in_a_secret_file_makes_no_difference() {
+    let mut cluster = Cluster::with(Options::new(2, 2, 1, 2).secret("hush").args("--vnodes 8"));
+    assert_eq!(cluster.client(1).run("SET k v").unwrap(), Value::ok());
+    let file = cluster.data_dir(2).with_file_name("secret");
+    fs::write(&file, "\u{feff}hush\r\n").unwrap();
+    cluster.set_secret("", &format!("--vnodes 8 --secret-file {}", file.display()));
+    for is_wiped in [false, true] {
+        cluster.terminate(2);
+        if is_wiped {
+            fs::remove_dir_all(cluster.data_dir(2)).unwrap();
+        }
+        cluster.restart(2);
+        cluster.await_settled();
+        assert_eq!(cluster.client(2).run("GET k").unwrap(), Value::bulk("v"));
+    }
+}
+
+#[test]
+fn initial_member_started_without_members_stays_in_its_cluster() {
+    let mut cluster = Cluster::with(Options::new(3, 3, 2, 2).together().args("--vnodes 8"));
+    cluster.omit_members();
+    for (is_wiped, value) in [(false, "kept"), (true, "wiped")] {
+        cluster.terminate(3);
+        if is_wiped {
+            fs::remove_dir_all(cluster.data_dir(3)).unwrap();
+            cluster.set_args(&format!("--vnodes 8 --join {}", cluster.address(1)));
+        }
+        assert_eq!(cluster.client(1).call(&["SET", "k", value]).unwrap(), Value::ok());
+        cluster.restart(3);
+        cluster.await_settled();
+        assert_eq!(cluster.client(3).run("GET k").unwrap(), Value::bulk(value));
+    }
+}

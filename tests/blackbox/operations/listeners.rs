@@ -6,6 +6,7 @@ use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
+use std::time::Duration;
 
 use crate::support::client::{Client, Value, encode};
 use crate::support::cluster::{Cluster, Options, free_ports, tool_at};
@@ -104,4 +105,15 @@ fn protected_mode_rejects_other_addresses_until_there_is_a_password() {
     let mut local = Client::connect(([127, 0, 0, 1], ports[0]).into()).unwrap();
     assert_eq!(local.run("CONFIG SET requirepass word").unwrap(), Value::ok());
     assert_eq!(external().run("AUTH word").unwrap(), Value::ok());
+}
+
+#[test]
+fn listen_queue_holds_a_burst_of_connections_up_to_tcp_backlog() {
+    for (args, expected) in [("", 450..=450), ("--tcp-backlog 8", 1..=20)] {
+        let mut cluster = Cluster::with(Options::new(1, 1, 1, 1).args(args));
+        cluster.freeze(1);
+        let connect = |_| TcpStream::connect_timeout(&cluster.address(1), Duration::from_secs(1));
+        let waiting: Vec<TcpStream> = (0..450).map(connect).map_while(Result::ok).collect();
+        assert!(expected.contains(&waiting.len()), "{args}: {}", waiting.len());
+    }
 }
