@@ -164,7 +164,7 @@ impl GossipLinks {
         let running = Arc::clone(&shared);
         let thread = thread::Builder::new()
             .name("gossip".to_owned())
-            .spawn(move || run(&runtime, &running, arriving, stopping))?;
+            .spawn(move || run(runtime, &running, arriving, stopping))?;
         let thread = Mutex::new(Some(thread));
         let links = GossipLinks { shared, accepted, runtime: handle, stop, thread };
         links.set_members(&options.members);
@@ -328,7 +328,7 @@ impl OutgoingGossip {
 
 /// The gossip thread.
 fn run(
-    runtime: &Runtime,
+    runtime: Runtime,
     shared: &Arc<GossipShared>,
     mut arriving: mpsc::UnboundedReceiver<AcceptedGossip>,
     mut stopping: watch::Receiver<bool>,
@@ -350,6 +350,8 @@ fn run(
             }
         }
     });
+    // Dropping the runtime would wait for a name lookup, which cannot be cancelled.
+    runtime.shutdown_background();
 }
 
 async fn connect_loop(shared: Arc<GossipShared>, peer: Arc<GossipPeer>) {

@@ -74,7 +74,7 @@ fn config_mismatch_is_named_in_both_logs() {
         fs::remove_dir_all(cluster.data_dir(2)).expect("its directory");
         match words {
             "--secret" => cluster.set_secret("another", ""),
-            "--members" => cluster.add_phantom_member(),
+            "--members" => cluster.add_phantom_member("127.0.0.1"),
             "--n 2" => cluster.set_n(2),
             words => cluster.set_args(words),
         }

@@ -76,3 +76,16 @@ fn node_with_another_secret_names_the_secret() {
         output => Err(output),
     });
 }
+
+#[test]
+fn silent_name_server_is_reported_and_does_not_delay_a_stop() {
+    let mut cluster = Cluster::with(Options::new(1, 1, 1, 1).on_machines());
+    cluster.terminate(1);
+    cluster.add_phantom_member("silent");
+    cluster.launch(1);
+    until("the node gives the reason", WITHIN, || match cluster.log_text(1) {
+        log if log.contains("the resolver does not answer") => Ok(()),
+        log => Err(log),
+    });
+    assert!(cluster.terminate(1).success());
+}

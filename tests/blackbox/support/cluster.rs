@@ -572,9 +572,9 @@ impl Cluster {
     }
 
     /// Lists one more member, at unused ports, in all later starts.
-    pub(crate) fn add_phantom_member(&mut self) {
+    pub(crate) fn add_phantom_member(&mut self, host: &str) {
         let ports = free_ports(2);
-        self.options.phantom_member = Some(format!("9=127.0.0.1:{}@{}", ports[0], ports[1]));
+        self.options.phantom_member = Some(format!("9={host}:{}@{}", ports[0], ports[1]));
     }
 
     /// Replaces the extra arguments for all later starts.

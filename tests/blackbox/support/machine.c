@@ -6,6 +6,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
+#include <netdb.h>
 #include <stdarg.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -70,6 +71,16 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
         now->tv_sec -= control->monotonic_lag_s;
     }
     return result;
+}
+
+// The machine's name server never answers for the host `silent`.
+int getaddrinfo(const char *host, const char *service, const struct addrinfo *hints,
+                struct addrinfo **found) {
+    while (host != NULL && strcmp(host, "silent") == 0) {
+        pause();
+    }
+    __typeof__(getaddrinfo) *libc_getaddrinfo = dlsym(RTLD_NEXT, "getaddrinfo");
+    return libc_getaddrinfo(host, service, hints, found);
 }
 
 static int is_regular(int fd, struct stat *file) {

@@ -1,4 +1,4 @@
-//! The machine under a node: its wall clock, its disk's speed and its power supply.
+//! The machine under a node: its wall clock, its disk's speed, its name server and its power supply.
 //!
 //! It needs no privileges and no hook in the server. `machine.c` is preloaded into the node and
 //! intercepts its calls of libc. The two sides share these files:
