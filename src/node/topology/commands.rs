@@ -200,7 +200,9 @@ impl Node {
             }
         };
         let node = self.clone();
-        let committed = async move { node.request_change(proposal).await };
+        let committed = async move {
+            node.retry_during_election(|| node.request_change(proposal.clone())).await
+        };
         self.reply_when_committed(request.protocol, reply_to(), committed)
     }
 

@@ -176,17 +176,24 @@ impl Node {
         self.meta.view.lock().clone()
     }
 
-    /// Submits a proposal to the metadata group and waits for the result. During an election, as
-    /// in a new cluster, it waits for the leader first.
+    /// Submits a proposal to the metadata group and waits for the result.
     ///
     /// # Errors
     /// The proposal was rejected, or its outcome is unknown.
     pub async fn propose(&self, proposal: MetaRequest) -> MetaResponse {
+        self.send_meta_request(|sender| MetaEvent::Proposal(proposal, sender)).await
+    }
+
+    /// Runs `propose`, and repeats it on TRYAGAIN if an election is under way, as in a new cluster.
+    /// It is for an operator's request, which does not depend on the state that this node has seen.
+    pub(super) async fn retry_during_election<F: Future<Output = MetaResponse>>(
+        &self,
+        propose: impl Fn() -> F,
+    ) -> MetaResponse {
         let wait = if self.can_elect_missing_leader() { ELECTION_WAIT_MAX } else { Duration::ZERO };
         let deadline = tokio::time::Instant::now() + wait;
         loop {
-            let event = |sender| MetaEvent::Proposal(proposal.clone(), sender);
-            let response = self.send_meta_request(event).await;
+            let response = propose().await;
             let may_retry = response.as_ref().is_err_and(|why| why.starts_with("TRYAGAIN "));
             if !may_retry || tokio::time::Instant::now() >= deadline {
                 return response;
