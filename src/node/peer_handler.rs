@@ -173,8 +173,7 @@ impl PeerHandler for NodePeerHandler {
         if handshake.has_replaced_peer {
             node.cluster.on_replaced(index, &node.engine);
         }
-        let status = node.cluster.status_for(index, &node.engine);
-        let _ = link.send(&Message::Status { body: &status.encode() });
+        node.replication.send_status(index, &node.engine);
         node.on_peer_epoch(index, handshake.epoch);
         node.linear.on_link_up(peer);
         node.on_meta_link_up(index, handshake.epoch > Epoch(0));

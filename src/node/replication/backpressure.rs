@@ -184,7 +184,7 @@ impl Replication {
     pub(in crate::node) fn send_keepalives(&self, engine: &Engine) {
         for peer in self.cluster.peers() {
             if self.peers[usize::from(peer)].deferred.load(Ordering::Relaxed) > 0 {
-                self.send_status(peer, self.cluster.status_for(peer, engine));
+                self.send_status(peer, engine);
             }
         }
     }

@@ -55,6 +55,9 @@ struct PeerReplication {
     rate_limiter: Arc<PeerRateLimiter>,
     /// Held by the first task that waits for the peer to drain its queue.
     drain_lock: tokio::sync::Mutex<()>,
+    /// Held from reading this node's status until it is queued. The peer keeps the last status that
+    /// it receives, so an outdated one must not overtake a newer one.
+    status_lock: Mutex<()>,
     /// Number of its requests deferred here by backpressure.
     deferred: AtomicUsize,
     /// When it last replied to anything, in Unix milliseconds.
@@ -75,6 +78,7 @@ impl PeerReplication {
             capabilities: AtomicU64::new(Capabilities::ASSUMED.0),
             rate_limiter: Arc::default(),
             drain_lock: tokio::sync::Mutex::default(),
+            status_lock: Mutex::default(),
             deferred: AtomicUsize::new(0),
             last_reply_ms: AtomicU64::new(0),
             last_ack_ms: AtomicU64::new(0),
@@ -248,12 +252,24 @@ impl Replication {
     /// Sends this node's status to every peer.
     pub(super) fn broadcast_status(&self, engine: &Engine) {
         for peer in self.cluster.peers() {
-            self.send_status(peer, self.cluster.status_for(peer, engine));
+            self.send_status(peer, engine);
         }
     }
 
-    /// Sends a status message to `peer`, after everything already queued for it.
-    pub(super) fn send_status(&self, peer: MemberIndex, status: StatusMessage) {
+    /// Sends this node's status to `peer`, after everything already queued for it.
+    pub(super) fn send_status(&self, peer: MemberIndex, engine: &Engine) {
+        self.send_status_with(peer, engine, |status| status);
+    }
+
+    /// The same, with what `amend` adds to it.
+    pub(super) fn send_status_with(
+        &self,
+        peer: MemberIndex,
+        engine: &Engine,
+        amend: impl FnOnce(StatusMessage) -> StatusMessage,
+    ) {
+        let _order = self.peers[usize::from(peer)].status_lock.lock();
+        let status = amend(self.cluster.status_for(peer, engine));
         if let Some(link) = self.outbox(peer) {
             // If the link is down, the peer has already noticed that.
             let _ = link.send(&Message::Status { body: &status.encode() });
@@ -268,9 +284,8 @@ impl Replication {
         belief: DeathVote,
         engine: &Engine,
     ) {
-        let (status, lost) =
-            (self.cluster.status_for(peer, engine), self.cluster.routes.node(lost));
-        self.send_status(peer, StatusMessage { lost_member: Some((lost, belief)), ..status });
+        let lost_member = Some((self.cluster.routes.node(lost), belief));
+        self.send_status_with(peer, engine, |status| StatusMessage { lost_member, ..status });
     }
 
     /// Explains, for those of `nodes` without a link, why there is none.

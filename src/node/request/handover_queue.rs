@@ -307,7 +307,7 @@ impl Executor {
             }
             // Every status message repeats the request; this covers a lost one.
             for peer in others {
-                self.replication.send_status(peer, self.cluster.status_for(peer, &self.engine));
+                self.replication.send_status(peer, &self.engine);
             }
         }
         if !self.is_queueing() {
@@ -424,8 +424,8 @@ impl Executor {
         tokio::spawn(async move {
             node.wait_for_earlier_batches().await;
             node.pubsub.send_expiry_watermarks(peer);
-            let status = node.cluster.status_for(peer, &node.engine);
-            node.replication.send_status(peer, StatusMessage { stepped_back: true, ..status });
+            let amend = |status| StatusMessage { stepped_back: true, ..status };
+            node.replication.send_status_with(peer, &node.engine, amend);
         });
     }
 
