@@ -139,8 +139,9 @@ impl VnodeWrite<'_> {
         let at = first_expiry_of(block)?;
         // A key whose expiry precedes its last write expires with that write, whichever clock is
         // used.
-        let by = UnixMs(now.0 + lookahead_ms).max(UnixMs(last_written(block).ms().0 + 1));
-        let whole = whole_expiry(block).filter(|end| *end <= by);
+        let precedes_write = at <= last_written(block).ms();
+        let whole =
+            whole_expiry(block).filter(|end| precedes_write || end.0 <= now.0 + lookahead_ms);
         if let Some(end) = whole.filter(|_| at <= now) {
             on_expired(block.key(), end);
         }
