@@ -318,3 +318,22 @@ fn rewritten_expired_key_is_reindexed() {
         assert_eq!(seen, [(key.clone(), end)]);
     }
 }
+
+#[test]
+fn key_that_is_checked_in_the_millisecond_of_its_write_is_reported_when_it_expires() {
+    let (replicas, key, actor) = (ReplicaPair::new(), string(1), Actor::new(NodeId(1), Boot(1)));
+    let (now, end) = (UnixMs(replicas.now), UnixMs(replicas.now + 1));
+    let put = Mutation::Put { value: b"v".into(), expire: Expire::At(end) };
+    replicas.ours.write(VNODE, now, |keys| {
+        keys.apply(&key, &put, actor, &mut BytesMut::new()).expect("room");
+        keys.defer_expiry(&key, now);
+    });
+    let reported = [now, end].map(|at| {
+        let mut count = 0;
+        replicas
+            .ours
+            .write(VNODE, at, |keys| keys.take_expired_observed(at, 64, |_, _| count += 1));
+        count > 0
+    });
+    assert_eq!(reported, [false, true]);
+}
