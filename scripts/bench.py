@@ -144,7 +144,7 @@ def start_bare(options):
     return servers
 
 
-def start_kvorum(options, nodes, n, r, w):
+def start_kvorum(options, nodes, n, r, w, extra=()):
     servers = Servers("Kvorum")
     servers.ports = free_ports(nodes)
     members = ",".join(
@@ -154,7 +154,7 @@ def start_kvorum(options, nodes, n, r, w):
         command = [options.kvorum, "server", "--node-id", str(i), "--port", str(port)]
         command += ["--peer-port", str(port + 10_000), "--members", members]
         command += ["--secret", "a secret of the bench", "--data-dir", str(servers.dir / str(i))]
-        command += ["--n", str(n), "--r", str(r), "--w", str(w)]
+        command += ["--n", str(n), "--r", str(r), "--w", str(w), *extra]
         servers.spawn(command + shlex.split(options.kvorum_args))
     for port in servers.ports:
         await_word(port, "cluster_state:ok", "CLUSTER", "INFO")
@@ -420,6 +420,7 @@ where it says so. CPU is that of all three processes. SET, {CLIENTS} clients, {S
 {KEYSPACE:,} random keys. `wait_load` is `benches/wait_load.rs`. Ratios are to Redis with `WAIT`.
 """)
     kvorum, redis = start_kvorum(options, 3, 3, 1, 2), start_redis(replicas=2)
+    spread = start_kvorum(options, 3, 3, 1, 2, ["--layout", "spread"])
     rows = []
     for pipeline, requests in ((1, 100_000), (16, 400_000)):
         requests = scaled(options, requests)
@@ -428,11 +429,11 @@ where it says so. CPU is that of all three processes. SET, {CLIENTS} clients, {S
         contestants = {
             "Redis, WAIT 1 (wait_load)": (redis, by_wait_load(redis, "--wait", "1")),
             "Kvorum, one node asked (wait_load)": (kvorum, by_wait_load(kvorum)),
-            "Kvorum, owners asked (wait_load --cluster)": (kvorum, by_wait_load(kvorum, "--cluster")),
+            "Kvorum, owners asked (wait_load --cluster)": (spread, by_wait_load(spread, "--cluster")),
             "Kvorum, one node asked (redis-benchmark)": (kvorum, by_benchmark(kvorum)),
             "Kvorum, owners asked (redis-benchmark --cluster)": (
-                kvorum,
-                by_benchmark(kvorum, "--cluster"),
+                spread,
+                by_benchmark(spread, "--cluster"),
             ),
             "Redis, no WAIT: one copy (redis-benchmark)": (redis, by_benchmark(redis)),
         }
@@ -444,7 +445,7 @@ where it says so. CPU is that of all three processes. SET, {CLIENTS} clients, {S
             row += [shown(figure.per_cpu), ratio(figure.per_cpu, base.per_cpu)]
             rows.append(row)
             progress(row)
-    for servers in (kvorum, redis):
+    for servers in (kvorum, spread, redis):
         servers.stop()
     table(out, ["load", "req/s", "ratio", "req/CPU s", "ratio"], rows)
 
