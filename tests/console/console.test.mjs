@@ -183,7 +183,7 @@ test("a denied command blanks only its own panel, and is not repeated", async (t
   });
   await page.getByRole("link", { name: "Data" }).click();
   await shows(page, "#slowlog", "Not permitted");
-  await shows(page, "#keyspaces", "eventual");
+  await shows(page, "#keyspaces", "N=1 R=1 W=1");
   await until("a second round of polling", async () => samples > 1);
   assert.equal(denials, 1);
   assert.deepEqual(problems, []);
