@@ -104,6 +104,7 @@ fn await_writable(client: &mut Client, next: &mut usize) -> usize {
 }
 
 #[test]
+#[cfg_attr(feature = "portable", ignore = "without reserved space, a full disk closes connections")]
 fn full_disk_rejects_writes_and_loses_nothing() {
     let volume = Volume::mount(40);
     volume.add_ballast("ballast", 12);
