@@ -35,7 +35,7 @@
 //! the differing keys for which it has no entry (`ExchangeBody::Collected`), and the other side
 //! drops its values of them up to the watermark. The entries that it sends carry the watermark too.
 //! A recovering node always gets the watermark of the replica that restores it, because it must
-//! adopt it. See [`super::gc_watermark`].
+//! adopt it, and every initiator adopts author watermarks. See [`super::gc_watermark`].
 //!
 //! **Full scope.** A node that may have lost acknowledged writes may also have lost *removals*,
 //! which no digest of live values shows. If it then formed a quorum with a replica that missed the
@@ -55,6 +55,7 @@
 //! is not mistaken for one to the next.
 
 use crate::base::time::Hlc;
+use crate::causality::watermark::Watermark;
 
 use super::key_list::{KEYS_MAX, KeyDigest, KeyList, KeySpan};
 use super::merkle::MerkleTree;
@@ -63,17 +64,17 @@ use super::message::{Divergence, ExchangeBody, ExchangeScope, Message};
 const _: () = assert!(KEYS_MAX <= 1 << 16, "a key list must fit in a frame with other messages");
 
 /// What an exchange found.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ExchangeOutcome {
     /// The number of buckets that differed; 0 if the roots matched.
     pub buckets: u16,
     /// The keys that differed. Only a dry run determines which side is behind.
     pub divergence: Divergence,
     /// The responder's lowest GC watermark during the exchange: it keeps no tombstones up to there.
-    /// Reported when states are compared.
-    pub min_watermark: Hlc,
+    /// Reported when states are compared, or if it has author watermarks.
+    pub min_watermark: Watermark,
     /// Its highest watermark, which may have risen during the exchange.
-    pub max_watermark: Hlc,
+    pub max_watermark: Watermark,
 }
 
 /// An action that an exchange requests from the driver, in order.
@@ -126,7 +127,7 @@ pub struct Exchange {
     /// Large keys in the page that the responder has not sent.
     deferred: Vec<u64>,
     /// The GC watermark that the responder reported for its next response.
-    watermark: Hlc,
+    watermark: Watermark,
     /// Whether the responder waits for the final message.
     responder_waits: bool,
 }
@@ -148,7 +149,7 @@ impl Exchange {
             outcome,
             list: None,
             deferred: Vec::new(),
-            watermark: Hlc::ZERO,
+            watermark: Watermark::NONE,
             responder_waits: false,
         };
         exchange.send(ExchangeBody::Root { scope, root: tree.root() }, out);
@@ -162,7 +163,7 @@ impl Exchange {
             return;
         }
         match (&self.phase, &message.body) {
-            (_, ExchangeBody::Collected(watermark, _)) => self.watermark = *watermark,
+            (_, ExchangeBody::Collected(watermark, _)) => self.watermark = watermark.clone(),
             (ExchangePhase::AwaitingBuckets, ExchangeBody::Same) => {
                 self.record_watermark();
                 self.finish(out);
@@ -270,9 +271,9 @@ impl Exchange {
     fn record_watermark(&mut self) {
         let (watermark, outcome) = (std::mem::take(&mut self.watermark), &mut self.outcome);
         let is_first = self.phase == ExchangePhase::AwaitingBuckets;
+        outcome.max_watermark = outcome.max_watermark.union(&watermark);
         outcome.min_watermark =
-            if is_first { watermark } else { outcome.min_watermark.min(watermark) };
-        outcome.max_watermark = outcome.max_watermark.max(watermark);
+            if is_first { watermark } else { outcome.min_watermark.intersection(&watermark) };
     }
 
     /// Whether `upto` lies within the listed keys' span.
@@ -301,7 +302,7 @@ impl Exchange {
         if self.responder_waits && self.scope != ExchangeScope::DryRun {
             self.send(ExchangeBody::Finished, out);
         }
-        out.push(Effect::Done(self.outcome));
+        out.push(Effect::Done(self.outcome.clone()));
     }
 }
 
@@ -328,17 +329,22 @@ pub fn responder_input(message: &Message) -> ResponderInput {
     }
 }
 
+/// Whether the initiator may adopt some of `watermark` after an exchange of this scope.
+fn is_adoptable(watermark: &Watermark, scope: ExchangeScope) -> bool {
+    watermark.has_authors() || scope.compares_states() && !watermark.is_none()
+}
+
 /// Answers a root message; `watermark` is the vnode's GC watermark. The responder keeps no state
 /// between messages, so a vanished initiator leaves nothing behind. Other messages are ignored.
 pub fn respond_to_root(
     message: &Message,
     tree: &MerkleTree,
-    watermark: Hlc,
+    watermark: Watermark,
     out: &mut Vec<Effect>,
 ) {
     if let ExchangeBody::Root { scope, root } = message.body {
         let reply = |body| Effect::Send(Message { exchange: message.exchange, body });
-        if scope.compares_states() && watermark > Hlc::ZERO {
+        if is_adoptable(&watermark, scope) {
             out.push(reply(ExchangeBody::Collected(watermark, Vec::new())));
         }
         out.push(reply(if root == tree.root() {
@@ -373,8 +379,8 @@ pub fn respond_to_keys(message: &Message, ours: &KeyList, out: &mut Vec<Effect>)
                 out.push(reply(ExchangeBody::Collected(watermark, hashes)))
             }
             // The watermark may have risen since the root was answered.
-            None if scope.compares_states() && ours.watermark() > Hlc::ZERO => {
-                out.push(reply(ExchangeBody::Collected(ours.watermark(), Vec::new())));
+            None if is_adoptable(ours.watermark(), *scope) => {
+                out.push(reply(ExchangeBody::Collected(ours.watermark().clone(), Vec::new())));
             }
             None => {}
         }

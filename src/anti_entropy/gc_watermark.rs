@@ -19,9 +19,9 @@
 //! candidate. A node's messages stay valid across its restart. The new process has confirmed
 //! nothing, though, and its own watermark rises only once it has.
 //!
-//! An unreachable node sends nothing, so watermarks stall until it returns. A node excludes the
-//! vnodes that it cannot confirm (it stores hints, or an exchange is pending), and the watermarks
-//! of the other vnodes still rise.
+//! An unreachable node sends nothing, so these *common* watermarks stall until it returns, and
+//! [`super::author_progress`] takes over. A node excludes the vnodes that it cannot confirm (it
+//! stores hints, or an exchange is pending), and the watermarks of the other vnodes still rise.
 //!
 //! Invariant: a watermark never exceeds what each member, including this process, has confirmed.
 

@@ -15,6 +15,7 @@
 //! finds that pair again. Two keys with the same hash form one item, whose digest is their sum.
 
 use crate::base::time::Hlc;
+use crate::causality::watermark::Watermark;
 
 use super::merkle::{BucketSet, bucket_of};
 
@@ -95,8 +96,8 @@ pub struct KeyList {
     keys: Vec<KeyDigest>,
     /// Hashes of the keys that are synced by ranges. Not sent.
     large: Vec<u64>,
-    /// The vnode's GC watermark before the keys were listed. Not sent.
-    watermark: Hlc,
+    /// The vnode's GC watermark when the keys were listed. Not sent.
+    watermark: Watermark,
 }
 
 impl KeyList {
@@ -112,7 +113,7 @@ impl KeyList {
             }
             same
         });
-        let mut list = KeyList { span, keys: found, large: Vec::new(), watermark: Hlc::ZERO };
+        let mut list = KeyList { span, keys: found, large: Vec::new(), watermark: Watermark::NONE };
         if let Some(last) = list.keys.get(limit.max(1) - 1).copied()
             && list.keys.len() > limit.max(1)
         {
@@ -129,7 +130,7 @@ impl KeyList {
             span,
             keys,
             large: Vec::new(),
-            watermark: Hlc::ZERO,
+            watermark: Watermark::NONE,
         })
     }
 
@@ -139,23 +140,24 @@ impl KeyList {
         KeyList { large, ..self }
     }
 
-    /// Sets the vnode's GC watermark from before the keys were listed: see [`KeyList::collected`].
+    /// Sets the vnode's GC watermark from when the keys were listed: see [`KeyList::collected`].
     #[must_use]
-    pub fn with_watermark(self, watermark: Hlc) -> KeyList {
+    pub fn with_watermark(self, watermark: Watermark) -> KeyList {
         KeyList { watermark, ..self }
     }
 
-    /// That watermark; zero if there is none.
-    pub const fn watermark(&self) -> Hlc {
-        self.watermark
+    /// That watermark.
+    pub const fn watermark(&self) -> &Watermark {
+        &self.watermark
     }
 
     /// Those of the sorted `hashes` that have no entry here, with the watermark below which their
     /// values are therefore removed. `None` without a watermark or without such hashes.
-    pub fn collected(&self, hashes: impl Iterator<Item = u64>) -> Option<(Hlc, Vec<u64>)> {
+    pub fn collected(&self, hashes: impl Iterator<Item = u64>) -> Option<(Watermark, Vec<u64>)> {
         let is_listed = |hash: &u64| self.keys.binary_search_by_key(hash, |k| k.hash).is_ok();
         let lacking: Vec<u64> = hashes.filter(|hash| !is_listed(hash)).collect();
-        (self.watermark > Hlc::ZERO && !lacking.is_empty()).then_some((self.watermark, lacking))
+        (!self.watermark.is_none() && !lacking.is_empty())
+            .then(|| (self.watermark.clone(), lacking))
     }
 
     /// Whether this side's entry for `hash` is large, and so is synced by ranges.

@@ -15,6 +15,7 @@
 //!    9 Deferred      hash u64 for each key that is synced by ranges
 //!   10 RangeSync     hash u64, then a range sync message: see `parts`
 //!   11 Collected     watermark u64, then hash u64 for each key
+//!   12 Collected     a watermark with authors, varint-prefixed, then the same
 //!
 //!   scope  0 Live · 1 Full · 2 DryRun        span  4 × u64 buckets, from u64, upto u64
 //! ```
@@ -25,6 +26,7 @@
 use crate::base::hash::Digest;
 use crate::base::time::Hlc;
 use crate::base::wire::{Cursor, WireError, WireWrite};
+use crate::causality::watermark::Watermark;
 
 use super::key_list::{KEYS_MAX, KeyDigest, KeyList, KeySpan};
 use super::merkle::{BUCKETS, BucketSet, BucketSums};
@@ -143,7 +145,7 @@ pub enum ExchangeBody {
     RangeSync(u64, RangeSyncMessage),
     /// Either side: the sender has no entries for these hashes, so the receiver's values of them up
     /// to this GC watermark are removed.
-    Collected(Hlc, Vec<u64>),
+    Collected(Watermark, Vec<u64>),
 }
 
 const ROOT: u8 = 1;
@@ -157,6 +159,7 @@ const FINISHED: u8 = 8;
 const DEFERRED: u8 = 9;
 const RANGE_SYNC: u8 = 10;
 const COLLECTED: u8 = 11;
+const COLLECTED_WITH_AUTHORS: u8 = 12;
 
 impl Message {
     /// Whether it is for the responder's side.
@@ -200,6 +203,9 @@ impl Message {
             ExchangeBody::Finished => FINISHED,
             ExchangeBody::Deferred(_) => DEFERRED,
             ExchangeBody::RangeSync(..) => RANGE_SYNC,
+            ExchangeBody::Collected(watermark, _) if watermark.has_authors() => {
+                COLLECTED_WITH_AUTHORS
+            }
             ExchangeBody::Collected(..) => COLLECTED,
         };
         out.put_u8(kind);
@@ -221,7 +227,10 @@ impl Message {
             }
             ExchangeBody::Deferred(hashes) => hashes.iter().for_each(|hash| out.put_u64(*hash)),
             ExchangeBody::Collected(watermark, hashes) => {
-                out.put_u64(watermark.0);
+                match watermark.has_authors() {
+                    true => out.put_bytes(&watermark.encode()),
+                    false => out.put_u64(watermark.common().0),
+                }
                 hashes.iter().for_each(|hash| out.put_u64(*hash));
             }
             ExchangeBody::RangeSync(hash, range_message) => {
@@ -273,7 +282,13 @@ impl Message {
             RANGE_SYNC => {
                 ExchangeBody::RangeSync(cursor.u64()?, RangeSyncMessage::decode(&mut cursor)?)
             }
-            COLLECTED => ExchangeBody::Collected(Hlc(cursor.u64()?), decode_hashes(&mut cursor)?),
+            COLLECTED => {
+                ExchangeBody::Collected(Hlc(cursor.u64()?).into(), decode_hashes(&mut cursor)?)
+            }
+            COLLECTED_WITH_AUTHORS => ExchangeBody::Collected(
+                Watermark::decode(cursor.bytes()?)?,
+                decode_hashes(&mut cursor)?,
+            ),
             _ => return Err(WireError::Malformed("exchange message")),
         };
         cursor.end()?;
@@ -354,6 +369,8 @@ mod tests {
 
     use super::*;
     use crate::anti_entropy::range_sync::RangeDigest;
+    use crate::base::id::Actor;
+    use crate::base::time::Dot;
 
     fn every_body() -> Vec<ExchangeBody> {
         let piece = |range| RangeDigest { range, sum: 5, count: 0 };
@@ -380,7 +397,8 @@ mod tests {
             ExchangeBody::Busy,
             ExchangeBody::Finished,
             ExchangeBody::Deferred(vec![4, 6]),
-            ExchangeBody::Collected(Hlc(77), vec![4, 6]),
+            ExchangeBody::Collected(Hlc(77).into(), vec![4, 6]),
+            ExchangeBody::Collected(Watermark::new(Hlc(7), [Dot::new(Hlc(9), Actor(2))]), vec![4]),
             ExchangeBody::RangeSync(
                 7,
                 RangeSyncMessage::Sums { kind: 2, pieces: vec![piece(0..=4), piece(9..=u64::MAX)] },

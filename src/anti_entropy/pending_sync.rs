@@ -27,12 +27,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::id::{NodeId, VnodeId};
 use crate::base::time::MonotonicMs;
+use crate::causality::watermark::Watermark;
 
 use super::message::ExchangeScope;
 use super::ownership::VnodeQuorums;
 use super::recovery::{LossExtent, Recovery};
 use super::schedule::{ExchangeTrigger, UrgentExchanges};
 
+mod authors;
 mod topology;
 
 /// A sequence number that orders the events which make exchanges pending.
@@ -120,6 +122,8 @@ struct PeerSync {
     /// still send it the removed values. Nothing waits for these until tombstones are to be
     /// garbage-collected.
     pending_removals: BTreeMap<VnodeId, SyncSeq>,
+    /// The peer's watermarks that the next full exchanges must begin with, and since when.
+    watermark_goals: BTreeMap<VnodeId, (SyncSeq, Watermark)>,
     /// Vnodes whose entries it was sent in exchanges and has not confirmed.
     unconfirmed: BTreeMap<VnodeId, SyncSeq>,
     /// The epoch before which no write can complete on this peer any more, and since when.
@@ -138,6 +142,7 @@ impl PeerSync {
             gap: None,
             pending: BTreeMap::new(),
             pending_removals: BTreeMap::new(),
+            watermark_goals: BTreeMap::new(),
             unconfirmed: BTreeMap::new(),
             fenced: (0, SyncSeq::default()),
             delivered_at: None,
@@ -150,6 +155,7 @@ impl PeerSync {
         for vnodes in [&mut self.pending, &mut self.pending_removals, &mut self.unconfirmed] {
             vnodes.retain(|&vnode, _| is_shared(vnode));
         }
+        self.watermark_goals.retain(|&vnode, _| is_shared(vnode));
     }
 
     fn is_linked(&self) -> bool {
@@ -176,6 +182,8 @@ pub struct PendingSync {
     /// Whether the node was offline and has not yet synced with the reachable peers.
     is_returning: bool,
     has_met_no_peer: bool,
+    /// Whether a peer has checked, since the start, that the data directory is not an older copy.
+    is_directory_verified: bool,
     /// Whether the initial handshakes have completed or timed out.
     handshakes_done: bool,
     ineligible_until: Option<MonotonicMs>,
@@ -211,6 +219,7 @@ impl PendingSync {
             recovery,
             is_returning: false,
             has_met_no_peer: false,
+            is_directory_verified: false,
             handshakes_done: false,
             ineligible_until: None,
             wal_unwritable: false,
@@ -300,6 +309,7 @@ impl PendingSync {
 
     /// There is a link to `peer`.
     pub fn on_link_up(&mut self, peer: NodeId) {
+        self.is_directory_verified = true;
         self.recovery.on_linked(peer);
         self.set_stream(peer, StreamState::CatchingUp);
     }
@@ -545,7 +555,7 @@ impl PendingSync {
     /// lacks, after data loss or for a move.
     pub fn is_filled_by(&self, vnode: VnodeId, started_at: SyncSeq) -> bool {
         let lacks = self.recovery.may_lack_data(vnode) || self.joining.contains_key(&vnode);
-        lacks && started_at >= self.last_loss && !self.wal_unwritable
+        lacks && self.has_all_since(started_at)
     }
 
     /// An exchange has finished. It is ignored while the WAL is not writable, because its entries

@@ -340,6 +340,11 @@ impl Recovery {
         self.vnodes.contains_key(&vnode)
     }
 
+    /// How much of `vnode` may be missing.
+    pub fn loss(&self, vnode: VnodeId) -> Option<LossExtent> {
+        self.vnodes.get(&vnode).map(|vnode_state| vnode_state.lost)
+    }
+
     /// Whether every vnode is eligible.
     pub fn is_eligible(&self) -> bool {
         self.vnodes.values().all(|vnode_state| vnode_state.is_eligible)

@@ -39,6 +39,8 @@ use crate::base::id::Actor;
 use crate::base::time::{Dot, Hlc};
 use crate::base::wire::{Cursor, WireError, WireWrite};
 
+use super::watermark::Watermark;
+
 /// A dot and its author's count of writes on the key up to it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct CountedDot {
@@ -83,8 +85,8 @@ pub struct CausalContext {
     vector: SmallVec<[CountedDot; 1]>,
     /// Single dots above the vector; sorted by dot.
     cloud: Vec<CountedDot>,
-    /// All writes up to this timestamp are known, by any actor.
-    gc_watermark: Hlc,
+    /// The writes that it covers are known too.
+    gc_watermark: Watermark,
     /// The runs that the vector does not cover. Those of one author neither overlap nor touch.
     out_of_order: Vec<OutOfOrderRun>,
 }
@@ -140,20 +142,50 @@ impl CausalContext {
 
     /// The timestamp up to which every write of `actor` is known; zero for none.
     pub fn known_up_to(&self, actor: Actor) -> Hlc {
-        self.vector_index(actor)
-            .map_or(self.gc_watermark, |at| self.vector[at].dot.hlc.max(self.gc_watermark))
+        let covered = self.gc_watermark.of(actor);
+        self.vector_index(actor).map_or(covered, |at| self.vector[at].dot.hlc.max(covered))
     }
 
-    /// Treats all writes up to `watermark` as known, until it is set again. [`Hlc::ZERO`] means no
-    /// watermark.
-    pub fn set_gc_watermark(&mut self, watermark: Hlc) {
-        self.gc_watermark = watermark;
+    /// Treats all writes that `watermark` covers as known, until it is set again.
+    pub fn set_gc_watermark(&mut self, watermark: &Watermark) {
+        self.gc_watermark.clone_from(watermark);
     }
 
-    /// Whether any dot in the vector or cloud is at or below `watermark`.
-    pub fn has_dots_below(&self, watermark: Hlc) -> bool {
-        let is_below = |mark: &CountedDot| mark.dot.hlc <= watermark;
-        self.vector.iter().any(is_below) || self.cloud.first().is_some_and(is_below)
+    /// Whether a merge can take the other side's state as it is. Under author watermarks, a key
+    /// without history may have been deleted without the other side.
+    pub fn is_blank(&self) -> bool {
+        self.is_empty() && !self.gc_watermark.has_authors()
+    }
+
+    /// Whether `watermark` covers any dot in the vector or cloud.
+    pub fn has_dots_below(&self, watermark: &Watermark) -> bool {
+        self.vector.iter().any(|mark| watermark.covers(mark.dot))
+            || self.cloud_below(watermark).next().is_some()
+    }
+
+    fn cloud_below(&self, watermark: &Watermark) -> impl Iterator<Item = CountedDot> {
+        let top = watermark.hlc_max();
+        let early = self.cloud.iter().copied().take_while(move |mark| mark.dot.hlc <= top);
+        early.filter(|mark| watermark.covers(mark.dot))
+    }
+
+    /// The oldest dot in the vector or cloud that `watermark` does not cover.
+    pub fn first_above(&self, watermark: &Watermark) -> Option<Dot> {
+        let is_above = |mark: &&CountedDot| !watermark.covers(mark.dot);
+        let single = self.cloud.iter().find(is_above);
+        self.vector.iter().filter(is_above).chain(single).map(|mark| mark.dot).min()
+    }
+
+    /// Adds the writes of `other` that `watermark` covers.
+    pub fn merge_below(&mut self, other: &CausalContext, watermark: &Watermark) {
+        for &CountedDot { dot, n } in &other.vector {
+            let hlc = dot.hlc.min(watermark.of(dot.actor));
+            if hlc > Hlc::ZERO {
+                self.raise(CountedDot { dot: Dot::new(hlc, dot.actor), n });
+            }
+        }
+        other.cloud_below(watermark).for_each(|mark| self.insert(mark.dot, mark.n));
+        self.drop_covered();
     }
 
     /// Whether writes wait for an earlier one. Encoding the context would forget which.
@@ -163,22 +195,22 @@ impl CausalContext {
 
     /// Moves single dots at or below `watermark` into the vector, since all writes there are known.
     /// Returns whether there were any.
-    pub fn compact_cloud_below(&mut self, watermark: Hlc) -> bool {
-        let count = self.cloud.iter().take_while(|mark| mark.dot.hlc <= watermark).count();
-        if count > 0 {
-            (0..count).for_each(|at| self.raise(self.cloud[at]));
+    pub fn compact_cloud_below(&mut self, watermark: &Watermark) -> bool {
+        let covered: Vec<CountedDot> = self.cloud_below(watermark).collect();
+        if !covered.is_empty() {
+            covered.iter().for_each(|&mark| self.raise(mark));
             self.drop_covered();
         }
-        count > 0
+        !covered.is_empty()
     }
 
     /// Drops history at or below `watermark` that has no live data. Given a dot, `last_live`
     /// returns the same author's latest live write up to it.
-    pub fn collect_below(&mut self, watermark: Hlc, last_live: impl Fn(Dot) -> Option<Dot>) {
+    pub fn collect_below(&mut self, watermark: &Watermark, last_live: impl Fn(Dot) -> Option<Dot>) {
         self.compact_cloud_below(watermark);
         self.out_of_order.clear();
         self.vector.retain(|mark| {
-            if mark.dot.hlc > watermark {
+            if !watermark.covers(mark.dot) {
                 return true;
             }
             let last = last_live(mark.dot);
@@ -256,7 +288,8 @@ impl CausalContext {
             && self.out_of_order.is_empty()
             && let Some(last) = self.vector.iter_mut().find(|last| last.dot.actor == dot.actor)
         {
-            let (n, prev) = (last.n.saturating_add(1), last.dot.hlc.max(self.gc_watermark));
+            let (n, prev) =
+                (last.n.saturating_add(1), last.dot.hlc.max(self.gc_watermark.of(dot.actor)));
             *last = CountedDot { dot, n };
             return (n, prev);
         }

@@ -2,6 +2,7 @@
 
 pub mod context;
 pub mod summary;
+pub mod watermark;
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -17,6 +17,12 @@ const DISK_PER_LIVE_BYTE: u64 = 3;
 /// A node's head start is at most this part of its limits.
 const HEAD_START_MAX: f64 = 1.0 / 16.0;
 
+/// Hints take at most this part of each limit, because they are neither evicted nor purged.
+const HINTS_DIVISOR: u64 = 8;
+
+/// Roughly the memory that a key takes when its value is spilled or deleted.
+const STUB_BYTES: u64 = 80;
+
 /// The disk space to allow for `live` bytes of the log and `paged` bytes of the page file.
 pub fn disk_claim(live: u64, paged: u64) -> u64 {
     live * DISK_PER_LIVE_BYTE + paged
@@ -55,6 +61,16 @@ impl DataLimits {
         self.disk > 0 && disk_claim(live, paged) > self.disk
     }
 
+    /// How many bytes of hints, of `hint_size` bytes each, leave room for the node's own data.
+    /// `evicts`: whether that data is evicted at the limits.
+    pub fn room_for_hints(self, hint_size: u64, evicts: bool) -> u64 {
+        let limit = |bytes| if bytes == 0 { u64::MAX } else { bytes / HINTS_DIVISOR };
+        let in_memory =
+            if evicts && !self.spills() { hint_size.max(STUB_BYTES) } else { STUB_BYTES };
+        let by_memory = (limit(self.memory) / in_memory).saturating_mul(hint_size.max(1));
+        by_memory.min(limit(self.disk / DISK_PER_LIVE_BYTE))
+    }
+
     /// The bytes in memory, and the live bytes of the log, above which keys are evicted.
     pub fn eviction_thresholds(self, paged: u64, head_start: f64) -> (u64, u64) {
         let memory = if self.memory == 0 { u64::MAX } else { self.memory };
@@ -89,6 +105,15 @@ pub fn head_start(vnodes: &[(usize, bool)]) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn hints_get_an_eighth_of_each_limit() {
+        let limits = DataLimits { memory: 64_000, disk: 0 };
+        assert_eq!(limits.room_for_hints(1_000, true), 8_000);
+        assert_eq!(limits.room_for_hints(1_000, false), 100_000, "their values spill");
+        assert_eq!(DataLimits { disk: 48_000, ..limits }.room_for_hints(1_000, true), 2_000);
+        assert!(DataLimits::default().room_for_hints(0, true) > 1 << 50);
+    }
 
     #[test]
     fn smallest_member_per_vnode_sets_the_limits_that_are_set() {

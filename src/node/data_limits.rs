@@ -12,8 +12,8 @@ use crate::storage::store::eviction::{EvictionLimit, StoreSize};
 
 use super::Node;
 
-/// While tombstones wait for an absent member, they may take this part of the memory limit. Then
-/// eviction stops: it would only replace the remaining keys by tombstones.
+/// Tombstones that cannot be purged without an absent member may take this part of the memory
+/// limit. Then eviction stops: it would only replace the remaining keys by tombstones.
 const TOMBSTONES_DIVISOR: u64 = 4;
 
 impl Node {
@@ -56,6 +56,7 @@ impl Node {
         let (memory_max, log_max) = limits.eviction_thresholds(paged, self.head_start(&topology));
         let is_stalled = limits.memory > 0
             && total(|size| size.tombstones) > limits.memory / TOMBSTONES_DIVISOR
+            && !self.repair.can_purge_without_all_members()
             && (self
                 .cluster
                 .peers()

@@ -14,8 +14,8 @@ use crate::anti_entropy::pending_sync::PendingSync;
 use crate::base::hash::Digest;
 use crate::base::id::{Actor, Boot, MemberIndex, NodeId, VnodeId};
 use crate::base::limits::WHOLE_COLLECTION_SIZE_MAX;
-use crate::base::time::Hlc;
 use crate::base::wire::Cursor;
+use crate::causality::watermark::Watermark;
 use crate::command::spec::handler::AdminCommand;
 use crate::coordinator::context_check;
 use crate::coordinator::handover::DeathVote;
@@ -180,7 +180,7 @@ impl PeerHandler for NodePeerHandler {
         if supports_users {
             node.send_users(peer);
         }
-        node.repair.on_gc_link_up(index, handshake.capabilities.has(Capability::GcWatermarks));
+        node.repair.on_gc_link_up(index);
         node.pubsub.link_up(index, handshake.capabilities.has(Capability::PubSub));
         node.metrics.connected_peers.add(1);
         debug!(%peer, boot = boot.0, "peer connected");
@@ -486,20 +486,25 @@ impl Node {
                 self.executor.on_check_reply(batch, peer, id, verdict)
             }
             Message::Put { id, vnode, record } => {
-                self.on_direct_put(batch, peer, id, vnode, record, Hlc::ZERO);
+                self.on_direct_put(batch, peer, id, vnode, record, &Watermark::NONE);
             }
-            Message::PutWithWatermark { id, vnode, gc_watermark, record }
-                if StatePart::is_one(record) =>
-            {
-                self.on_state_part(reader, (peer, gc_watermark), id, vnode, record);
+            Message::PutWithWatermark { id, vnode, gc_watermark, record } => {
+                match Watermark::decode(gc_watermark) {
+                    Ok(watermark) if StatePart::is_one(record) => {
+                        self.on_state_part(reader, (peer, watermark), id, vnode, record);
+                    }
+                    Ok(watermark) => self.on_direct_put(batch, peer, id, vnode, record, &watermark),
+                    Err(reason) => {
+                        error!(vnode = vnode.0, %reason, "a peer sent an unreadable GC watermark");
+                        self.replication.close_link(peer);
+                    }
+                }
             }
             Message::EntryRequest { id, key } => {
                 self.repair.exchanges.mailbox(peer).post_entry_request(id, key);
             }
             Message::EntrySent { id } => reader.waiting.lock().on_answered(id),
-            Message::PutWithWatermark { id, vnode, gc_watermark: watermark, record } => {
-                self.on_direct_put(batch, peer, id, vnode, record, watermark);
-            }
+            Message::AuthorProgress { body } => self.repair.on_progress_report(peer, body),
             Message::GcWatermarks { body } => self.repair.on_gc_watermarks(peer, body),
             Message::PutAck { id, ok } => match self.replication.take_put_rpc(peer, id) {
                 Some(PendingRpc::Hint(sent)) => self.repair.on_hint_ack(&sent, ok),
@@ -622,7 +627,7 @@ impl Node {
     fn on_state_part(
         self: &Arc<Node>,
         reader: &mut LinkReader,
-        (peer, peer_watermark): (MemberIndex, Hlc),
+        (peer, peer_watermark): (MemberIndex, Watermark),
         id: u64,
         vnode: VnodeId,
         part: &[u8],
@@ -665,7 +670,7 @@ impl Node {
         id: u64,
         vnode: VnodeId,
         record: &[u8],
-        peer_watermark: Hlc,
+        peer_watermark: &Watermark,
     ) {
         let merged = self.executor.merge_direct(batch, vnode, record, peer_watermark);
         if merged.is_orphan {
@@ -704,31 +709,62 @@ impl Node {
             keys.record_remote_read(key, || self.executor.evicts_from(vnode));
             keys.read_summary(key)
         });
+        let has_purged =
+            seen.digest != digest && self.repair.watermark_for(peer, vnode).has_authors();
+        // A summary does not show the removals that were purged while the peer was away.
+        let all =
+            flags & CHECK_FULL_RECORD != 0 || has_purged && !self.replication.has_caught_up(peer);
         // A write between the two reads only makes the result newer than required.
-        let verdict =
-            match context_check::answer_check(seen, digest, flags & CHECK_FULL_RECORD != 0) {
-                context_check::CheckReply::Same => CheckResponse::Same,
-                context_check::CheckReply::Summary(known) => {
-                    self.metrics.checks_known.bump();
-                    known.encode(&mut payload);
-                    CheckResponse::Summary(&payload)
+        let verdict = match context_check::answer_check(seen, digest, all) {
+            context_check::CheckReply::Same => CheckResponse::Same,
+            context_check::CheckReply::Summary(known) => {
+                self.metrics.checks_known.bump();
+                known.encode(&mut payload);
+                CheckResponse::Summary(&payload)
+            }
+            context_check::CheckReply::FullEntry => {
+                match self.encode_differing_entry(batch, peer, vnode, key, &mut payload) {
+                    Ok(()) => CheckResponse::Differs(&payload),
+                    Err(_) => CheckResponse::NotQuorumEligible,
                 }
-                context_check::CheckReply::FullEntry => {
-                    match self.engine.encode_record(batch, vnode, key, &mut payload) {
-                        Ok(false) => {
-                            // A replica that has missed the flush still stores the cleared value.
-                            if let Some(seen) = self.engine.store.flushed_context(vnode, key) {
-                                encode_full_state(&mut payload, key, &Entry::from_context(seen));
-                            }
-                            CheckResponse::Differs(&payload)
-                        }
-                        Ok(true) => CheckResponse::Differs(&payload),
-                        Err(_) => CheckResponse::NotQuorumEligible,
-                    }
-                }
-            };
+            }
+        };
         // After the read: what it saw must be in the WAL before the reply is sent.
         self.engine.require_commit(batch, vnode);
         batch.to(peer).send(&Message::CheckReply { id, verdict });
+    }
+
+    /// Encodes the entry for the reply to a check. If `peer` may have missed removals that are
+    /// purged here, it is first sent the entry with the watermark, as in an exchange.
+    fn encode_differing_entry(
+        &self,
+        batch: &mut Batch,
+        peer: MemberIndex,
+        vnode: VnodeId,
+        key: &[u8],
+        out: &mut BytesMut,
+    ) -> std::io::Result<()> {
+        // An older watermark may not cover a purged tombstone, and a newer one may cover a write
+        // that the entry lacks.
+        let (is_stored, watermark) = loop {
+            let watermark = self.repair.watermark_for(peer, vnode);
+            let is_stored = self.engine.encode_record(batch, vnode, key, out)?;
+            let after = self.repair.watermark_for(peer, vnode);
+            if !after.has_authors() || after == watermark {
+                break (is_stored, after);
+            }
+            out.clear();
+        };
+        // A replica that has missed the flush still stores the cleared value.
+        if !is_stored && let Some(seen) = self.engine.store.flushed_context(vnode, key) {
+            encode_full_state(out, key, &Entry::from_context(seen));
+        }
+        if watermark.has_authors() {
+            let (mut absent, gc_watermark) = (Vec::new(), &watermark.encode()[..]);
+            encode_full_state(&mut absent, key, &Entry::new());
+            let (id, record) = (PUT_NO_ACK, if is_stored { &out[..] } else { &absent[..] });
+            batch.to(peer).send(&Message::PutWithWatermark { id, vnode, gc_watermark, record });
+        }
+        Ok(())
     }
 }

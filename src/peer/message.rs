@@ -15,7 +15,6 @@ use bytes::BytesMut;
 
 use crate::base::hash::Digest;
 use crate::base::id::VnodeId;
-use crate::base::time::Hlc;
 use crate::base::wire::{Cursor, WireError, WireWrite};
 
 /// Bytes before the kind: the frame's size.
@@ -72,6 +71,8 @@ mod kind {
     pub(super) const LINEAR: u8 = 29;
     pub(super) const ENTRY_REQUEST: u8 = 30;
     pub(super) const ENTRY_SENT: u8 = 31;
+    pub(super) const PUT_WITH_AUTHORS: u8 = 32;
+    pub(super) const AUTHOR_PROGRESS: u8 = 33;
 }
 
 /// How the receiver of a forwarded request routes it.
@@ -317,8 +318,9 @@ pub enum Message<'a> {
         id: u64,
         /// As in `Put`.
         vnode: VnodeId,
-        /// The sender's GC watermark for the vnode.
-        gc_watermark: Hlc,
+        /// The sender's encoded [watermark](crate::causality::watermark) for the vnode. One with
+        /// authors has a size prefix, and a message kind of its own.
+        gc_watermark: &'a [u8],
         /// As in `Put`.
         record: &'a [u8],
     },
@@ -327,6 +329,12 @@ pub enum Message<'a> {
     /// support it.
     GcWatermarks {
         /// The encoded message.
+        body: &'a [u8],
+    },
+    /// A [`crate::anti_entropy::author_progress::ProgressReport`]. Sent only to peers that support
+    /// author watermarks.
+    AuthorProgress {
+        /// The encoded report.
         body: &'a [u8],
     },
     /// The acknowledgement of a `Put`.
@@ -458,6 +466,16 @@ impl MessageHeader {
         out.extend_from_slice(&self.bytes[..self.len]);
         out.extend_from_slice(tail);
     }
+
+    /// The same with two byte strings, the first of which gets a size prefix.
+    fn finish_pair(mut self, first: &[u8], tail: &[u8], out: &mut BytesMut) {
+        let start = out.len();
+        self.put(&frame_size(first.len()));
+        self.finish(first, out);
+        out.extend_from_slice(tail);
+        let size = frame_size(out.len() - start - SIZE_PREFIX);
+        out[start..start + SIZE_PREFIX].copy_from_slice(&size);
+    }
 }
 
 fn frame_size(size: usize) -> [u8; SIZE_PREFIX] {
@@ -534,14 +552,24 @@ impl<'a> Message<'a> {
                 header.put_u16(vnode.0);
                 header.finish(record, out);
             }
+            Message::PutWithWatermark { id, vnode, gc_watermark, record }
+                if gc_watermark.len() != size_of::<u64>() =>
+            {
+                let mut header = header_with_u64(kind::PUT_WITH_AUTHORS, id);
+                header.put_u16(vnode.0);
+                header.finish_pair(gc_watermark, record, out);
+            }
             Message::PutWithWatermark { id, vnode, gc_watermark, record } => {
                 let mut header = header_with_u64(kind::PUT_WITH_WATERMARK, id);
                 header.put_u16(vnode.0);
-                header.put_u64(gc_watermark.0);
+                header.put(gc_watermark);
                 header.finish(record, out);
             }
             Message::GcWatermarks { body } => {
                 MessageHeader::new(kind::GC_WATERMARKS).finish(body, out)
+            }
+            Message::AuthorProgress { body } => {
+                MessageHeader::new(kind::AUTHOR_PROGRESS).finish(body, out)
             }
             Message::PutAck { id, ok } => {
                 let mut header = header_with_u64(kind::PUT_ACK, id);
@@ -582,14 +610,9 @@ impl<'a> Message<'a> {
             Message::Linear { body } => MessageHeader::new(kind::LINEAR).finish(body, out),
             Message::Meta { body } => MessageHeader::new(kind::META).finish(body, out),
             Message::Publish { kind, channel, text } => {
-                let start = out.len();
                 let mut header = MessageHeader::new(kind::PUBLISH);
                 header.put_u8(kind);
-                header.put_u32(u32::try_from(channel.len()).expect("a channel name fits in u32"));
-                header.finish(channel, out);
-                out.extend_from_slice(text);
-                let size = frame_size(out.len() - start - SIZE_PREFIX);
-                out[start..start + SIZE_PREFIX].copy_from_slice(&size);
+                header.finish_pair(channel, text, out);
             }
         }
     }
@@ -652,9 +675,15 @@ impl<'a> Message<'a> {
             kind::PUT_WITH_WATERMARK => Message::PutWithWatermark {
                 id: cursor.u64()?,
                 vnode: VnodeId(cursor.u16()?),
-                gc_watermark: Hlc(cursor.u64()?),
+                gc_watermark: cursor.take(size_of::<u64>())?,
                 record: cursor.rest(),
             },
+            kind::PUT_WITH_AUTHORS => {
+                let (id, vnode, size) = (cursor.u64()?, VnodeId(cursor.u16()?), cursor.u32()?);
+                let gc_watermark = cursor.take(size as usize)?;
+                Message::PutWithWatermark { id, vnode, gc_watermark, record: cursor.rest() }
+            }
+            kind::AUTHOR_PROGRESS => Message::AuthorProgress { body: cursor.rest() },
             kind::GC_WATERMARKS => Message::GcWatermarks { body: cursor.rest() },
             kind::PUT_ACK => Message::PutAck { id: cursor.u64()?, ok: read_final_bool(cursor)? },
             kind::TREE => Message::Tree {

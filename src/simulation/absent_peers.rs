@@ -81,6 +81,7 @@ impl Simulation {
                 let sent = &mut self.nodes[peer].peers[at];
                 sent.exchange_upto = sent.exchange_upto.max(sent.stream.appended());
             }
+            self.nodes[at].progress = Default::default();
             let again = !self.nodes[at].pending_sync.recovery().is_complete();
             let continues = again && self.is_mutant(Mutant::RecoveryNotRestarted);
             if !continues && !self.is_mutant(Mutant::EligibleWhileRecovering) {

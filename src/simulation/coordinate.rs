@@ -10,7 +10,8 @@ use std::rc::Rc;
 use bytes::BytesMut;
 
 use crate::base::id::{NodeId, VnodeId};
-use crate::base::time::{Dot, Hlc, UnixMs};
+use crate::base::time::{Dot, UnixMs};
+use crate::causality::watermark::Watermark;
 use crate::coordinator::admission::{Admission, ForwardReason, RequestTraits, RouteDecision};
 use crate::coordinator::quorum::{EffectiveQuorum, QuorumOverride};
 use crate::coordinator::routing_table::WriteRecipient;
@@ -275,7 +276,7 @@ impl Simulation {
             key: client_request.key,
             bytes: Rc::from(&out[..]),
             facts,
-            watermark: Hlc::ZERO,
+            watermark: Watermark::NONE,
         };
         let logged = WalRecord {
             vnode,
@@ -283,7 +284,7 @@ impl Simulation {
             bytes: Some(sent.bytes.clone()),
             facts,
             is_deleted: false,
-            watermark: Hlc::ZERO,
+            watermark: Watermark::NONE,
         };
         self.log(at, logged);
         self.schedule_watermark_poll(at);

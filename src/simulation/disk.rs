@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use crate::base::id::{Boot, NodeId, VnodeId};
-use crate::base::time::Hlc;
+use crate::causality::watermark::Watermark;
 use crate::membership::incarnation::{Incarnation, IncarnationTable, StartHistory};
 use crate::storage::compaction::snapshot::BOOT_GAP;
 
@@ -29,7 +29,7 @@ pub(super) struct WalRecord {
     /// Whether the key was deleted as a delivered hint.
     pub(super) is_deleted: bool,
     /// The GC watermark that came with the bytes; without bytes, the vnode's own.
-    pub(super) watermark: Hlc,
+    pub(super) watermark: Watermark,
 }
 
 /// The contents of the `life` file.

@@ -9,7 +9,8 @@ use std::rc::Rc;
 use crate::anti_entropy::pending_sync::PendingSync;
 use crate::anti_entropy::recovery::LossExtent;
 use crate::base::id::{Boot, MemberIndex, NodeId, VnodeId};
-use crate::base::time::{Hlc, MonotonicMs};
+use crate::base::time::MonotonicMs;
+use crate::causality::watermark::Watermark;
 use crate::membership::incarnation::{Incarnation, IncarnationTable};
 use crate::membership::peer_state::PeerStateMachine;
 use crate::peer::stream_receiver::{BackgroundMerge, PendingSeqs};
@@ -102,15 +103,15 @@ impl Simulation {
                 let node = &self.nodes[at];
                 let wall = node.wall(self.now);
                 node.store.write(wal_record.vnode, wall, |keys| {
-                    keys.raise_watermark(wal_record.watermark)
+                    keys.raise_watermark(wal_record.watermark.clone())
                 });
                 continue;
             }
             if let Some(bytes) = &wal_record.bytes {
-                self.merge_bytes(at, wal_record.vnode, bytes, wal_record.watermark);
+                self.merge_bytes(at, wal_record.vnode, bytes, &wal_record.watermark);
             }
             self.nodes[at].facts[wal_record.key].union(&wal_record.facts);
-            self.collect_facts(at, wal_record.key, wal_record.watermark);
+            self.collect_facts(at, wal_record.key, &wal_record.watermark);
         }
         self.nodes[at].store.suspect_forgotten();
         self.check_node(at);
@@ -265,6 +266,7 @@ impl Simulation {
         self.check_recovered(at);
         let status = self.status_for(at, peer, self.is_eligible(at));
         self.send(at, peer, status);
+        self.nodes[at].progress.on_link_up(id_of(peer));
         self.send_watermarks(at, peer);
     }
 
@@ -372,7 +374,7 @@ impl Simulation {
         // only on that link.
         if let Frame::Rep(key_record) | Frame::Put { record: key_record, .. } = &frame
             && self.rng.percent(self.plan.stale_percent)
-            && key_record.watermark == Hlc::ZERO
+            && key_record.watermark.is_none()
         {
             let after = self.rng.between(20, 900);
             let key_record = key_record.clone();
@@ -473,6 +475,10 @@ impl Simulation {
                 } else if !self.on_hint_ack(at, id, ok) {
                     self.on_put_ack(at, peer, id, ok);
                 }
+            }
+            Frame::Progress(report) => {
+                self.nodes[at].progress.on_report(id_of(peer), &report);
+                self.schedule_watermark_poll(at);
             }
             Frame::Watermarks(word) => self.on_watermarks(at, peer, &word),
             Frame::Exchange { vnode, message } => {
@@ -619,20 +625,20 @@ impl Simulation {
             return;
         }
         let (own, met, watermark) =
-            (node.actor(), &node.disk.incarnations, node.store.gc_watermark(key_record.vnode));
+            (node.actor(), &node.disk.incarnations, node.store.watermark(key_record.vnode));
         let (_, record) = record::decode(&key_record.bytes).expect("what was encoded decodes");
-        if record.has_write_by(watermark, |actor| actor != own && met.has_ended(actor)) {
+        if record.has_write_by(&watermark, |actor| actor != own && met.has_ended(actor)) {
             self.update_pending_sync(at, |sync, out| sync.on_orphan_writes(key_record.vnode, out));
         }
     }
 
     /// Merges a record and logs it.
     pub(super) fn merge(&mut self, at: usize, key_record: &KeyRecord) {
-        let KeyRecord { vnode, key, ref bytes, ref facts, watermark } = *key_record;
+        let KeyRecord { vnode, key, ref bytes, ref watermark, .. } = *key_record;
         if bytes.is_empty() {
             return;
         }
-        let before = self.state_digest(at, key);
+        let (before, facts) = (self.state_digest(at, key), &self.conveyed_facts(key_record));
         self.merge_bytes(at, vnode, bytes, watermark);
         let changed = self.state_digest(at, key) != before;
         let known = &mut self.nodes[at].facts[key];
@@ -648,7 +654,14 @@ impl Simulation {
             let bytes = changed.then(|| bytes.clone());
             self.log(
                 at,
-                WalRecord { vnode, key, bytes, facts: *facts, is_deleted: false, watermark },
+                WalRecord {
+                    vnode,
+                    key,
+                    bytes,
+                    facts: *facts,
+                    is_deleted: false,
+                    watermark: watermark.clone(),
+                },
             );
             self.collect_facts(at, key, watermark);
             self.schedule_watermark_poll(at);
@@ -659,7 +672,7 @@ impl Simulation {
         }
     }
 
-    fn merge_bytes(&mut self, at: usize, vnode: VnodeId, bytes: &[u8], watermark: Hlc) {
+    fn merge_bytes(&mut self, at: usize, vnode: VnodeId, bytes: &[u8], watermark: &Watermark) {
         let (key, record) = record::decode(bytes).expect("what was encoded decodes");
         let record = self.mutate_record(record);
         let node = &self.nodes[at];
@@ -688,6 +701,6 @@ impl Simulation {
         let mut out = bytes::BytesMut::new();
         node.store.read(*vnode, node.wall(self.now), |keys| keys.record(name, &mut out));
         let bytes: Rc<[u8]> = Rc::from(&out[..]);
-        KeyRecord { vnode: *vnode, key, bytes, facts: node.facts[key], watermark: Hlc::ZERO }
+        KeyRecord { vnode: *vnode, key, bytes, facts: node.facts[key], watermark: Watermark::NONE }
     }
 }

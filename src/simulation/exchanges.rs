@@ -15,7 +15,8 @@ use crate::anti_entropy::pending_sync::{CompletedExchange, SyncSeq};
 use crate::anti_entropy::schedule::{ExchangeTrigger, is_initiator};
 use crate::base::hash::Digest;
 use crate::base::id::VnodeId;
-use crate::base::time::{Hlc, MonotonicMs};
+use crate::base::time::MonotonicMs;
+use crate::causality::watermark::Watermark;
 use crate::value::record::{self, Record};
 
 use super::coordinate::id_of;
@@ -45,7 +46,7 @@ pub(super) struct ActiveExchange {
     /// The sequence number of pending syncs at that time.
     started_at: SyncSeq,
     /// The vnode's GC watermark at that time.
-    watermark_at_start: Hlc,
+    watermark_at_start: Watermark,
 }
 
 impl Simulation {
@@ -90,7 +91,7 @@ impl Simulation {
         let mut effects = Vec::new();
         let exchange = Exchange::start(number, scope, &tree, &mut effects);
         let started_at = node.pending_sync.seq();
-        let watermark_at_start = node.store.gc_watermark(vnode);
+        let watermark_at_start = node.store.watermark(vnode);
         node.peers[peer].exchange = Some(ActiveExchange {
             vnode,
             number,
@@ -209,7 +210,7 @@ impl Simulation {
         message: &Message,
     ) {
         if let ExchangeBody::Collected(watermark, hashes) = &message.body {
-            self.apply_collected(at, vnode, *watermark, hashes);
+            self.apply_collected(at, vnode, watermark, hashes);
         }
         let mut effects = Vec::new();
         let initiates = match responder_input(message) {
@@ -347,6 +348,16 @@ impl Simulation {
             );
             assert!(cold.is_empty(), "the simulated store has no cold entries");
         });
+        let is_purged = |hash: &u64| {
+            let has_entry =
+                node.store.read(vnode, node.wall(self.now), |keys| keys.has_entry(*hash));
+            watermark.has_authors() && !has_entry
+        };
+        let purged: Vec<u64> = hashes.iter().copied().filter(is_purged).collect();
+        if !purged.is_empty() {
+            let body = ExchangeBody::Collected(watermark.clone(), purged);
+            self.send(at, peer, Frame::Exchange { vnode, message: Message { exchange: 0, body } });
+        }
         // Hash table order is arbitrary, but a run must depend only on its seed.
         records.sort_unstable();
         for (name, record) in records {
@@ -356,7 +367,8 @@ impl Simulation {
             let key =
                 (0..KEYS).find(|&key| self.placement.keys[key].0 == name).expect("a known key");
             let facts = self.nodes[at].facts[key];
-            let entry = KeyRecord { vnode, key, bytes: record.into(), facts, watermark };
+            let entry =
+                KeyRecord { vnode, key, bytes: record.into(), facts, watermark: watermark.clone() };
             let (sent, id) =
                 (self.nodes[at].pending_sync.on_sent(vnode, id_of(peer)), self.nodes[at].next_id());
             self.nodes[at].shipped.insert(id, (vnode, sent));
@@ -386,7 +398,15 @@ impl Simulation {
         let restores = self.nodes[at].pending_sync.is_filled_by(vnode, active.started_at);
         let adopts_watermark = is_full && restores && !self.is_mutant(Mutant::WatermarkNotAdopted);
         let had_watermark = !adopts_watermark
-            || self.adopt_watermark(at, vnode, active.watermark_at_start, outcome);
+            || self.adopt_watermark(at, vnode, active.watermark_at_start.common(), outcome);
+        self.adopt_author_watermarks(at, vnode, active.started_at, &outcome.min_watermark);
+        let is_full = is_full
+            && self.nodes[at].pending_sync.record_purged_removals(
+                (vnode, id_of(peer)),
+                active.started_at,
+                &active.watermark_at_start,
+                &outcome.max_watermark,
+            );
         let node = &self.nodes[at];
         let completed = CompletedExchange {
             vnode,

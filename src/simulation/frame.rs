@@ -2,12 +2,13 @@
 
 use std::rc::Rc;
 
+use crate::anti_entropy::author_progress::ProgressReport;
 use crate::anti_entropy::gc_watermark::WatermarkMessage;
 use crate::anti_entropy::message;
 use crate::base::hash::Digest;
 use crate::base::id::VnodeId;
-use crate::base::time::Hlc;
 use crate::causality::summary::EntrySummary;
+use crate::causality::watermark::Watermark;
 use crate::coordinator::admission::ForwardReason;
 use crate::coordinator::handover::DeathVote;
 use crate::membership::incarnation::{Incarnation, IncarnationTable};
@@ -24,7 +25,7 @@ pub(super) struct KeyRecord {
     pub(super) bytes: Rc<[u8]>,
     pub(super) facts: Facts,
     /// The sender's GC watermark, if the record is part of an exchange.
-    pub(super) watermark: Hlc,
+    pub(super) watermark: Watermark,
 }
 
 /// The outcome of a request.
@@ -117,6 +118,7 @@ pub(super) enum Frame {
         vote: DeathVote,
     },
     Watermarks(WatermarkMessage),
+    Progress(ProgressReport),
     /// The stream resumes after this position, with or without a gap.
     Resume {
         after: u64,

@@ -7,6 +7,7 @@ use crate::anti_entropy::exchange::ExchangeOutcome;
 use crate::anti_entropy::pending_sync::PendingSync;
 use crate::base::id::VnodeId;
 use crate::base::time::{Dot, Hlc, UnixMs};
+use crate::causality::watermark::Watermark;
 use crate::value::entry::Entry;
 use crate::value::record::encode_full_state;
 
@@ -34,7 +35,10 @@ impl Simulation {
     }
 
     fn has_tombstones(&self, at: usize) -> bool {
-        (0..VNODES).any(|vnode| self.nodes[at].store.gc_backlog_since(VnodeId(vnode)).is_some())
+        let store = &self.nodes[at].store;
+        (0..VNODES).map(VnodeId).any(|vnode| {
+            store.gc_backlog_since(vnode).is_some() || store.watermark(vnode).has_authors()
+        })
     }
 
     pub(super) fn poll_watermarks(&mut self, at: usize) {
@@ -55,6 +59,7 @@ impl Simulation {
                 self.send_watermarks(at, peer);
             }
         }
+        self.poll_author_progress(at);
         for vnode in (0..VNODES).map(VnodeId) {
             self.raise_watermark(at, vnode);
         }
@@ -113,10 +118,14 @@ impl Simulation {
         let wall = node.wall(self.now);
         let watermark =
             if self.is_mutant(Mutant::LocalWatermark) { Hlc::at(wall) } else { watermark };
-        let rises = watermark > node.store.gc_watermark(vnode);
+        let mut watermark = node.store.watermark(vnode).union(&watermark.into());
+        if node.store.gc_backlog_since(vnode).is_some() && !node.wal_unwritable {
+            watermark = watermark.union(&node.progress.watermark(vnode));
+        }
+        let rises = watermark != node.store.watermark(vnode);
         let (held, mut collected) = (node.store.counts(vnode), 0);
         node.store.write(vnode, wall, |keys| {
-            keys.raise_watermark(watermark);
+            keys.raise_watermark(watermark.clone());
             // Expired keys above the watermark are not deleted here. In production their
             // coordinator does that after a while.
             let later = UnixMs(wall.0 + 1_000);
@@ -135,6 +144,17 @@ impl Simulation {
                 node_name(at)
             )
         });
+        self.log_watermark(at, vnode);
+    }
+
+    /// What the watermark of any node covers.
+    pub(super) fn highest_watermark(&self, vnode: VnodeId) -> Watermark {
+        self.nodes.iter().fold(Watermark::NONE, |all, node| all.union(&node.store.watermark(vnode)))
+    }
+
+    /// Logs a watermark that has risen, and checks the keys under it.
+    pub(super) fn log_watermark(&mut self, at: usize, vnode: VnodeId) {
+        let watermark = self.nodes[at].store.watermark(vnode);
         let record = WalRecord {
             vnode,
             key: KEYS,
@@ -159,28 +179,21 @@ impl Simulation {
         watermark_at_start: Hlc,
         outcome: &ExchangeOutcome,
     ) -> bool {
-        let (node, watermark) = (&self.nodes[at], outcome.min_watermark);
-        if watermark > node.store.gc_watermark(vnode) {
+        let (node, watermark) = (&self.nodes[at], outcome.min_watermark.common());
+        if watermark > node.store.watermark(vnode).common() {
             node.store.write(vnode, node.wall(self.now), |keys| keys.restore_watermark(watermark));
             self.trace(|_| {
                 format!("{} adopts watermark {watermark:?} for {vnode:?}", node_name(at))
             });
-            let facts = Facts::default();
-            self.log(
-                at,
-                WalRecord { vnode, key: KEYS, bytes: None, facts, is_deleted: false, watermark },
-            );
-            for key in (0..KEYS).filter(|&key| self.placement.keys[key].1 == vnode) {
-                self.check_key(at, key);
-            }
+            self.log_watermark(at, vnode);
         }
-        watermark_at_start >= outcome.max_watermark
+        watermark_at_start >= outcome.max_watermark.common()
     }
 
     /// The watermark that `at` reports in exchanges.
-    pub(super) fn reported_watermark(&self, at: usize, vnode: VnodeId) -> Hlc {
+    pub(super) fn reported_watermark(&self, at: usize, vnode: VnodeId) -> Watermark {
         let is_silent = self.is_mutant(Mutant::CollectedNotReported);
-        if is_silent { Hlc::ZERO } else { self.nodes[at].store.gc_watermark(vnode) }
+        if is_silent { Watermark::NONE } else { self.nodes[at].store.watermark(vnode) }
     }
 
     /// A peer with the watermark `watermark` has no entries for these keys.
@@ -188,7 +201,7 @@ impl Simulation {
         &mut self,
         at: usize,
         vnode: VnodeId,
-        watermark: Hlc,
+        watermark: &Watermark,
         hashes: &[u64],
     ) {
         let keys = (0..KEYS).filter(|&key| self.placement.keys[key].1 == vnode);
@@ -203,7 +216,7 @@ impl Simulation {
                 key,
                 bytes: Rc::from(&bytes[..]),
                 facts: Facts::default(),
-                watermark,
+                watermark: watermark.clone(),
             };
             self.accept(at, &record);
         }
@@ -215,16 +228,15 @@ impl Simulation {
     pub(super) fn revive_facts(&mut self, at: usize, key: usize) {
         let vnode = self.placement.keys[key].1;
         let lacks = self.nodes[at].pending_sync.recovery().may_lack_data(vnode);
-        let watermarks = self.nodes.iter().map(|node| node.store.gc_watermark(vnode));
-        let watermark = watermarks.max().unwrap_or_default();
+        let watermark = self.highest_watermark(vnode);
         let entry = self.entry(at, key);
         let (history, fields) = (&self.history.histories[key], entry.named_registers());
         let siblings = fields.iter().flat_map(|field| field.register.siblings());
         let added: Vec<Dot> =
             siblings.flat_map(|value| &value.increments).map(|added| added.dot()).collect();
-        for dot in entry.live_dots().into_iter().filter(|dot| dot.hlc <= watermark) {
+        for dot in entry.live_dots().into_iter().filter(|&dot| watermark.covers(dot)) {
             let Some(write) = history.find(dot) else { continue };
-            if lacks || history.has_expired(write, watermark) {
+            if lacks || history.has_expired(write, watermark.common()) {
                 let facts = &mut self.nodes[at].facts[key];
                 if facts.values_removed >> write & 1 == 1 {
                     // The increments of it that others reported were dropped with it.
@@ -240,20 +252,19 @@ impl Simulation {
 
     /// A write below the watermark that the store no longer has is removed: updates the oracle, and
     /// checks that some write or expiry did remove it.
-    pub(super) fn collect_facts(&mut self, at: usize, key: usize, watermark: Hlc) {
-        if watermark == Hlc::ZERO {
+    pub(super) fn collect_facts(&mut self, at: usize, key: usize, watermark: &Watermark) {
+        if watermark.is_none() {
             return;
         }
         let entry = self.entry(at, key);
         let held = entry.live_dots();
         let vnode = self.placement.keys[key].1;
-        let watermarks = self.nodes.iter().map(|node| node.store.gc_watermark(vnode));
-        let highest = watermarks.max().unwrap_or_default();
+        let highest = self.highest_watermark(vnode).common();
         let history = &self.history.histories[key];
         let facts = &mut self.nodes[at].facts[key];
         let is_dead = |&write: &usize| {
             let dot = history.writes[write].dot;
-            dot.hlc <= watermark && held.binary_search(&dot).is_err()
+            watermark.covers(dot) && held.binary_search(&dot).is_err()
         };
         let removed = |write: usize| {
             history.has_expired(write, highest)
@@ -270,7 +281,7 @@ impl Simulation {
         let has_meta = |dot| entry.meta().iter().any(|meta| meta.dot == dot);
         for write in iter_writes(facts.metas_alive()) {
             let dot = history.writes[write].dot;
-            if dot.hlc <= watermark && !has_meta(dot) {
+            if watermark.covers(dot) && !has_meta(dot) {
                 facts.metas_removed |= 1 << write;
             }
         }

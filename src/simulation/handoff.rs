@@ -4,7 +4,8 @@ use std::ops::Range;
 
 use crate::base::hash::Digest;
 use crate::base::id::{MemberIndex, NodeId, VnodeId};
-use crate::base::time::{Hlc, MonotonicMs};
+use crate::base::time::MonotonicMs;
+use crate::causality::watermark::Watermark;
 use crate::handoff::state_machine::{Effect, HintInfo};
 
 use super::coordinate::{id_of, index_of};
@@ -192,7 +193,7 @@ impl Simulation {
                     bytes: None,
                     facts: Facts::default(),
                     is_deleted: true,
-                    watermark: Hlc::ZERO,
+                    watermark: Watermark::NONE,
                 },
             );
             self.trace(|_| {

@@ -40,8 +40,8 @@ impl Simulation {
     pub(super) fn check_key(&mut self, at: usize, key: usize) {
         self.ever_received[at][key] |= self.nodes[at].facts[key].seen;
         self.nodes[at].received[key] |= self.nodes[at].facts[key].seen;
-        let watermark = self.nodes[at].store.gc_watermark(self.placement.keys[key].1);
-        self.collect_facts(at, key, watermark);
+        let watermark = self.nodes[at].store.watermark(self.placement.keys[key].1);
+        self.collect_facts(at, key, &watermark);
         self.revive_facts(at, key);
         let problem = self.oracle_mismatch(at, key);
         self.history.expect(problem.is_none(), || {
@@ -114,8 +114,31 @@ impl Simulation {
                     format!("#{request} is acknowledged, but only {copies} of {w} disks store it")
                 });
             }
+            (RequestOutcome::Done(ClientReply { number: Some(number), .. }), None) => {
+                self.check_not_removed(request, number);
+            }
             _ => {}
         }
+    }
+
+    /// At level `quorum`, a read returns no value whose removal was acknowledged before it began.
+    fn check_not_removed(&mut self, request: usize, number: i64) {
+        let (requests, counts) = (&self.history.requests, &self.history.counts);
+        let ClientRequest { key, began, op, .. } = requests[request];
+        if !self.plan.quorum.is_strict() || counts.abandoned > 0 || !matches!(op, ClientOp::Get) {
+            return;
+        }
+        let writes = &self.history.histories[key].writes;
+        let is_read = |of: usize| matches!(requests[of].op, ClientOp::Set(set) if set == number);
+        let Some(read) = writes.iter().position(|write| is_read(write.request)) else { return };
+        let is_removed = writes.iter().any(|write| {
+            let ended = requests[write.request].ended;
+            write.effects.values_removed >> read & 1 == 1
+                && matches!(ended, Some((when, RequestOutcome::Done(_))) if when < began)
+        });
+        self.history.expect(!is_removed, || {
+            format!("#{request} reads the removed write {read} of key {key}")
+        });
     }
 
     /// An eligible node has recovered the acknowledged writes that it lost (invariant 9; see
@@ -197,10 +220,10 @@ impl Simulation {
     /// watermark.
     pub(super) fn uncollected(&self, key: usize, writes: WriteSet) -> WriteSet {
         let (history, vnode) = (&self.history.histories[key], self.placement.keys[key].1);
-        let watermarks = self.nodes.iter().map(|node| node.store.gc_watermark(vnode));
-        let watermark = watermarks.max().unwrap_or_default();
+        let watermark = self.highest_watermark(vnode);
         let is_kept = |&write: &usize| {
-            history.writes[write].dot.hlc > watermark || history.is_still_needed(write, watermark)
+            !watermark.covers(history.writes[write].dot)
+                || history.is_still_needed(write, watermark.common())
         };
         iter_writes(writes).filter(is_kept).fold(0, |kept, write| kept | 1 << write)
     }

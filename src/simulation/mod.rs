@@ -20,6 +20,7 @@
 //! many.
 
 mod absent_peers;
+mod author_progress;
 mod coordinate;
 mod disk;
 mod driver;

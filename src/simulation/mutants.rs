@@ -83,6 +83,12 @@ pub(super) enum Mutant {
     WatermarkNotAdopted,
     /// Each node uses its own clock as the watermark.
     LocalWatermark,
+    /// An author's progress counts although its stream has a gap.
+    ProgressDespiteGap,
+    /// An author reports its progress although its disk may be an older copy.
+    ProgressOfOlderDisk,
+    /// The reply to a check does not convey purged removals.
+    CheckWithoutWatermark,
     /// A node that is eligible again coordinates at once, even if others still do.
     NoHandover,
     /// A successor does not wait until the other nodes have declared the failed one dead.
@@ -96,6 +102,16 @@ pub(super) enum Mutant {
 impl Mutant {
     /// The last variant, which gives the number of mutants.
     pub(super) const LAST: Mutant = Mutant::QuickRestart;
+
+    /// Whether the rule applies only where author watermarks are used.
+    pub(super) fn is_about_author_watermarks(self) -> bool {
+        matches!(
+            self,
+            Mutant::ProgressDespiteGap
+                | Mutant::ProgressOfOlderDisk
+                | Mutant::CheckWithoutWatermark
+        )
+    }
 
     /// Whether this is the disabled rule.
     pub(super) fn is(self, rule: Mutant) -> bool {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use crate::anti_entropy::author_progress::AuthorProgress;
 use crate::anti_entropy::exchange_lock::ExchangeLocks;
 use crate::anti_entropy::gc_watermark::GcWatermarks;
 use crate::anti_entropy::pending_sync::{PendingSync, SyncSeq};
@@ -220,6 +221,7 @@ pub(super) struct SimNode {
     /// Its GC watermarks, and whether a poll of them is scheduled.
     pub(super) watermarks: GcWatermarks,
     pub(super) watermark_poll_scheduled: bool,
+    pub(super) progress: AuthorProgress,
     /// Entries sent in exchanges and not yet acknowledged.
     pub(super) shipped: BTreeMap<u64, (VnodeId, SyncSeq)>,
     /// With which peer each vnode is compared.
@@ -277,6 +279,7 @@ impl SimNode {
                 CANDIDATE_INTERVAL_MS,
             ),
             watermark_poll_scheduled: false,
+            progress: AuthorProgress::default(),
             shipped: BTreeMap::new(),
             exchange_locks: ExchangeLocks::new(NodeId(index as u16 + 1), LOCK_TIMEOUTS),
             page: (VnodeId(0), Vec::new()),

@@ -148,6 +148,8 @@ pub(super) struct RunPlan {
     pub(super) entries_are_large: bool,
     /// Whether an empty vnode gets a full exchange at once.
     pub(super) full_exchange_if_empty: bool,
+    /// Whether tombstones are purged without waiting for all members.
+    pub(super) uses_author_watermarks: bool,
     /// A node's limit for hints, in bytes.
     pub(super) hints_max: u64,
     /// The percentage of writes that are merged in the background, without delaying later ones.
@@ -210,6 +212,7 @@ impl RunPlan {
             stale_percent: [0, 0, 3, 10][rng.index(4)],
             entries_are_large: false,
             full_exchange_if_empty: false,
+            uses_author_watermarks: false,
             hints_max: u64::MAX,
             background_merge_percent: 0,
             tuning: Tuning {

@@ -207,7 +207,12 @@ impl Simulation {
         // No rule may depend on this optimization. Runs with a focus look for rare cases, which it
         // would make rarer.
         let full_exchange_if_empty = focus.is_none() && seed % 7 < 3;
+        let uses_author_watermarks = match mutant {
+            Mutant::None => seed % 11 < 7,
+            _ => mutant.is_about_author_watermarks(),
+        };
         let plan = RunPlan {
+            uses_author_watermarks,
             entries_are_large,
             hints_max,
             background_merge_percent,

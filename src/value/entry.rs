@@ -515,7 +515,7 @@ impl Entry {
     /// ours contains none of its live dots.
     fn is_superseded_by(&self, other: &Entry) -> bool {
         let our = &self.context;
-        if our.is_empty() {
+        if our.is_blank() {
             return true;
         }
         let is_unknown = |register: &Register| {

@@ -1,4 +1,4 @@
-//! Garbage collection of causal history. All members know every write below a vnode's GC watermark,
+//! Garbage collection of causal history. A replica knows every write below a vnode's GC watermark,
 //! so a write below it that is not stored has been removed (see `storage::store::gc_watermark`).
 //!
 //! ```text
@@ -11,9 +11,10 @@
 //! the sender.
 
 use crate::base::id::Actor;
-use crate::base::time::{Dot, Hlc};
+use crate::base::time::Dot;
 
 use crate::causality::context::CausalContext;
+use crate::causality::watermark::Watermark;
 
 use super::collection::cell::for_each_cell_dot;
 use super::collection::leaf::Cell;
@@ -26,11 +27,11 @@ impl Entry {
     /// If some history lies above the watermark, it may be what removed the rest, so only single
     /// dots are folded into the version vector. The same applies to collections, where a few vector
     /// entries are negligible next to the elements.
-    pub fn collect_below(&mut self, watermark: Hlc) -> bool {
+    pub fn collect_below(&mut self, watermark: &Watermark) -> bool {
         if !self.context.has_dots_below(watermark) {
             return false;
         }
-        if !self.collections.is_empty() || self.hlc_max() > watermark {
+        if !self.collections.is_empty() || self.context.first_above(watermark).is_some() {
             return self.context.compact_cloud_below(watermark);
         }
         let before = self.context.clone();
@@ -79,8 +80,8 @@ pub enum RecordCoverage {
 
 impl Entry {
     /// Whether any live dot is below `watermark` and not in `known`.
-    fn has_unknown_below(&self, watermark: Hlc, known: &CausalContext) -> bool {
-        self.has_live_dot(|dot| dot.hlc <= watermark && !known.contains(dot))
+    fn has_unknown_below(&self, watermark: &Watermark, known: &CausalContext) -> bool {
+        self.has_live_dot(|dot| watermark.covers(dot) && !known.contains(dot))
     }
 
     /// Whether the predicate holds for any live dot.
@@ -111,8 +112,8 @@ impl Record<'_> {
 
     /// Whether the record's context has a write above `watermark` by an actor that matches the
     /// predicate.
-    pub fn has_write_by(&self, watermark: Hlc, matches: impl Fn(Actor) -> bool) -> bool {
-        let is_match = |dot: Dot| dot.hlc > watermark && matches(dot.actor);
+    pub fn has_write_by(&self, watermark: &Watermark, matches: impl Fn(Actor) -> bool) -> bool {
+        let is_match = |dot: Dot| !watermark.covers(dot) && matches(dot.actor);
         let context = match self {
             Record::Plain(plain) => return is_match(plain.dot),
             Record::FullState(whole) => whole.context(),
@@ -125,45 +126,45 @@ impl Record<'_> {
     }
 
     /// [Merges](Record::merge_into) the record into `entry`, given the local GC watermark
-    /// `watermark` and the sender's watermark `sender_watermark`. Zero means no watermark.
+    /// `watermark` and the sender's watermark `sender_watermark`.
     pub fn merge_with_watermarks(
         &self,
         entry: &mut Entry,
-        watermark: Hlc,
-        sender_watermark: Hlc,
+        watermark: &Watermark,
+        sender_watermark: &Watermark,
     ) -> RecordCoverage {
         let coverage = |is_full_state| {
             if is_full_state { RecordCoverage::FullState } else { RecordCoverage::Delta }
         };
-        if watermark.max(sender_watermark) == Hlc::ZERO {
+        if watermark.is_none() && sender_watermark.is_none() {
             return coverage(self.merge_into(entry));
         }
         let has_unknown = |record: &Entry| record.has_unknown_below(watermark, entry.context());
         let is_insufficient = match self {
             Record::Plain(plain) => {
-                plain.dot.hlc <= watermark && !entry.context().contains(plain.dot)
+                watermark.covers(plain.dot) && !entry.context().contains(plain.dot)
             }
             Record::FullState(whole) => has_unknown(whole),
             Record::Delta(fragment) => has_unknown(fragment.entry()),
             Record::RangeDelta(part) => has_unknown(part.entry()),
             // Their only live data is that of their own write.
-            Record::Patch(patch) => patch.dot.hlc <= watermark,
+            Record::Patch(patch) => watermark.covers(patch.dot),
             Record::RangeRemoval(_) => false,
         };
         entry.context.set_gc_watermark(watermark);
         let mut is_full_state = false;
         match self {
-            Record::Plain(plain) if sender_watermark > Hlc::ZERO => {
+            Record::Plain(plain) if !sender_watermark.is_none() => {
                 Entry::from_plain(plain).merge_from_watermark(entry, sender_watermark);
             }
-            Record::FullState(whole) if sender_watermark > Hlc::ZERO => {
+            Record::FullState(whole) if !sender_watermark.is_none() => {
                 whole.clone().merge_from_watermark(entry, sender_watermark)
             }
             _ => is_full_state = self.merge_into(entry),
         }
-        entry.context.set_gc_watermark(Hlc::ZERO);
+        entry.context.set_gc_watermark(&Watermark::NONE);
         is_full_state &= !entry.collect_below(watermark);
-        if is_insufficient || sender_watermark > Hlc::ZERO && !is_full_state {
+        if is_insufficient || !sender_watermark.is_none() && !is_full_state {
             RecordCoverage::Insufficient
         } else {
             coverage(is_full_state)
@@ -173,7 +174,7 @@ impl Record<'_> {
 
 impl Entry {
     /// Merges this state, sent with the GC watermark `sender_watermark`, into `entry`.
-    fn merge_from_watermark(mut self, entry: &mut Entry, sender_watermark: Hlc) {
+    fn merge_from_watermark(mut self, entry: &mut Entry, sender_watermark: &Watermark) {
         self.context.set_gc_watermark(sender_watermark);
         entry.merge(&self);
         entry.prune_losers();

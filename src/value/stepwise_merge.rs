@@ -1,7 +1,7 @@
 //! Merges two states that may be larger than memory, one range of elements at a time.
 
-use crate::base::time::Hlc;
 use crate::causality::context::CausalContext;
+use crate::causality::watermark::Watermark;
 
 use super::collection::Collection;
 use super::collection::leaf::CellUpdate;
@@ -18,19 +18,19 @@ impl Entry {
     pub fn merged_stepwise(
         mut self,
         mut theirs: Entry,
-        (watermark, sender_watermark): (Hlc, Hlc),
+        (watermark, sender_watermark): (&Watermark, &Watermark),
         mut after_step: impl FnMut(&mut Entry),
     ) -> Entry {
-        if self.context.is_empty() {
+        self.context.set_gc_watermark(watermark);
+        if self.context.is_blank() {
             theirs.prune_losers();
             theirs.collect_below(watermark);
             return theirs;
         }
-        self.context.set_gc_watermark(watermark);
         theirs.context.set_gc_watermark(sender_watermark);
         let mut context = self.context.clone();
         context.merge(&theirs.context);
-        context.set_gc_watermark(Hlc::ZERO);
+        context.set_gc_watermark(&Watermark::NONE);
         // The merge is commutative, and changes less in the larger one.
         let (mut target, source) =
             if self.size() >= theirs.size() { (self, theirs) } else { (theirs, self) };

@@ -113,12 +113,12 @@ impl Side<'_> {
         let mut out = Vec::new();
         match responder_input(message) {
             ResponderInput::Tree(scope) => {
-                respond_to_root(message, &self.replica.tree(scope), WATERMARK, &mut out)
+                respond_to_root(message, &self.replica.tree(scope), WATERMARK.into(), &mut out)
             }
             ResponderInput::Keys(scope, span) => {
                 respond_to_keys(
                     message,
-                    &self.replica.list(scope, span, self.limit).with_watermark(WATERMARK),
+                    &self.replica.list(scope, span, self.limit).with_watermark(WATERMARK.into()),
                     &mut out,
                 );
             }
@@ -208,7 +208,8 @@ fn run(
             assert!(exchange.is_finished() && them.wire.is_empty());
             let watermark = if scope.compares_states() { WATERMARK } else { Hlc::ZERO };
             assert_eq!(
-                outcome.min_watermark, watermark,
+                outcome.min_watermark.common(),
+                watermark,
                 "a full exchange always reports the watermark"
             );
             assert_eq!(them.saw_finish, outcome.buckets > 0 && scope != ExchangeScope::DryRun);
@@ -340,7 +341,8 @@ fn equal_replicas_need_one_message() {
     (0..100u64).for_each(|key| a.merge(key << 55, (1, false)));
     for scope in [ExchangeScope::Live, ExchangeScope::Full, ExchangeScope::DryRun] {
         let result = run(&mut a.clone(), &mut a.clone(), scope, (9, 9));
-        let ExchangeOutcome { min_watermark: watermark, max_watermark, .. } = result.outcome;
+        let ExchangeOutcome { min_watermark: watermark, max_watermark, .. } =
+            result.outcome.clone();
         let same = ExchangeOutcome {
             min_watermark: watermark,
             max_watermark,
@@ -383,7 +385,7 @@ fn late_double_and_foreign_messages_change_nothing() {
     exchange.on_message(&message_of(2, ExchangeBody::Same), &tree, &mut out);
     exchange.on_link_lost(&mut out);
     assert_eq!(out, [Effect::Done(ExchangeOutcome::default())]);
-    respond_to_root(&message_of(2, differ()), &tree, Hlc::ZERO, &mut out);
+    respond_to_root(&message_of(2, differ()), &tree, Watermark::NONE, &mut out);
     assert_eq!(responder_input(&message_of(2, differ())), ResponderInput::Nothing);
     assert_eq!(out.len(), 1);
 }

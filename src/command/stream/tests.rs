@@ -9,6 +9,7 @@ use crate::base::hash::HashSeed;
 use crate::base::id::Actor;
 use crate::base::time::{Dot, Hlc, UnixMs};
 use crate::causality::tests::laws::scaled_case_count;
+use crate::causality::watermark::Watermark;
 use crate::command::spec::ExecKind;
 use crate::command::table;
 use crate::command::tests::model::invoke_with_random;
@@ -218,7 +219,7 @@ impl Simulation {
                 self.heal();
                 let watermark = self.replicas[0].entry.hlc_max();
                 for replica in &mut self.replicas {
-                    replica.entry.collect_below(watermark);
+                    replica.entry.collect_below(&watermark.into());
                     replica.clock = watermark;
                 }
             }
@@ -307,7 +308,8 @@ fn merge_of_streams_is_associative_commutative_and_idempotent() {
         assert_eq!(all, merged(&a, &merged(&b, &c)), "seed {seed}");
         assert_eq!(merged(&a, &b), merged(&b, &a), "seed {seed}");
         assert_eq!(all, merged(&all, &b), "seed {seed}");
-        let mut stepwise = a.clone().merged_stepwise(b.clone(), (Hlc::ZERO, Hlc::ZERO), |_| {});
+        let mut stepwise =
+            a.clone().merged_stepwise(b.clone(), (&Watermark::NONE, &Watermark::NONE), |_| {});
         let mut at_once = merged(&a, &b);
         at_once.prune_losers();
         stepwise.prune_losers();

@@ -29,6 +29,8 @@ pub(in crate::node) enum Capability {
     Users = 10,
     /// Requests for its part of `KV.REPORT`.
     Reports = 12,
+    /// [Author watermarks](crate::causality::watermark).
+    AuthorWatermarks = 13,
 }
 
 /// A set of up to 64 capabilities. Bits that this release does not know have no effect.
@@ -50,6 +52,7 @@ impl Capabilities {
         Capability::PartialValues,
         Capability::Users,
         Capability::Reports,
+        Capability::AuthorWatermarks,
     ]);
 
     /// What is assumed of a peer until its first handshake.

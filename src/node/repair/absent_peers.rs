@@ -43,6 +43,8 @@ impl RepairService {
             pending.on_data_loss(|vnode| losses.of(vnode), out)
         });
         let _rising = self.lock_watermarks();
+        let lost = self.cluster.vnodes().filter(|&vnode| losses.of(vnode).is_some());
+        lost.for_each(|vnode| self.gc.progress.lock().reset_vnode(vnode));
         losses.damaged.iter().for_each(|&vnode| self.engine.store.reset_watermark(vnode));
         let recovering = self.cluster.vnodes_recovering();
         if recovering > 0 {

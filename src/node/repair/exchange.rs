@@ -35,7 +35,8 @@ use crate::anti_entropy::range_sync::RangeSync;
 use crate::anti_entropy::schedule::{ExchangeSchedule, ExchangeTrigger, TokenBucket, is_initiator};
 use crate::base::hash::Digest;
 use crate::base::id::{MemberIndex, NodeId, VnodeId};
-use crate::base::time::{Hlc, MonotonicMs, UnixMs};
+use crate::base::time::{MonotonicMs, UnixMs};
+use crate::causality::watermark::Watermark;
 use crate::node::common::clock;
 use crate::peer::outbox::Outbox;
 use crate::peer::state::DownReason;
@@ -169,7 +170,7 @@ pub(super) struct ActiveExchange {
     /// The pending-sync mark at the start.
     start_mark: SyncSeq,
     /// The vnode's GC watermark at the start.
-    start_watermark: Hlc,
+    start_watermark: Watermark,
 }
 
 /// The state of a peer's exchange task on one link.
@@ -498,8 +499,8 @@ impl RepairService {
             ExchangePurpose::DryRun(_) => (pending.seq(), ExchangeScope::DryRun),
             ExchangePurpose::Need(need) => (pending.seq(), pending.scope(vnode, need, is_empty)),
         });
-        let start_watermark = self.engine.store.gc_watermark(vnode);
-        session.number = session.number.wrapping_add(1);
+        let start_watermark = self.engine.store.watermark(vnode);
+        session.number = session.number.wrapping_add(1).max(1);
         let (number, mut effects) = (session.number, Vec::new());
         if scope != ExchangeScope::DryRun {
             let (node, now) = (self.cluster.routes.node(session.peer), self.exchanges.now());
@@ -556,20 +557,20 @@ impl RepairService {
         }
         if let ExchangeBody::Collected(watermark, hashes) = &message.body {
             self.renew_exchange_lock(session.peer, vnode);
-            self.purge_dead_keys(vnode, *watermark, hashes).await;
+            self.purge_dead_keys(vnode, watermark, hashes).await;
         }
         let mut effects = Vec::new();
         match responder_input(message) {
             ResponderInput::Tree(scope) => {
                 self.send_flush_markers(session, vnode).await;
-                let watermark = self.engine.store.gc_watermark(vnode);
+                let before = self.watermark_for(session.peer, vnode);
+                // Read again: it is reset before the keys of a reassigned vnode are dropped.
+                let watermark = || before.intersection(&self.engine.store.watermark(vnode));
                 if !scope.compares_states() {
-                    let answer =
-                        |tree: &MerkleTree| respond_to_root(message, tree, watermark, &mut effects);
-                    self.engine.store.tree(vnode, answer);
+                    let tree = self.engine.store.tree(vnode, MerkleTree::clone);
+                    respond_to_root(message, &tree, watermark(), &mut effects);
                 } else if self.engine.store.counts(vnode).key_count == 0 {
-                    let watermark = watermark.min(self.engine.store.gc_watermark(vnode));
-                    respond_to_root(message, &MerkleTree::new(), watermark, &mut effects);
+                    respond_to_root(message, &MerkleTree::new(), watermark(), &mut effects);
                     if !is_same(&effects) {
                         effects.clear();
                     }
@@ -583,8 +584,7 @@ impl RepairService {
                     }
                     if scope.compares_states() {
                         let tree = self.tree_of_states(session.peer, vnode).await;
-                        let watermark = watermark.min(self.engine.store.gc_watermark(vnode));
-                        respond_to_root(message, &tree, watermark, &mut effects);
+                        respond_to_root(message, &tree, watermark(), &mut effects);
                     }
                 }
                 if is_same(&effects) && scope != ExchangeScope::DryRun {
@@ -703,7 +703,7 @@ impl RepairService {
             match effect {
                 Effect::Send(message) => self.send_exchange_message(session, vnode, &message),
                 Effect::ListKeys { scope: ExchangeScope::DryRun, span } => {
-                    let list = self.list_keys(vnode, ExchangeScope::DryRun, span);
+                    let list = self.list_keys(session.peer, vnode, ExchangeScope::DryRun, span);
                     let mut more = Vec::new();
                     if let Some(active) = session.active(own_number) {
                         active.exchange.on_keys(list, &mut more);
@@ -777,13 +777,17 @@ impl RepairService {
         self.exchanges.locks.lock().on_progress(vnode, self.cluster.routes.node(peer), now);
     }
 
-    pub(super) fn list_keys(&self, vnode: VnodeId, scope: ExchangeScope, span: KeySpan) -> KeyList {
-        let watermark = self.engine.store.gc_watermark(vnode);
-        let read = |keys: &VnodeRead<'_>| keys.list(scope, span, KEYS_MAX);
-        let list = self.charge_cpu(1, || self.engine.store.read(vnode, clock::now(), read));
-        // Read it again: the watermark is reset before a reassigned vnode is dropped, or all its
-        // keys would look deleted.
-        list.with_watermark(watermark.min(self.engine.store.gc_watermark(vnode)))
+    pub(super) fn list_keys(
+        &self,
+        peer: MemberIndex,
+        vnode: VnodeId,
+        scope: ExchangeScope,
+        span: KeySpan,
+    ) -> KeyList {
+        let read = |keys: &VnodeRead<'_>| {
+            keys.list(scope, span, KEYS_MAX).with_watermark(self.watermark_for(peer, vnode))
+        };
+        self.charge_cpu(1, || self.engine.store.read(vnode, clock::now(), read))
     }
 
     /// Builds the Merkle tree over a vnode's full states, including causal contexts. It is built
@@ -876,15 +880,17 @@ impl RepairService {
             // The vnode's second pass may have been waiting for this.
             self.exchanges.wake();
         }
+        self.adopt_author_watermarks(vnode, active.start_mark, &outcome.min_watermark);
+        let node = self.cluster.routes.node(peer);
         let compared = CompletedExchange {
             vnode,
-            peer: self.cluster.routes.node(peer),
+            peer: node,
             started_at: active.start_mark,
             is_full: active.exchange.scope().compares_states()
                 && self.restore_watermark(
-                    vnode,
+                    (vnode, node),
                     active.start_mark,
-                    active.start_watermark,
+                    &active.start_watermark,
                     outcome,
                 ),
             peer_was_eligible: active.was_peer_eligible

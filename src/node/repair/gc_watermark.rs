@@ -9,11 +9,10 @@
 //! ```
 //!
 //! The protocol is in `anti_entropy::gc_watermark`, the purge in `storage::store::gc_watermark`. A
-//! cluster without deletes sends no messages.
+//! cluster without deletes runs no rounds. While they stall, [`super::author_progress`] takes over.
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -21,18 +20,19 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::error;
 
+use crate::anti_entropy::author_progress::AuthorProgress;
 use crate::anti_entropy::exchange::ExchangeOutcome;
 use crate::anti_entropy::gc_watermark::{GcWatermarks, WatermarkMessage};
 use crate::anti_entropy::pending_sync::{PendingSync, SyncSeq};
 use crate::base::id::{MemberIndex, NodeId, VnodeId};
-use crate::base::time::{Hlc, UnixMs};
+use crate::base::time::Hlc;
+use crate::causality::watermark::Watermark;
 use crate::node::cluster::Cluster;
+use crate::node::cluster::capabilities::Capability;
 use crate::node::common::batch::Batch;
 use crate::node::common::clock;
 use crate::node::common::grace_period::GraceToken;
 use crate::peer::message::Message;
-use crate::ring::topology::MEMBERS_MAX;
-use crate::storage::store::gc_watermark::SLICE_MS;
 use crate::storage::store::merge::MergeOutcome;
 use crate::value::entry::Entry;
 use crate::value::record::{Record, encode_full_state};
@@ -63,8 +63,7 @@ pub(in crate::node) struct GcDriverState {
     /// Held while a watermark is computed and raised, and while this node's vnodes change: a result
     /// for a vnode that it did not store must not apply once it does.
     raise_lock: Mutex<()>,
-    /// The peers that support GC watermarks.
-    supports_gc: [AtomicBool; MEMBERS_MAX],
+    pub(super) progress: Mutex<AuthorProgress>,
 }
 
 impl GcDriverState {
@@ -72,7 +71,7 @@ impl GcDriverState {
         let routes = &cluster.routes;
         let nodes: Vec<NodeId> = routes.all_members().map(|peer| routes.node(peer)).collect();
         GcDriverState {
-            supports_gc: std::array::from_fn(|_| AtomicBool::new(false)),
+            progress: Mutex::default(),
             watermarks: Mutex::new(GcWatermarks::new(
                 cluster.id(),
                 nodes,
@@ -136,17 +135,22 @@ impl RepairService {
         let mut watermarks = self.gc.watermarks.lock();
         for &vnode in vnodes {
             watermarks.reset_vnode(vnode);
+            self.gc.progress.lock().reset_vnode(vnode);
             self.engine.store.reset_watermark(vnode);
         }
     }
 
     /// Whether no tombstones are kept, because no other node could resurrect a key.
-    fn purges_immediately(&self) -> bool {
+    pub(super) fn purges_immediately(&self) -> bool {
         self.cluster.peers().next().is_none()
     }
 
     pub(in crate::node) async fn tombstone_gc_loop(&self) {
-        tokio::join!(self.watermark_agreement_loop(), self.purge_loop());
+        tokio::join!(
+            self.watermark_agreement_loop(),
+            self.progress_report_loop(),
+            self.purge_loop()
+        );
     }
 
     async fn watermark_agreement_loop(&self) {
@@ -170,12 +174,15 @@ impl RepairService {
             if self.engine.is_loading() || self.purges_immediately() {
                 continue;
             }
-            let mut next_at = Instant::now();
+            let (mut next_at, uses_authors) =
+                (Instant::now(), self.all_support_author_watermarks());
             for vnode in self.cluster.vnodes() {
                 next_at += PURGE_SPREAD / u32::from(self.cluster.routes.vnodes());
-                let Some(watermark) = self.raise_watermark(vnode) else { continue };
+                if !self.raise_watermark(vnode, uses_authors) {
+                    continue;
+                }
                 self.executor.begin(&mut batch);
-                let is_any = self.purge_below_watermark(&mut batch, vnode, watermark).await;
+                let is_any = self.purge_below_watermark(&mut batch, vnode).await;
                 // A purge that is not committed is repeated after a restart.
                 let _ = self.executor.commit_batch(&mut batch).await;
                 if is_any {
@@ -185,11 +192,17 @@ impl RepairService {
         }
     }
 
-    /// Whether any vnode has tombstones that a watermark would purge.
+    /// Whether any vnode has tombstones or author watermarks that a common watermark would replace.
     fn has_tombstones(&self) -> bool {
-        self.cluster
-            .replica_vnodes()
-            .any(|vnode| self.engine.store.gc_backlog_since(vnode).is_some())
+        let store = &self.engine.store;
+        self.cluster.replica_vnodes().any(|vnode| {
+            store.gc_backlog_since(vnode).is_some() || store.watermark(vnode).has_authors()
+        })
+    }
+
+    /// Whether all writes that peers have sent are in the store.
+    pub(super) fn has_merged_all(&self) -> bool {
+        !self.engine.is_ignoring_changes() && !self.replication.has_large_records_pending()
     }
 
     /// If a candidate is due, stops writing at or below it, and promises that once all earlier
@@ -222,20 +235,19 @@ impl RepairService {
         if self.gc.watermarks.lock().can_confirm() {
             self.update_pending_sync(PendingSync::on_gc_requested);
         }
-        let has_all =
-            !self.engine.is_ignoring_changes() && !self.replication.has_large_records_pending();
+        let has_all = self.has_merged_all();
         let _rising = self.lock_watermarks();
         has_all && self.gc.watermarks.lock().confirm(is_clean)
     }
 
-    /// Handles a new link to `peer`. `supports_gc` is whether it supports GC watermarks.
-    pub(in crate::node) fn on_gc_link_up(&self, peer: MemberIndex, supports_gc: bool) {
-        self.gc.supports_gc[usize::from(peer)].store(supports_gc, Ordering::Release);
+    /// Handles a new link to `peer`.
+    pub(in crate::node) fn on_gc_link_up(&self, peer: MemberIndex) {
+        self.gc.progress.lock().on_link_up(self.cluster.routes.node(peer));
         self.send_gc_watermarks(peer);
     }
 
     fn send_gc_watermarks(&self, peer: MemberIndex) {
-        if !self.gc.supports_gc[usize::from(peer)].load(Ordering::Acquire) {
+        if !self.replication.supports(peer, Capability::GcWatermarks) {
             return;
         }
         let mut body = Vec::new();
@@ -265,37 +277,33 @@ impl RepairService {
         self.gc.raise_lock.lock()
     }
 
-    /// Raises the watermark of `vnode` if that is due. The caller purges what is below it.
-    fn raise_watermark(&self, vnode: VnodeId) -> Option<Hlc> {
-        let _rising = self.lock_watermarks();
-        let watermark = self.next_watermark(vnode)?;
-        if self.cluster.routes.has_full_copy(vnode, self.cluster.routes.me()) {
-            self.engine.store.write(vnode, clock::now(), |keys| keys.raise_watermark(watermark));
+    /// Raises the watermark of `vnode` if that is due. Returns whether the caller must purge.
+    fn raise_watermark(&self, vnode: VnodeId, uses_authors: bool) -> bool {
+        let (_rising, store, now) = (self.lock_watermarks(), &self.engine.store, clock::now());
+        let (common, current) =
+            (self.gc.watermarks.lock().watermark(vnode), store.watermark(vnode));
+        let is_stalled = !self.engine.is_ignoring_changes() && self.is_gc_stalled(vnode);
+        if !self.cluster.routes.has_full_copy(vnode, self.cluster.routes.me()) {
+            if store.gc_backlog_since(vnode).is_some() {
+                let skipped = if is_stalled { Hlc::at(now) } else { common };
+                store.write(vnode, now, |keys| keys.skip_watermark(skipped));
+            }
+            return false;
         }
-        Some(watermark)
-    }
-
-    /// The watermark to which `vnode` can rise, if a rise or a purge is due.
-    fn next_watermark(&self, vnode: VnodeId) -> Option<Hlc> {
-        let (watermark, store) = (self.gc.watermarks.lock().watermark(vnode), &self.engine.store);
-        let is_under = |since: UnixMs| since.0 + SLICE_MS <= watermark.ms().0;
-        let is_due = watermark > store.gc_watermark(vnode)
-            || store.gc_backlog_since(vnode).is_some_and(is_under);
-        is_due.then_some(watermark)
+        let mut next = current.union(&common.into());
+        if is_stalled && uses_authors {
+            next = next.union(&self.gc.progress.lock().watermark(vnode));
+        }
+        let is_due = next != current || store.has_purge_due(vnode);
+        if is_due {
+            store.write(vnode, now, |keys| keys.raise_watermark(next));
+        }
+        is_due
     }
 
     /// Purges what is below the new watermark of `vnode`. Returns whether there was anything.
-    async fn purge_below_watermark(
-        &self,
-        batch: &mut Batch,
-        vnode: VnodeId,
-        watermark: Hlc,
-    ) -> bool {
+    async fn purge_below_watermark(&self, batch: &mut Batch, vnode: VnodeId) -> bool {
         let store = &self.engine.store;
-        if !self.cluster.routes.has_full_copy(vnode, self.cluster.routes.me()) {
-            store.write(vnode, batch.now, |keys| keys.skip_watermark(watermark));
-            return false;
-        }
         let route = self.cluster.routes.route(vnode);
         let coordinates = route.coordinator == Some(self.cluster.routes.me());
         let mut is_any = false;
@@ -317,33 +325,68 @@ impl RepairService {
         }
     }
 
+    /// Adopts a peer's author watermarks after an exchange has brought all its live data.
+    pub(super) fn adopt_author_watermarks(
+        &self,
+        vnode: VnodeId,
+        start_mark: SyncSeq,
+        theirs: &Watermark,
+    ) {
+        let (rising, store) = (self.lock_watermarks(), &self.engine.store);
+        let own = store.watermark(vnode);
+        let news = theirs.authors().iter().copied().filter(|&dot| !own.covers(dot));
+        let news = Watermark::new(Hlc::ZERO, news);
+        if news.is_none()
+            || self.engine.is_ignoring_changes()
+            || !self.cluster.unsettled.read(|pending| pending.has_all_since(start_mark))
+            || !self.cluster.routes.has_full_copy(vnode, self.cluster.routes.me())
+        {
+            return;
+        }
+        store.write(vnode, clock::now(), |keys| keys.raise_watermark(news.clone()));
+        drop(rising);
+        // They stand for removals, which an author that has ended cannot send to the others.
+        if news.authors().iter().any(|dot| self.engine.node_state.is_over(dot.actor)) {
+            self.schedule_propagation(vnode);
+        }
+    }
+
     /// Adopts the peer's watermark after a full exchange has filled `vnode`, so that keys deleted
     /// below it cannot be resurrected. Returns whether old values were already rejected up to there
     /// at the start, when the watermark was `start_watermark`. If not, one may have arrived
     /// meanwhile, and only another exchange can show that.
     pub(super) fn restore_watermark(
         &self,
-        vnode: VnodeId,
+        (vnode, peer): (VnodeId, NodeId),
         start_mark: SyncSeq,
-        start_watermark: Hlc,
+        start_watermark: &Watermark,
         outcome: &ExchangeOutcome,
     ) -> bool {
+        let (lowest, highest) = (outcome.min_watermark.common(), &outcome.max_watermark);
+        let mut is_conclusive = false;
+        self.update_pending_sync_for(0..0, |pending, _| {
+            is_conclusive =
+                pending.record_purged_removals((vnode, peer), start_mark, start_watermark, highest);
+        });
         let _rising = self.lock_watermarks();
         let read = |pending: &PendingSync| {
             (pending.is_filled_by(vnode, start_mark), pending.recovery().may_lack_data(vnode))
         };
         let (is_filled, is_missing) = self.cluster.unsettled.read(read);
-        if is_filled && outcome.min_watermark > self.engine.store.gc_watermark(vnode) {
+        if is_filled && lowest > self.engine.store.watermark(vnode).common() {
             let now = clock::now();
-            self.engine
-                .store
-                .write(vnode, now, |keys| keys.restore_watermark(outcome.min_watermark));
+            self.engine.store.write(vnode, now, |keys| keys.restore_watermark(lowest));
         }
-        !is_missing || start_watermark >= outcome.max_watermark
+        is_conclusive && (!is_missing || start_watermark.common() >= highest.common())
     }
 
     /// Merges the absence of the keys with these hashes on a peer whose watermark is `watermark`.
-    pub(super) async fn purge_dead_keys(&self, vnode: VnodeId, watermark: Hlc, hashes: &[u64]) {
+    pub(super) async fn purge_dead_keys(
+        &self,
+        vnode: VnodeId,
+        watermark: &Watermark,
+        hashes: &[u64],
+    ) {
         if hashes.is_empty() || self.engine.is_ignoring_changes() {
             return;
         }

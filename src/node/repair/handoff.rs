@@ -156,7 +156,10 @@ impl RepairService {
             machine.set_reachable(self.cluster.routes.node(peer), counts, now);
         }
         let (keys, bytes) = machine.stored();
-        let is_full = machine.is_full(self.hints_max, self.cluster.routes.is_hints_full(me));
+        let (hint_size, evicts) = (bytes / keys.max(1), self.engine.store.has_eviction_limit());
+        let room = self.engine.data_limits().room_for_hints(hint_size as u64, evicts);
+        let is_full =
+            machine.is_full(self.hints_max.min(room), self.cluster.routes.is_hints_full(me));
         drop(machine);
         let before = self.metrics.hints_keys.value();
         if before > 0 && keys == 0 {
@@ -171,7 +174,7 @@ impl RepairService {
         let me = self.cluster.routes.me();
         if is_full != self.cluster.routes.is_hints_full(me) {
             match is_full {
-                true => warn!(bytes, "hint storage is full (hints-max); rejecting further hints"),
+                true => warn!(bytes, "hint storage is full; rejecting further hints"),
                 false => info!(bytes, "accepting hints again"),
             }
             self.cluster.routes.set_hints_full(me, is_full);

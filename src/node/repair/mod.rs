@@ -1,6 +1,7 @@
 //! Replica convergence: anti-entropy exchanges, hinted handoff, expiry, tombstone GC and recovery.
 
 pub mod absent_peers;
+mod author_progress;
 pub(super) mod commands;
 pub mod data_loss;
 pub(super) mod exchange;

@@ -11,7 +11,8 @@ use tokio::task::block_in_place;
 use tokio::time::sleep;
 
 use crate::base::id::VnodeId;
-use crate::base::time::{Hlc, UnixMs};
+use crate::base::time::UnixMs;
+use crate::causality::watermark::Watermark;
 use crate::handoff::rate_control;
 use crate::node::common::slab::SlabKey;
 use crate::node::replication::pending_rpc::PendingRpc;
@@ -26,12 +27,12 @@ use super::exchange::ExchangeSession;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl RepairService {
-    /// Sends the snapshot `entry` of `key`, taken after the vnode's GC watermark was `watermark`.
+    /// Sends the snapshot `entry` of `key`, taken when the vnode's GC watermark was `watermark`.
     /// Returns whether the peer has acknowledged it.
     pub(super) async fn send_in_parts(
         &self,
         session: &mut ExchangeSession,
-        (vnode, watermark): (VnodeId, Hlc),
+        (vnode, watermark): (VnodeId, &Watermark),
         key: &[u8],
         mut entry: Entry,
     ) -> bool {
@@ -68,12 +69,13 @@ impl RepairService {
         &self,
         session: &ExchangeSession,
         vnode: VnodeId,
-        gc_watermark: Hlc,
+        watermark: &Watermark,
         record: &[u8],
     ) -> Option<u64> {
         let cost = rate_control::cost(1, record.len());
         let (id, mut frame) = (self.register_transfer(session.peer, vnode, cost), BytesMut::new());
-        Frame::PutWithWatermark { id, vnode, gc_watermark, record }.encode(&mut frame);
+        Frame::PutWithWatermark { id, vnode, gc_watermark: &watermark.encode(), record }
+            .encode(&mut frame);
         self.metrics.exchange_bytes_sent.add(frame.len() as u64);
         self.exchanges.budget.lock().spend(frame.len());
         self.replication.rate_limiter(session.peer).on_sent(cost);

@@ -326,7 +326,7 @@ impl RepairService {
         ranges: &[RangeInclusive<u64>],
         (known, base): (&[u8], &[u8]),
     ) -> Result<bool, ()> {
-        let (Ok(known), Ok(base)) = (decode_context(known), decode_context(base)) else {
+        let (Ok(mut known), Ok(base)) = (decode_context(known), decode_context(base)) else {
             return Ok(false);
         };
         let mut batch = self.executor.batch();
@@ -335,6 +335,11 @@ impl RepairService {
             let (key, entry) = keys.range_synced_entry(hash)?;
             if reads_parts && entry.exceeds_in(kind, ranges, DELTA_SIZE_MAX) {
                 return None;
+            }
+            // The peer may have elements from before a delete that is purged here.
+            let watermark = self.engine.store.watermark(vnode);
+            if watermark.has_authors() {
+                known.merge_below(&base, &watermark);
             }
             let mut record = Vec::new();
             encode_range_delta(

@@ -13,11 +13,12 @@ use tracing::{error, warn};
 
 use crate::anti_entropy::exchange::{Effect, respond_to_keys};
 use crate::anti_entropy::key_list::KeySpan;
-use crate::anti_entropy::message::{ExchangeScope, Message};
+use crate::anti_entropy::message::{ExchangeBody, ExchangeScope, Message};
 use crate::anti_entropy::pending_sync::SyncSeq;
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::limits::FORWARD_SIZE_MAX;
-use crate::base::time::{Hlc, UnixMs};
+use crate::base::time::UnixMs;
+use crate::causality::watermark::Watermark;
 use crate::handoff::rate_control;
 use crate::node::common::clock;
 use crate::node::replication::pending_rpc::{PendingRpc, SentEntries};
@@ -136,7 +137,7 @@ impl RepairService {
         match session.work_queue.pop_front() {
             Some(ExchangeWork::Transfer(transfer)) => self.transfer_some(session, transfer).await,
             Some(ExchangeWork::List { vnode, own_number, scope, span }) => {
-                let list = self.list_keys(vnode, scope, span);
+                let list = self.list_keys(session.peer, vnode, scope, span);
                 let mut effects = Vec::new();
                 if let Some(active) = session.active(own_number) {
                     active.exchange.on_keys(list, &mut effects);
@@ -159,7 +160,7 @@ impl RepairService {
     ) {
         let Some((scope, span)) = message.listed_span() else { return };
         let mut effects = Vec::new();
-        respond_to_keys(message, &self.list_keys(vnode, scope, span), &mut effects);
+        respond_to_keys(message, &self.list_keys(session.peer, vnode, scope, span), &mut effects);
         self.apply_exchange_effects(session, vnode, None, effects);
     }
 
@@ -215,8 +216,6 @@ impl RepairService {
     ) -> bool {
         let mut records = RecordBuffer::default();
         let mut batch = self.executor.batch();
-        // Read before the entries: writes that arrive in between are not in the records.
-        let watermark = self.engine.store.gc_watermark(vnode);
         let mut gather = |record: &[u8]| match record.len() > FORWARD_SIZE_MAX {
             false => records.push(record),
             true => error!(
@@ -232,11 +231,13 @@ impl RepairService {
             very_large.extend(is_taken.then(|| (key.to_vec(), entry.clone())));
             is_taken
         };
-        let cold = self.charge_cpu(TRANSFER_COST, || {
-            let now = clock::now();
-            self.engine
-                .store
-                .read(vnode, now, |keys| keys.records_of(hashes, &mut take, &mut gather))
+        let (watermark, mut purged, cold) = self.charge_cpu(TRANSFER_COST, || {
+            self.engine.store.read(vnode, clock::now(), |keys| {
+                let watermark = self.watermark_for(session.peer, vnode);
+                let is_purged = |hash: &u64| watermark.has_authors() && !keys.has_entry(*hash);
+                let purged: Vec<u64> = hashes.iter().copied().filter(is_purged).collect();
+                (watermark, purged, keys.records_of(hashes, &mut take, &mut gather))
+            })
         });
         // Do not wait for an unwritable WAL: the peer knows that this node is not quorum-eligible,
         // and closing the link each time would leave the node isolated with stale values.
@@ -246,8 +247,14 @@ impl RepairService {
                 return false;
             }
         }
+        if !purged.is_empty() {
+            // They had entries when they were listed. No exchange has the number 0.
+            purged.sort_unstable();
+            let body = ExchangeBody::Collected(watermark.clone(), purged);
+            self.send_exchange_message(session, vnode, &Message { exchange: 0, body });
+        }
         for (key, entry) in very_large {
-            if !self.send_in_parts(session, (vnode, watermark), &key, entry).await {
+            if !self.send_in_parts(session, (vnode, &watermark), &key, entry).await {
                 return false;
             }
         }
@@ -263,7 +270,7 @@ impl RepairService {
         }
         let cost = rate_control::cost(count, records.bytes.len());
         let number = self.register_transfer(session.peer, vnode, cost);
-        let frames = records.frames(vnode, watermark, number);
+        let frames = records.frames(vnode, &watermark, number);
         self.metrics.exchange_entries_sent.add(count as u64);
         self.metrics.exchange_bytes_sent.add(frames.len() as u64);
         self.exchanges.budget.lock().spend(frames.len());
@@ -347,15 +354,15 @@ impl RecordBuffer {
 
     /// Encodes the records as frames that carry the sender's GC watermark `watermark`. The last is
     /// acknowledged under `number`.
-    fn frames(&self, vnode: VnodeId, watermark: Hlc, number: u64) -> BytesMut {
+    fn frames(&self, vnode: VnodeId, watermark: &Watermark, number: u64) -> BytesMut {
         let mut frames = BytesMut::with_capacity(self.bytes.len() + 32 * self.ends.len());
-        let mut from = 0;
+        let (mut from, gc_watermark) = (0, &watermark.encode()[..]);
         for (nth, &end) in self.ends.iter().enumerate() {
             let id = if nth + 1 == self.ends.len() { number } else { PUT_NO_ACK };
             let record = &self.bytes[from..end];
-            match watermark {
-                Hlc::ZERO => Frame::Put { id, vnode, record },
-                watermark => Frame::PutWithWatermark { id, vnode, gc_watermark: watermark, record },
+            match watermark.is_none() {
+                true => Frame::Put { id, vnode, record },
+                false => Frame::PutWithWatermark { id, vnode, gc_watermark, record },
             }
             .encode(&mut frames);
             from = end;

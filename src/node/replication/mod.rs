@@ -192,6 +192,11 @@ impl Replication {
         self.is_linked(peer) && self.peers[usize::from(peer)].supports(Capability::Reports)
     }
 
+    /// Whether `peer` has announced `capability` since this node started.
+    pub(super) fn supports(&self, peer: MemberIndex, capability: Capability) -> bool {
+        self.peers[usize::from(peer)].supports(capability)
+    }
+
     /// Whether `peer` reads dependent records and states in parts.
     pub(super) fn reads_partial_values(&self, peer: MemberIndex) -> bool {
         self.peers[usize::from(peer)].supports(Capability::PartialValues)

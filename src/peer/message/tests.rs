@@ -72,12 +72,13 @@ impl OwnedTestMessage {
                 Message::Publish { kind: a, channel, text }
             }
             kind::STATUS => Message::Status { body: bytes },
-            kind::PUT_WITH_WATERMARK => Message::PutWithWatermark {
-                id,
-                vnode,
-                gc_watermark: Hlc(wide as u64),
-                record: bytes,
-            },
+            kind::PUT_WITH_WATERMARK => {
+                Message::PutWithWatermark { id, vnode, gc_watermark: &[7; 8], record: bytes }
+            }
+            kind::PUT_WITH_AUTHORS => {
+                Message::PutWithWatermark { id, vnode, gc_watermark: &[7; 20], record: bytes }
+            }
+            kind::AUTHOR_PROGRESS => Message::AuthorProgress { body: bytes },
             kind::GC_WATERMARKS => Message::GcWatermarks { body: bytes },
             other => panic!("no sample for message kind {other}"),
         }

@@ -21,6 +21,7 @@ use crate::base::id::VnodeId;
 use crate::base::limits::KEY_SIZE_MAX;
 use crate::base::time::Hlc;
 use crate::base::wire::WireError;
+use crate::causality::watermark::Watermark;
 use crate::storage::log::LogLayout;
 use crate::storage::log::frame::{FrameKind, WalFrameHeader};
 use crate::storage::log::scan::{
@@ -409,7 +410,7 @@ pub(super) fn check(kind: FrameKind, payload: &[u8]) -> Result<(), WireError> {
             malformed(number.is_some() || is_end_mark(payload) || is_seal, "marker")
         }
         FrameKind::Gone => malformed(payload.len() <= KEY_SIZE_MAX, "length of a key"),
-        FrameKind::GcWatermark => malformed(payload.len() == size_of::<u64>(), "GC watermark"),
+        FrameKind::GcWatermark => malformed(Watermark::decode(payload).is_ok(), "GC watermark"),
         FrameKind::State | FrameKind::Join if StatePart::is_one(payload) => {
             let is_end = StatePart::decode(payload, HashSeed(0))?.is_end();
             malformed(is_end == (kind == FrameKind::State), "frame of a part")

@@ -14,7 +14,7 @@
 //!         1 Join         a record to merge into the previous state
 //!         2 Gone         payload: only the key. It is removed, leaving no tombstone
 //!         3 Mark         metadata about the lane itself (see `segment`); its vnode is 0
-//!         4 GcWatermark  payload: u64, the vnode's GC watermark
+//!         4 GcWatermark  payload: the vnode's GC watermark (see `causality::watermark`)
 //! ```
 //!
 //! State and Join payloads are records ([`crate::value::record`]). Integers are little-endian.

@@ -36,8 +36,8 @@ pub const SEGMENT_HEADER_SIZE: usize = 40;
 /// kinds are listed in `frame`.
 ///
 /// Version 2 added GC watermark frames and transaction marks; version 3 states in parts, string
-/// patches and range removals.
-pub const FORMAT: u16 = 3;
+/// patches and range removals; version 4 author watermarks.
+pub const FORMAT: u16 = 4;
 
 const MAGIC: &[u8; 8] = b"kvorumsg";
 

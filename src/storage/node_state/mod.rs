@@ -155,6 +155,7 @@ impl NodeState {
             absent_peers,
             machine_boot_id: machine,
             layout: layout_made,
+            uses_author_watermarks: before.as_ref().is_some_and(|old| old.uses_author_watermarks),
             rotated_identity,
         };
         if let Err(error) = write(dir, &state) {
@@ -394,6 +395,19 @@ impl NodeState {
         write(&self.dir, &fresh)?;
         *state = fresh;
         Ok(true)
+    }
+
+    /// Whether all members have been seen to support author watermarks.
+    pub(crate) fn uses_author_watermarks(&self) -> bool {
+        self.state_file.lock().uses_author_watermarks
+    }
+
+    /// Records that they do.
+    ///
+    /// # Errors
+    /// The directory cannot be written.
+    pub(crate) fn record_author_watermarks(&self) -> io::Result<()> {
+        self.update(|state| state.uses_author_watermarks = true)
     }
 
     /// The known incarnations of other nodes.

@@ -12,6 +12,7 @@
 //! cluster 00c0ffee00c0ffee
 //! damaged 17 233        vnodes that had corrupt records; only with `whole no`
 //! apart 2               absent peers ([`super::absent_peers`]); only if there are any
+//! authors yes           all members support author watermarks; only once that is known
 //! marks 9fd3… 10b2…     nonces of the latest starts ([`crate::membership::incarnation`])
 //! seed 5eed5eed5eed5eed these two only after a secret rotation ([`super::cluster_identity`])
 //! clusters 00c0ffee00c0ffee 0badcafe0badcafe
@@ -54,6 +55,8 @@ pub struct NodeStateFile {
     pub damaged: BTreeSet<VnodeId>,
     /// The peers recorded as absent.
     pub absent_peers: AbsentPeers,
+    /// Whether all members have been seen to support author watermarks.
+    pub uses_author_watermarks: bool,
     /// The machine's boot id when recovery last completed; empty if unknown.
     pub machine_boot_id: String,
     /// The directory's layout; `None` in format 1.
@@ -84,6 +87,7 @@ pub(super) fn format(state: &NodeStateFile) -> String {
         machine_boot_id,
         layout,
         rotated_identity,
+        uses_author_watermarks,
     } = state;
     let yes = |flag: &bool| if *flag { "yes" } else { "no" };
     let (start, clean, complete) = (starts.last(), yes(clean), yes(complete));
@@ -98,6 +102,9 @@ pub(super) fn format(state: &NodeStateFile) -> String {
         text += &format!("damaged{vnodes}\n");
     }
     text += &absent_peers.lines();
+    if *uses_author_watermarks {
+        text += "authors yes\n";
+    }
     let (_, marks) = starts.retained();
     let marks: String = marks.map(|mark| format!(" {mark:016x}")).collect();
     text += &format!("marks{marks}\n");
@@ -127,6 +134,7 @@ pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
             machine_boot_id,
             layout,
             rotated_identity,
+            uses_author_watermarks: false,
         });
     }
     let marked = text.strip_prefix(HEAD);
@@ -167,6 +175,7 @@ pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
         complete: if marked.is_some() { flag("whole")? } else { true },
         damaged,
         absent_peers: AbsentPeers::parse(value)?,
+        uses_author_watermarks: flag("authors") == Some(true),
         machine_boot_id: value("machine")?.to_owned(),
         layout: Some(layout),
         rotated_identity,
@@ -194,6 +203,7 @@ mod tests {
     #[test]
     fn format_is_stable_and_round_trips() {
         let state = NodeStateFile {
+            uses_author_watermarks: false,
             boot: Boot(7),
             starts: StartHistory::with_nonces(11, [0x9FD3, 0xC0FF_EE00_C0FF_EE00]),
             clean: false,

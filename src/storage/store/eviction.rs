@@ -195,6 +195,11 @@ impl Store {
         self.eviction.is_over_disk_limit.load(Relaxed) && !self.eviction.is_active()
     }
 
+    /// Whether keys are evicted at a limit.
+    pub fn has_eviction_limit(&self) -> bool {
+        self.eviction.has_limit.load(Relaxed)
+    }
+
     /// Whether keys should be evicted now.
     #[inline]
     pub fn needs_eviction(&self) -> bool {

@@ -156,7 +156,7 @@ impl VnodeWrite<'_> {
         let key = block.key().to_vec();
         // A replica that receives the key from now on drops that part, so this one must drop it
         // too.
-        let is_part = can_expire_partly(block) && Hlc::at(at) <= self.vnode.gc.watermark;
+        let is_part = can_expire_partly(block) && Hlc::at(at) <= self.vnode.gc.watermark.common();
         if !is_part || !self.prune_entry(hash, &key) {
             return Some(key);
         }

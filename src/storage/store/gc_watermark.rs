@@ -12,12 +12,13 @@
 //! ```
 //!
 //! Tombstones wait in lists by deletion time, so the cost of purging is proportional to what is
-//! purged.
+//! purged. While a member is away, [author watermarks](crate::causality::watermark) take over; a
+//! tombstone that they do not cover waits for the author that it lacks.
 //!
 //! **Expiry** is a delete that every replica knows about, because the expiry time is part of the
-//! key. So each replica drops an expired key on its own once the watermark has passed it, without a
-//! record or a message. Before a node promises a watermark, it has sent all its writes; afterwards
-//! it treats no key that expired by then as live, whatever its clock says.
+//! key. So each replica drops an expired key on its own once the common watermark has passed it,
+//! without a record or a message. Before a node promises a watermark, it has sent all its writes;
+//! afterwards it treats no key that expired by then as live, whatever its clock says.
 //!
 //! Invariants: a watermark is logged after all writes that it confirms, and before anything is
 //! dropped because of it. So the watermark in a torn log or an older copy is valid for the data
@@ -30,13 +31,16 @@ use std::sync::atomic::Ordering;
 
 use smallvec::SmallVec;
 
-use crate::base::id::VnodeId;
+use crate::base::hash::PrehashedMap;
+use crate::base::id::{Actor, VnodeId};
 use crate::base::time::{Hlc, UnixMs};
 use crate::base::wire::WireError;
+use crate::causality::watermark::Watermark;
 use crate::ring::database::{Database, flush_marker_scope};
 use crate::storage::log::Log;
 use crate::storage::log::frame::FrameKind;
 use crate::storage::log::position::LogPosition;
+use crate::value::entry::Entry;
 use crate::value::expiry;
 use crate::value::plain_string::PlainString;
 
@@ -61,15 +65,29 @@ pub const CHECKS_PER_LOCK: usize = 512;
 /// A vnode's GC watermark, and the keys that wait for it to rise.
 #[derive(Debug, Default)]
 pub(super) struct VnodeGc {
-    pub(super) watermark: Hlc,
+    pub(super) watermark: Watermark,
     /// The watermark last written to the log; `position` is its position.
-    logged: Hlc,
+    logged: Watermark,
     position: LogPosition,
     /// Hashes of keys with tombstones or history to purge, by the time slice of their last write or
     /// an earlier one.
     tombstones: BTreeMap<u64, Vec<u64>>,
     /// Hashes of fully expired keys, by the time slice of their expiry.
     expired: BTreeMap<u64, Vec<u64>>,
+    /// Keys that the author watermarks did not cover, by the actor that they wait for. `None`: they
+    /// wait for the common watermark.
+    uncovered: BTreeMap<Option<Actor>, UncoveredKeys>,
+    /// Whether expired keys are deleted at once, because the common watermark is stalled and they
+    /// would fill the memory before they are overdue.
+    is_expiry_urgent: bool,
+}
+
+/// The keys that wait for one watermark. A set, because a key may be deleted again and again.
+#[derive(Debug)]
+struct UncoveredKeys {
+    /// None of them is covered before the watermark gets here.
+    oldest: Hlc,
+    hashes: PrehashedMap<()>,
 }
 
 /// Takes a hash from the first slice, if that is before `top`.
@@ -82,8 +100,7 @@ fn take_before(slices: &mut BTreeMap<u64, Vec<u64>>, top: u64) -> Option<u64> {
     hash
 }
 
-/// When a block's entire content expires: see
-/// [`Entry::whole_key_expiry`](crate::value::entry::Entry::whole_key_expiry).
+/// When a block's entire content expires: see [`Entry::whole_key_expiry`].
 pub(super) fn whole_expiry(block: &Block) -> Option<UnixMs> {
     let of_plain = |plain: &PlainString<'_>| {
         expiry::whole_key_expiry(plain.expire_at?, plain.dot.hlc, plain.dot.hlc)
@@ -115,26 +132,61 @@ impl VnodeGc {
         }
     }
 
+    /// The first slices of tombstones and of expired keys that the watermark does not reach.
+    fn slice_limits(&self) -> [u64; 2] {
+        // An author watermark is its last write, which may be anywhere in a slice.
+        let partial = u64::from(self.watermark.has_authors());
+        let slice_of = |hlc: Hlc| hlc.ms().0 / SLICE_MS;
+        [slice_of(self.watermark.hlc_max()) + partial, slice_of(self.watermark.common())]
+    }
+
     /// Takes a key whose last write may be below the watermark.
     fn take_tombstone(&mut self) -> Option<u64> {
-        take_before(&mut self.tombstones, self.watermark.ms().0 / SLICE_MS)
+        let [top, _] = self.slice_limits();
+        take_before(&mut self.tombstones, top)
+    }
+
+    /// Keeps a key until the watermark of `actor`, or the common one, has reached `hlc`.
+    fn wait_for(&mut self, hash: u64, actor: Option<Actor>, hlc: Hlc) {
+        let none = UncoveredKeys { oldest: hlc, hashes: PrehashedMap::default() };
+        let keys = self.uncovered.entry(actor).or_insert(none);
+        keys.oldest = keys.oldest.min(hlc);
+        keys.hashes.insert(hash, ());
+    }
+
+    /// Raises the watermark, and lists the keys again that it may cover now.
+    fn raise(&mut self, to: &Watermark) {
+        let VnodeGc { watermark, tombstones, uncovered, .. } = self;
+        *watermark = watermark.union(to);
+        uncovered.retain(|actor, UncoveredKeys { oldest, hashes }| {
+            let is_due = *oldest <= actor.map_or(watermark.common(), |actor| watermark.of(actor));
+            if is_due {
+                tombstones.entry(oldest.ms().0 / SLICE_MS).or_default().extend(hashes.keys());
+            }
+            !is_due
+        });
     }
 
     fn take_expired(&mut self) -> Option<u64> {
-        take_before(&mut self.expired, self.watermark.ms().0 / SLICE_MS)
+        let [_, top] = self.slice_limits();
+        take_before(&mut self.expired, top)
+    }
+
+    /// Keys that expired up to this time have waited too long for the watermark.
+    fn overdue_ms(&self, now: UnixMs) -> u64 {
+        now.0.saturating_sub(if self.is_expiry_urgent { 0 } else { WATERMARK_TIMEOUT_MS })
     }
 
     /// Takes an expired key that has waited too long for the watermark.
     pub(super) fn take_overdue(&mut self, now: UnixMs) -> Option<u64> {
-        take_before(&mut self.expired, now.0.saturating_sub(WATERMARK_TIMEOUT_MS) / SLICE_MS)
+        let top = self.overdue_ms(now) / SLICE_MS;
+        take_before(&mut self.expired, top)
     }
 
     /// Whether any expired key has waited too long for the watermark.
     pub(super) fn is_overdue(&self, now: UnixMs) -> bool {
         let first = self.expired.first_key_value();
-        first.is_some_and(|(&slice, _)| {
-            slice < now.0.saturating_sub(WATERMARK_TIMEOUT_MS) / SLICE_MS
-        })
+        first.is_some_and(|(&slice, _)| slice < self.overdue_ms(now) / SLICE_MS)
     }
 
     /// The distinct hashes of keys that may have expired by `now` and wait for the watermark. Each
@@ -151,13 +203,14 @@ impl VnodeGc {
     /// Since when the oldest key has been waiting for the watermark.
     fn waits_since(&self) -> Option<UnixMs> {
         let firsts = [self.tombstones.first_key_value(), self.expired.first_key_value()];
-        firsts.into_iter().flatten().map(|(slice, _)| UnixMs(slice * SLICE_MS)).min()
+        let listed = firsts.into_iter().flatten().map(|(slice, _)| UnixMs(slice * SLICE_MS));
+        listed.chain(self.uncovered.values().map(|keys| keys.oldest.ms())).min()
     }
 
     /// The state after all keys have been removed.
     pub(super) fn without_keys(&self) -> VnodeGc {
-        let VnodeGc { watermark, logged, position, .. } = *self;
-        VnodeGc { watermark, logged, position, ..VnodeGc::default() }
+        let (watermark, logged) = (self.watermark.clone(), self.logged.clone());
+        VnodeGc { watermark, logged, position: self.position, ..VnodeGc::default() }
     }
 }
 
@@ -178,17 +231,23 @@ impl VnodeRead<'_> {
 impl VnodeWrite<'_> {
     /// Raises the GC watermark, if it is lower. Tombstones below it are
     /// [purged](Self::purge_tombstones) incrementally.
-    pub fn raise_watermark(&mut self, watermark: Hlc) {
+    pub fn raise_watermark(&mut self, watermark: impl Into<Watermark>) {
         let gc = &mut self.vnode.gc;
-        gc.watermark = gc.watermark.max(watermark);
-        self.vnode.hlc = self.vnode.hlc.max(watermark);
+        gc.raise(&watermark.into());
+        gc.is_expiry_urgent =
+            gc.watermark.has_authors() && (gc.is_expiry_urgent || self.store.is_short_of_memory());
+        self.vnode.hlc = self.vnode.hlc.max(gc.watermark.hlc_max());
+        // A merge drops history too, of which these may then be the only record.
+        if gc.watermark.authors() != gc.logged.authors() {
+            self.log_watermark();
+        }
     }
 
     /// Raises the watermark after this node has been restored from a replica that has that
     /// watermark. It is logged at once, because nothing else here records the deletes below it.
     pub fn restore_watermark(&mut self, watermark: Hlc) {
         self.raise_watermark(watermark);
-        if self.vnode.gc.logged < watermark {
+        if self.vnode.gc.logged.common() < watermark {
             self.log_watermark();
         }
     }
@@ -204,7 +263,9 @@ impl VnodeWrite<'_> {
     /// the watermark.
     pub(super) fn can_wait_for_watermark(&self, whole_expiry: Option<UnixMs>) -> bool {
         let is_early = |end: UnixMs| end.0.saturating_add(WATERMARK_TIMEOUT_MS) > self.now.0;
-        !self.vnode.is_only_replica && whole_expiry.is_some_and(is_early)
+        !self.vnode.is_only_replica
+            && !self.vnode.gc.is_expiry_urgent
+            && whole_expiry.is_some_and(is_early)
     }
 
     /// Leaves such a key to the watermark. If that does not rise in time, the key is
@@ -237,7 +298,7 @@ impl VnodeWrite<'_> {
     }
 
     fn drop_if_expired(&mut self, hash: u64) -> bool {
-        let (seed, watermark) = (self.seed(), self.vnode.gc.watermark);
+        let (seed, watermark) = (self.seed(), self.vnode.gc.watermark.common());
         let matches_hash = |(block, _): &(Block, _)| block.has_hash(seed, hash);
         let Some((block, _)) = self.table.get(hash, matches_hash) else { return false };
         let (whole, key) = (whole_expiry(block), block.key().to_vec());
@@ -271,27 +332,37 @@ impl VnodeWrite<'_> {
     }
 
     fn purge_if_tombstone(&mut self, hash: u64) -> bool {
-        let (seed, watermark) = (self.seed(), self.vnode.gc.watermark);
+        let (seed, watermark) = (self.seed(), &self.vnode.gc.watermark);
         let matches_hash = |(block, _): &(Block, _)| block.has_hash(seed, hash);
         let Some((block, _)) = self.table.get(hash, matches_hash) else { return false };
         let (last, key) = (last_written(block), block.key().to_vec());
-        let is_tombstone = match block.encoding() {
-            _ if flush_marker_scope(&key).is_some() => true,
+        let awaits_common = (last > watermark.common()).then_some((None, last));
+        let awaits_author = |entry: &Entry| {
+            entry.context().first_above(watermark).map(|dot| (Some(dot.actor), dot.hlc))
+        };
+        let (is_tombstone, awaited) = match block.encoding() {
+            _ if flush_marker_scope(&key).is_some() => (true, awaits_common),
             Encoding::Plain(_) | Encoding::ColdPlain(_) => return false,
             Encoding::ColdEntry(stub) if stub.alive => return false,
-            Encoding::ColdEntry(_) => true,
-            Encoding::Entry(bytes) => decoded(bytes).has_no_value(),
-            Encoding::Large(_) => false,
+            Encoding::ColdEntry(_) => (true, awaits_common),
+            Encoding::Entry(bytes) => {
+                let entry = decoded(bytes);
+                (entry.has_no_value(), awaits_author(&entry))
+            }
+            Encoding::Large(entry) => (false, awaits_author(entry)),
         };
-        if is_tombstone && last <= watermark {
+        if is_tombstone && awaited.is_none() {
             self.drop_below_watermark(hash, &key);
             return true;
         }
-        if last <= watermark || has_several_expiries(block) {
+        if awaited.is_none() || has_several_expiries(block) {
             self.prune_entry(hash, &key);
         }
-        if last > watermark {
-            self.vnode.gc.record_tombstone(hash, last);
+        let gc = &mut self.vnode.gc;
+        match awaited {
+            Some((actor, hlc)) if gc.watermark.has_authors() => gc.wait_for(hash, actor, hlc),
+            Some(_) => gc.record_tombstone(hash, last),
+            None => {}
         }
         false
     }
@@ -309,7 +380,7 @@ impl VnodeWrite<'_> {
 
     /// Drops a key that is entirely dead below the watermark, logging the watermark first.
     fn drop_below_watermark(&mut self, hash: u64, key: &[u8]) {
-        if self.vnode.gc.logged < self.vnode.gc.watermark {
+        if self.vnode.gc.logged != self.vnode.gc.watermark {
             self.log_watermark();
         }
         self.remove(hash, key);
@@ -318,11 +389,11 @@ impl VnodeWrite<'_> {
     /// Prunes what the watermark makes obsolete from an entry. Returns whether anything was
     /// removed.
     pub(super) fn prune_entry(&mut self, hash: u64, key: &[u8]) -> bool {
-        let (seed, watermark) = (self.seed(), self.vnode.gc.watermark);
+        let (seed, watermark) = (self.seed(), self.vnode.gc.watermark.clone());
         let base = self.find(hash, key).map(|block| block.position().unwrap_or_default());
         let mut entry = self.take_entry(hash, key);
-        let changes = entry.drop_expired(watermark)
-            | (!entry.has_large_collection() && entry.collect_below(watermark));
+        let changes = entry.drop_expired(watermark.common())
+            | (!entry.has_large_collection() && entry.collect_below(&watermark));
         if !changes {
             self.put_back(hash, key, entry);
             return false;
@@ -335,15 +406,14 @@ impl VnodeWrite<'_> {
     }
 
     fn log_watermark(&mut self) {
-        let watermark = self.vnode.gc.watermark;
-        let position =
-            self.journal.append_bytes(FrameKind::GcWatermark, &watermark.0.to_le_bytes());
+        let watermark = self.vnode.gc.watermark.clone();
+        let position = self.journal.append_bytes(FrameKind::GcWatermark, &watermark.encode());
         (self.vnode.gc.logged, self.vnode.gc.position) = (watermark, position);
     }
 
     fn relocate_watermark(&mut self, last: u32) {
-        let VnodeGc { logged, position, .. } = self.vnode.gc;
-        if logged > Hlc::ZERO && position.segment <= last {
+        let VnodeGc { logged, position, .. } = &self.vnode.gc;
+        if !logged.is_none() && position.segment <= last {
             self.log_watermark();
         }
     }
@@ -354,18 +424,17 @@ impl VnodeWrite<'_> {
         position: LogPosition,
         payload: &[u8],
     ) -> Result<(), WireError> {
-        let watermark = payload.try_into().map_err(|_| WireError::Malformed("GC watermark"))?;
-        let watermark = Hlc(u64::from_le_bytes(watermark));
-        self.vnode.gc.watermark = watermark;
-        self.vnode.hlc = self.vnode.hlc.max(watermark);
+        let watermark = Watermark::decode(payload)?;
+        self.vnode.gc.watermark = watermark.clone();
+        self.vnode.hlc = self.vnode.hlc.max(watermark.hlc_max());
         (self.vnode.gc.logged, self.vnode.gc.position) = (watermark, position);
         Ok(())
     }
 
     /// Resets the watermark, because writes that it confirmed may be lost.
     fn reset_watermark(&mut self) {
-        self.vnode.gc.watermark = Hlc::ZERO;
-        if self.vnode.gc.logged > Hlc::ZERO {
+        self.vnode.gc.watermark = Watermark::NONE;
+        if !self.vnode.gc.logged.is_none() {
             self.log_watermark();
         }
     }
@@ -406,9 +475,16 @@ impl Store {
         self.read(vnode, now, |keys| keys.count_expired(&hashes, database))
     }
 
-    /// A vnode's GC watermark; zero if it has none.
-    pub fn gc_watermark(&self, vnode: VnodeId) -> Hlc {
-        self.state(vnode).gc.watermark
+    /// A vnode's GC watermark.
+    pub fn watermark(&self, vnode: VnodeId) -> Watermark {
+        self.state(vnode).gc.watermark.clone()
+    }
+
+    /// Whether a vnode has tombstones or expired keys that its watermark may cover.
+    pub fn has_purge_due(&self, vnode: VnodeId) -> bool {
+        let gc = &self.state(vnode).gc;
+        let mut lists = [&gc.tombstones, &gc.expired].into_iter().zip(gc.slice_limits());
+        lists.any(|(slices, top)| slices.range(..top).next().is_some())
     }
 
     /// Resets the watermark of a vnode that may have lost data.
@@ -420,8 +496,9 @@ impl Store {
     /// repeatedly counts more than once.
     pub fn gc_backlog(&self, vnode: VnodeId) -> usize {
         let state = self.state(vnode);
-        let VnodeGc { tombstones, expired, .. } = &state.gc;
-        tombstones.values().chain(expired.values()).map(Vec::len).sum()
+        let VnodeGc { tombstones, expired, uncovered, .. } = &state.gc;
+        let listed = tombstones.values().chain(expired.values()).map(Vec::len);
+        listed.chain(uncovered.values().map(|keys| keys.hashes.len())).sum()
     }
 
     /// Since when tombstones or expired keys have been waiting for a vnode's watermark; `None` if

@@ -2,8 +2,8 @@
 //! for what is logged.
 
 use crate::base::hash::{Digest, HashSeed};
-use crate::base::time::Hlc;
 use crate::causality::context::CausalContext;
+use crate::causality::watermark::Watermark;
 use crate::storage::log::frame::FrameKind;
 use crate::value::entry::Entry;
 use crate::value::plain_string::{PlainMerge, merge_plain};
@@ -32,7 +32,7 @@ impl VnodeWrite<'_> {
     /// Merges a peer's record of `key`, which arrived as `bytes`, into the local state.
     #[cfg(test)]
     pub fn merge(&mut self, key: &[u8], record: &Record<'_>, bytes: &[u8]) -> MergeOutcome {
-        match self.merge_with_watermark(key, record, bytes, Hlc::ZERO) {
+        match self.merge_with_watermark(key, record, bytes, &Watermark::NONE) {
             MergeOutcome::Done | MergeOutcome::Changed => MergeOutcome::Done,
             unmerged => unmerged,
         }
@@ -45,7 +45,7 @@ impl VnodeWrite<'_> {
         key: &[u8],
         record: &Record<'_>,
         bytes: &[u8],
-        sender_watermark: Hlc,
+        sender_watermark: &Watermark,
     ) -> MergeOutcome {
         let cleared = self
             .vnode
@@ -65,21 +65,17 @@ impl VnodeWrite<'_> {
         key: &[u8],
         record: &Record<'_>,
         bytes: &[u8],
-        sender_watermark: Hlc,
+        sender_watermark: &Watermark,
         cleared: Option<CausalContext>,
     ) -> MergeOutcome {
-        let watermark = self.vnode.gc.watermark;
-        // All writes below the watermark are known, so a record with nothing above it is late. It
-        // may carry a delete that was lost with a disk, and must not remove what was written since.
-        let is_late = record.hlc_max() <= watermark;
-        if is_late && sender_watermark < watermark.max(Hlc(1)) {
+        if self.vnode.gc.watermark.is_late(record.hlc_max(), sender_watermark) {
             return MergeOutcome::Done;
         }
         let seed = self.seed();
         let hash = seed.hash_key(key);
         let found = self.find(hash, key);
         if let Record::Plain(incoming) = record
-            && !is_late
+            && !self.vnode.gc.watermark.covers(incoming.dot)
             && cleared.is_none()
         {
             let verdict = match found.map(Block::encoding) {
@@ -123,6 +119,7 @@ impl VnodeWrite<'_> {
         // The log may be replayed with another cluster secret, under which the hash ranges differ.
         let named = record.resolve_ranges(key, &entry);
         let (record, bytes) = named.as_ref().map_or((record, bytes), |(named, at)| (named, at));
+        let watermark = &self.vnode.gc.watermark;
         let coverage = record.merge_with_watermarks(&mut entry, watermark, sender_watermark);
         if record.is_missing_from(&entry) {
             self.put_back(hash, key, entry);

@@ -124,6 +124,11 @@ impl VnodeRead<'_> {
         cold
     }
 
+    /// Whether a key with this hash has an entry, even a tombstone.
+    pub fn has_entry(&self, hash: u64) -> bool {
+        self.table.get(hash, |(block, _)| block.has_hash(self.seed, hash)).is_some()
+    }
+
     fn for_each(&self, buckets: BucketSet, mut visit: impl FnMut(u64, &Block)) {
         let wanted = |tag| buckets.contains(tag);
         self.table.visit_blocks(wanted, |block| visit(self.seed.hash_key(block.key()), block));

@@ -16,6 +16,7 @@ use smallvec::SmallVec;
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::id::{Actor, VnodeId};
 use crate::base::time::{Dot, Hlc, UnixMs};
+use crate::causality::watermark::Watermark;
 use crate::value::apply::ApplyError;
 use crate::value::context_token::TokenSigner;
 use crate::value::entry::Entry;
@@ -101,21 +102,26 @@ pub struct OffLockMerge {
     entry: Entry,
     coverage: RecordCoverage,
     /// The vnode's GC watermark at the time.
-    watermark: Hlc,
+    watermark: Watermark,
 }
 
 impl KeySnapshot {
     /// Merges the record of a large collection into the snapshot of `key`, given the vnode's GC
     /// watermark `watermark`. `None` for other records and for those below the watermark, which are
     /// cheap to merge under the lock.
-    pub fn merge(&self, key: &[u8], record: &Record<'_>, watermark: Hlc) -> Option<OffLockMerge> {
+    pub fn merge(
+        &self,
+        key: &[u8],
+        record: &Record<'_>,
+        watermark: Watermark,
+    ) -> Option<OffLockMerge> {
         let is_large = matches!(record, Record::FullState(whole) if whole.is_large());
-        if !is_large || record.hlc_max() <= watermark {
+        if !is_large || record.hlc_max() <= watermark.common() {
             return None;
         }
         let mut entry = self.find(key).cloned().unwrap_or_default();
         entry.set_seed(self.seed);
-        let coverage = record.merge_with_watermarks(&mut entry, watermark, Hlc::ZERO);
+        let coverage = record.merge_with_watermarks(&mut entry, &watermark, &Watermark::NONE);
         if entry.is_large() && !entry.has_cached_digest() {
             entry.cache_digest(self.seed, self.seed.hash_key(key));
         }

@@ -235,6 +235,11 @@ impl Store {
         budget > 0 && self.used() > budget && self.spill_lower_bound() > budget
     }
 
+    /// Whether what cannot be spilled takes over a quarter of the budget.
+    pub(super) fn is_short_of_memory(&self) -> bool {
+        self.sweep.has_budget() && self.min_memory() > self.sweep.budget() / 4
+    }
+
     /// Whether memory may grow: it is within the budget, or spilling or eviction can make space.
     pub fn has_capacity(&self, now: UnixMs) -> bool {
         let limit = self.spill_limit();

@@ -19,8 +19,9 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::base::id::VnodeId;
-use crate::base::time::{Hlc, UnixMs};
+use crate::base::time::UnixMs;
 use crate::base::wire::WireError;
+use crate::causality::watermark::Watermark;
 use crate::storage::log::frame::FrameKind;
 use crate::storage::log::position::LogPosition;
 use crate::storage::log::{CommitPoint, Log};
@@ -249,16 +250,16 @@ impl Store {
         vnode: VnodeId,
         key: &[u8],
         mut theirs: Entry,
-        sender_watermark: Hlc,
+        sender_watermark: &Watermark,
     ) -> io::Result<Option<MergeOutcome>> {
         let (seed, hash) = (self.seed(), self.seed().hash_key(key));
         let Some((mut rewrite, mut ours)) = PartRewrite::begin(self, vnode, key)? else {
             return Err(io::Error::other("this node keeps no log"));
         };
         // Read after the snapshot: a key that the watermark has dropped must not come back.
-        let watermark = self.gc_watermark(vnode);
+        let watermark = self.watermark(vnode);
         let before = ours.state_digest(seed, hash);
-        let is_late = theirs.hlc_max() <= watermark && sender_watermark < watermark.max(Hlc(1));
+        let is_late = watermark.is_late(theirs.hlc_max(), sender_watermark);
         if is_late || theirs.state_digest(seed, hash) == before {
             return Ok(Some(MergeOutcome::Done));
         }
@@ -266,7 +267,7 @@ impl Store {
         ours.set_seed(seed);
         theirs.set_seed(seed);
         let mut is_current = true;
-        let mut merged = ours.merged_stepwise(theirs, (watermark, sender_watermark), |entry| {
+        let mut merged = ours.merged_stepwise(theirs, (&watermark, sender_watermark), |entry| {
             rewrite.cap.enforce(entry);
             is_current &= rewrite.queue_changes().is_ok();
         });

@@ -58,7 +58,8 @@ fn watermark_survives_restart_and_compaction() {
         rig = StoreFixture::open(Arc::new(disk.clone()), log_dir()).unwrap();
         raise_watermarks(&rig, Hlc::ZERO);
         assert_eq!(rig.state(), left);
-        let watermarks = (0..LAYOUT.vnodes).map(|vnode| rig.store.gc_watermark(VnodeId(vnode)));
+        let watermarks =
+            (0..LAYOUT.vnodes).map(|vnode| rig.store.watermark(VnodeId(vnode)).common());
         assert!(
             watermarks.filter(|watermark| *watermark == WATERMARK).count() > 4,
             "the log has them"
@@ -76,7 +77,10 @@ fn restored_watermark_is_logged_at_once() {
     rig.store.write(VnodeId(1), NOW, |keys| keys.restore_watermark(WATERMARK));
     rig.log.close().unwrap();
     let rig = StoreFixture::open(Arc::new(disk), log_dir()).unwrap();
-    assert_eq!([0, 1].map(|vnode| rig.store.gc_watermark(VnodeId(vnode))), [Hlc::ZERO, WATERMARK]);
+    assert_eq!(
+        [0, 1].map(|vnode| rig.store.watermark(VnodeId(vnode)).common()),
+        [Hlc::ZERO, WATERMARK]
+    );
 }
 
 proptest! {

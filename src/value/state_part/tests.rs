@@ -3,6 +3,7 @@
 use fastrand::Rng;
 
 use crate::base::time::Hlc;
+use crate::causality::watermark::Watermark;
 use crate::value::mutation::{Edit, Mutation};
 use crate::value::paging::tests::{
     KINDS, SEED, filled, len_of, memory_pages, next_dot, observed, random_edit,
@@ -93,7 +94,7 @@ fn damaged_parts_are_rejected_or_give_a_consistent_state() {
     }
 }
 
-fn assert_merges_alike(ours: &Entry, theirs: &Entry, watermarks: (Hlc, Hlc)) {
+fn assert_merges_alike(ours: &Entry, theirs: &Entry, watermarks: (&Watermark, &Watermark)) {
     let [mut expected, mut theirs] = [ours, theirs].map(Entry::clone);
     expected.set_seed(SEED);
     theirs.set_seed(SEED);
@@ -115,13 +116,17 @@ fn stepwise_merge_equals_the_merge_of_a_record() {
         let states = [&one, &other, &deleted, &Entry::new()];
         for (ours, theirs) in states.iter().flat_map(|ours| states.map(|theirs| (ours, theirs))) {
             for watermarks in [(0, 0), (2_600, 0), (2_000, 2_700)] {
-                assert_merges_alike(ours, theirs, (Hlc(watermarks.0), Hlc(watermarks.1)));
+                assert_merges_alike(
+                    ours,
+                    theirs,
+                    (&Hlc(watermarks.0).into(), &Hlc(watermarks.1).into()),
+                );
             }
         }
     }
     for states in (0..20).map(reachable_states) {
-        states
-            .windows(2)
-            .for_each(|pair| assert_merges_alike(&pair[0], &pair[1], Default::default()));
+        states.windows(2).for_each(|pair| {
+            assert_merges_alike(&pair[0], &pair[1], (&Watermark::NONE, &Watermark::NONE))
+        });
     }
 }

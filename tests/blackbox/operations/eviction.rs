@@ -271,26 +271,38 @@ fn maxdisk_without_a_policy_rejects_writes_until_keys_are_deleted() {
     assert_eq!(run(&mut client, "GET a"), Value::bulk("b"));
 }
 
-#[test]
-fn eviction_stops_while_tombstones_wait_for_an_absent_member() {
-    let options = Options::new(3, 3, 1, 2).together();
+/// Writes several times as many keys as fit while n3 is dead.
+fn check_cache_with_a_member_down(options: Options, others: &[usize]) {
     let mut cluster = Cluster::with(options.args("--maxmemory 1mb --maxmemory-policy allkeys-lru"));
-    let (mut client, mut next) = (cluster.client(1), 0);
+    let mut client = cluster.client(1);
     cluster.kill(3);
-    let mut write_more = |client: &mut Client| {
-        next += 1_000;
-        try_fill(client, ("k", next..next + 1_000), 8, &[])
-    };
-    until("writes are rejected", SOON, || match write_more(&mut client).last() {
-        Some(error) if error.error_code() == Some("OOM") => Ok(()),
-        other => Err(format!("{other:?}")),
+    until("the failover is over", SOON, || {
+        match try_fill(&mut client, ("k", 0..500), 8, &[]).pop() {
+            None => Ok(()),
+            Some(error) => Err(format!("{error:?}")),
+        }
     });
+    assert_eq!(try_fill(&mut client, ("k", 0..50_000), 8, &[]).pop(), None);
+    for &node in others {
+        let mut client = cluster.client(node);
+        until("the tombstones are purged", SOON, || {
+            match info(&mut client, "memory", "used_memory_dataset") {
+                used if used <= 5 << 18 => Ok(()),
+                used => Err(format!("node {node} uses {used} bytes")),
+            }
+        });
+    }
     assert!(number(&mut client, "DBSIZE") > 1_000);
-    cluster.restart(3);
-    until("writes are accepted again", SOON, || match write_more(&mut client).pop() {
-        None => Ok(()),
-        Some(error) => Err(format!("{error:?}")),
-    });
+}
+
+#[test]
+fn cache_keeps_evicting_while_a_member_is_down() {
+    check_cache_with_a_member_down(Options::new(3, 3, 1, 2).together(), &[1, 2]);
+}
+
+#[test]
+fn hints_for_a_dead_member_do_not_displace_a_cache() {
+    check_cache_with_a_member_down(Options::new(4, 3, 1, 2), &[1, 2, 4]);
 }
 
 #[test]

@@ -11,8 +11,9 @@ use tracing::error;
 
 use crate::base::hash::Digest;
 use crate::base::id::MemberIndex;
-use crate::base::time::{Hlc, UnixMs};
+use crate::base::time::UnixMs;
 use crate::causality::summary::EntrySummary;
+use crate::causality::watermark::Watermark;
 use crate::coordinator::operation::{ReplicaRequest, ReplicaResponse};
 use crate::node::common::batch::Batch;
 use crate::node::common::slab::SlabKey;
@@ -166,7 +167,7 @@ impl Executor {
                 }
                 match record.as_ref().filter(|record| record.verify()) {
                     Some(record) => {
-                        let _ = self.merge(batch, vnode, key, record, bytes, Hlc::ZERO);
+                        let _ = self.merge(batch, vnode, key, record, bytes, &Watermark::NONE);
                     }
                     // An empty reply means that the peer has no entry.
                     None if bytes.is_empty() => {}

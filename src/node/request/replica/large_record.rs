@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use crate::base::id::{MemberIndex, VnodeId};
-use crate::base::time::Hlc;
+use crate::causality::watermark::Watermark;
 use crate::peer::stream_receiver::BackgroundMerge;
 
 use super::dependent_record::SharedWaitingRecords;
@@ -79,7 +79,8 @@ impl Executor {
     fn merge_and_commit(&self, complete: &PartialRecord) -> MergeResult {
         let mut batch = self.batch();
         self.begin(&mut batch);
-        let merged = self.merge_direct(&mut batch, complete.vnode, &complete.record, Hlc::ZERO);
+        let merged =
+            self.merge_direct(&mut batch, complete.vnode, &complete.record, &Watermark::NONE);
         let is_stored =
             self.commit_batch_blocking(&mut batch).is_ok() && !self.engine.is_ignoring_changes();
         MergeResult { is_stored: is_stored && !merged.lacks_base, ..merged }

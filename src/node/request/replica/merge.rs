@@ -6,7 +6,7 @@ use smallvec::SmallVec;
 use tracing::error;
 
 use crate::base::id::{MemberIndex, VnodeId};
-use crate::base::time::Hlc;
+use crate::causality::watermark::Watermark;
 use crate::node::common::ColdKeys;
 use crate::node::common::batch::Batch;
 use crate::storage::log::prewrite::PrewrittenFrame;
@@ -51,7 +51,7 @@ struct IncomingRecord<'r> {
 }
 
 impl IncomingRecord<'_> {
-    fn merge(&self, keys: &mut VnodeWrite<'_>, peer_watermark: Hlc) -> MergeOutcome {
+    fn merge(&self, keys: &mut VnodeWrite<'_>, peer_watermark: &Watermark) -> MergeOutcome {
         keys.merge_with_watermark(self.key, self.record, self.bytes, peer_watermark)
     }
 }
@@ -90,7 +90,7 @@ impl Executor {
         batch: &mut Batch,
         vnode: VnodeId,
         bytes: &[u8],
-        peer_watermark: Hlc,
+        peer_watermark: &Watermark,
     ) -> MergeResult {
         self.merge_encoded(batch, vnode, bytes, Some(peer_watermark))
     }
@@ -101,7 +101,7 @@ impl Executor {
         batch: &mut Batch,
         vnode: VnodeId,
         bytes: &[u8],
-        peer_watermark: Option<Hlc>,
+        peer_watermark: Option<&Watermark>,
     ) -> MergeResult {
         if !self.accepts_changes_for(vnode) {
             return MergeResult::default();
@@ -120,7 +120,7 @@ impl Executor {
         batch: &mut Batch,
         vnode: VnodeId,
         bytes: &[u8],
-        peer_watermark: Option<Hlc>,
+        peer_watermark: Option<&Watermark>,
     ) -> MergeResult {
         let seed = self.engine.store.seed();
         if let Some(parts) = record::decode_txn(bytes) {
@@ -137,7 +137,7 @@ impl Executor {
                     key,
                     &record,
                     bytes,
-                    peer_watermark.unwrap_or_default(),
+                    peer_watermark.unwrap_or(&Watermark::NONE),
                 );
                 let is_new = merged == MergeOutcome::Changed;
                 let is_orphan =
@@ -152,9 +152,9 @@ impl Executor {
 
     /// Whether a record has a write above the GC watermark by an incarnation that has ended.
     pub(super) fn is_orphaned(&self, vnode: VnodeId, record: &Record<'_>) -> bool {
-        let (own, watermark) = (self.engine.actor(), self.engine.store.gc_watermark(vnode));
+        let (own, watermark) = (self.engine.actor(), self.engine.store.watermark(vnode));
         record
-            .has_write_by(watermark, |actor| actor != own && self.engine.node_state.is_over(actor))
+            .has_write_by(&watermark, |actor| actor != own && self.engine.node_state.is_over(actor))
     }
 
     /// Merges `record`, encoded as `bytes`, into the local state of `key`.
@@ -165,7 +165,7 @@ impl Executor {
         key: &[u8],
         record: &Record<'_>,
         bytes: &[u8],
-        peer_watermark: Hlc,
+        peer_watermark: &Watermark,
     ) -> MergeOutcome {
         self.merge_all(batch, &[IncomingRecord { vnode, key, record, bytes }], peer_watermark)
     }
@@ -187,7 +187,7 @@ impl Executor {
             let vnode = self.cluster.vnode_of(key);
             IncomingRecord { vnode, key, record, bytes }
         });
-        let merged = self.merge_all(batch, &all.collect::<SmallVec<[_; 4]>>(), Hlc::ZERO);
+        let merged = self.merge_all(batch, &all.collect::<SmallVec<[_; 4]>>(), &Watermark::NONE);
         MergeResult::of(merged)
     }
 
@@ -196,7 +196,7 @@ impl Executor {
         &self,
         batch: &mut Batch,
         records: &[IncomingRecord<'_>],
-        peer_watermark: Hlc,
+        peer_watermark: &Watermark,
     ) -> MergeOutcome {
         let store = &self.engine.store;
         let prewritten = records.iter().find_map(|one| match one.record {
@@ -236,7 +236,7 @@ impl Executor {
             let homes = records.iter().map(|one| (one.vnode, one.key));
             let before = store.snapshot(homes, batch.now)?;
             let (nth, premerged) = records.iter().enumerate().find_map(|(nth, one)| {
-                let watermark = store.gc_watermark(one.vnode);
+                let watermark = store.watermark(one.vnode);
                 Some((nth, before.merge(one.key, one.record, watermark)?))
             })?;
             let IncomingRecord { vnode, key, .. } = records[nth];
@@ -257,7 +257,7 @@ impl Executor {
         batch: &Batch,
         records: &[IncomingRecord<'_>],
         prewritten: Option<PrewrittenFrame>,
-        peer_watermark: Hlc,
+        peer_watermark: &Watermark,
     ) -> io::Result<MergeOutcome> {
         let store = &self.engine.store;
         let homes = || records.iter().map(|one| (one.vnode, one.key));
@@ -268,7 +268,7 @@ impl Executor {
                 tokio::task::block_in_place(|| self.engine.load_blocking(batch, &cold))?;
             }
         }
-        let is_long = prewritten.is_some() && peer_watermark == Hlc::ZERO;
+        let is_long = prewritten.is_some() && peer_watermark.is_none();
         let off_lock = if is_long { self.merge_off_lock(batch, records) } else { None };
         // The old value is dropped after the locks are released, so that no request waits for that.
         let (before, mut premerged) = off_lock.unzip();

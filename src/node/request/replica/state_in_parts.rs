@@ -9,8 +9,8 @@
 use tracing::error;
 
 use crate::base::id::{MemberIndex, VnodeId};
-use crate::base::time::Hlc;
 use crate::base::wire::WireError;
+use crate::causality::watermark::Watermark;
 use crate::node::request::Executor;
 use crate::node::request::offload::OFF_LOCK_ATTEMPTS;
 use crate::storage::store::merge::MergeOutcome;
@@ -50,7 +50,7 @@ impl Executor {
     /// it is in the WAL. If that fails, the link is closed, so that the exchange starts again.
     pub(in crate::node) fn merge_assembled(
         &self,
-        (peer, peer_watermark): (MemberIndex, Hlc),
+        (peer, peer_watermark): (MemberIndex, Watermark),
         vnode: VnodeId,
         assembly: Box<PartAssembly>,
         done: impl FnOnce(MergeResult) + Send + 'static,
@@ -61,7 +61,7 @@ impl Executor {
                 return done(MergeResult::default());
             }
             let (key, theirs) = assembly.finish();
-            match executor.merge_state(vnode, &key, &theirs, peer_watermark) {
+            match executor.merge_state(vnode, &key, &theirs, &peer_watermark) {
                 Some(merged) => done(merged),
                 None => executor.replication.close_link(peer),
             }
@@ -73,7 +73,7 @@ impl Executor {
         vnode: VnodeId,
         key: &[u8],
         theirs: &Entry,
-        peer_watermark: Hlc,
+        peer_watermark: &Watermark,
     ) -> Option<MergeResult> {
         let merge = || self.engine.store.merge_in_parts(vnode, key, theirs.clone(), peer_watermark);
         let merged = (0..OFF_LOCK_ATTEMPTS).find_map(|_| merge().transpose())?;

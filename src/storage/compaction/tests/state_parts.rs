@@ -7,6 +7,7 @@ use bytes::BytesMut;
 
 use crate::base::id::Actor;
 use crate::base::time::{Hlc, UnixMs};
+use crate::causality::watermark::Watermark;
 use crate::storage::log::tests::sim_disk::{PowerCut, SimDisk};
 use crate::storage::store::dependent_write::PeerFormats;
 use crate::storage::store::merge::MergeOutcome;
@@ -154,8 +155,9 @@ fn state_from_a_peer_is_merged_with_concurrent_writes_and_logged() {
         let mut theirs = Entry::new();
         let edits = Mutation::edit(kind, (0..6_000).map(|nth| addition(kind, nth)));
         theirs.apply(&edits, crate::base::time::Dot::new(Hlc(5), Actor(7 << 16)), NOW).unwrap();
-        let merge =
-            || rig.store.merge_in_parts(vnode_of(KEY), KEY, theirs.clone(), Hlc::ZERO).unwrap();
+        let merge = || {
+            rig.store.merge_in_parts(vnode_of(KEY), KEY, theirs.clone(), &Watermark::NONE).unwrap()
+        };
         assert_eq!(while_adding(&rig, kind, 30_000, merge), Some(MergeOutcome::Changed));
         assert_eq!(merge(), Some(MergeOutcome::Done));
         let merged = entry_of(&rig);
@@ -171,7 +173,8 @@ fn state_from_a_peer_is_merged_with_concurrent_writes_and_logged() {
 #[test]
 fn state_from_a_peer_does_not_undo_a_delete() {
     let (rig, theirs) = (open(&SimDisk::default(), 0), filled(ValueKind::Set, 3_000));
-    let merge = || rig.store.merge_in_parts(vnode_of(KEY), KEY, theirs.clone(), Hlc::ZERO).unwrap();
+    let merge =
+        || rig.store.merge_in_parts(vnode_of(KEY), KEY, theirs.clone(), &Watermark::NONE).unwrap();
     assert_eq!(merge(), Some(MergeOutcome::Changed));
     rig.apply(KEY, &Mutation::Delete);
     assert_eq!(merge(), Some(MergeOutcome::Done));

@@ -310,9 +310,9 @@ fn restored_vnode_rejects_writes_below_watermark() {
     let put = Mutation::Put { value: b"old".into(), expire: Expire::Clear };
     there.write(VNODE, old, |keys| keys.apply(b"key", &put, actor, &mut bytes)).expect("room");
     let (key, record) = record::decode(&bytes).expect("a record");
-    let merge = |sender_watermark| {
+    let merge = |sender_watermark: Hlc| {
         here.write(VNODE, now, |keys| {
-            keys.merge_with_watermark(key, &record, &bytes, sender_watermark)
+            keys.merge_with_watermark(key, &record, &bytes, &sender_watermark.into())
         })
     };
     let watermark = Hlc::at(UnixMs(5_000));
@@ -322,7 +322,7 @@ fn restored_vnode_rejects_writes_below_watermark() {
         (MergeOutcome::Done, 0),
         "it was removed since"
     );
-    assert_eq!(here.gc_watermark(VNODE), watermark, "it reports the same watermark");
+    assert_eq!(here.watermark(VNODE).common(), watermark, "it reports the same watermark");
     assert_eq!(
         (merge(watermark), here.counts(VNODE).key_count),
         (MergeOutcome::Changed, 1),

@@ -5,7 +5,7 @@
 //! | `partitions` | both sides keep serving, and merge when the partition heals |
 //! | `outages` | after a power cut, a missing node blocks the others no longer than necessary |
 //! | `clear_behind` | a returning node catches up by stream backlog, anti-entropy or a full resync |
-//! | `tombstone_gc` | tombstones stay until all replicas have them; deleted keys never return |
+//! | `tombstone_gc` | tombstones are purged, even while a member is away; deleted keys never return |
 //! | `partitioned_migration` | writes of a partitioned replica survive a migration of its vnodes |
 //! | `failure_detection` | a silent node is suspected, and readmitted when it responds |
 //!

@@ -17,11 +17,11 @@ use super::status_reports::{
 
 const KEYS: usize = 400;
 
-/// Deletes all keys with the prefix `name`, and waits until each of `nodes` has collected the
-/// tombstones.
+/// Deletes all keys with the prefix `name` through the first of `nodes`, and waits until each of
+/// them has collected the tombstones.
 fn delete_and_await_gc(cluster: &Cluster, name: &str, nodes: &[usize]) {
     let before: Vec<u64> = nodes.iter().map(|&node| tombstones_collected(cluster, node)).collect();
-    let mut client = cluster.client(1);
+    let mut client = cluster.client(nodes[0]);
     (0..KEYS).for_each(|i| write(&mut client, &["DEL", &format!("{name}:{i}")]));
     for (&node, before) in nodes.iter().zip(before) {
         await_collected(cluster, node, before + KEYS as u64);
@@ -145,32 +145,80 @@ fn old_data_directory_resurrects_no_key_after_peers_were_wiped() {
     assert_stored_locally(&cluster, 3, &kept);
 }
 
+/// Three nodes that store the keys of each of `names`, and know that they do. Only the exchanges
+/// that a failure makes pending run.
+fn filled_cluster(options: Options, names: &[&str]) -> Cluster {
+    let cluster = Cluster::with(options.args("--exchange-interval 0"));
+    for name in names.iter().chain(&["last"]) {
+        fill(&mut cluster.client(1), name, KEYS);
+    }
+    delete_and_await_gc(&cluster, "last", &[1, 2, 3]);
+    cluster
+}
+
+/// Restarts nodes, which drops the deletes that wait in their streams.
+fn drop_backlogs(cluster: &mut Cluster, nodes: &[usize]) {
+    for &node in nodes {
+        cluster.kill(node);
+        cluster.restart(node);
+    }
+}
+
 #[test]
-fn unreachable_node_delays_gc_until_it_returns() {
-    let mut cluster = Cluster::start(3, 3, 1, 2);
+fn tombstones_are_purged_while_a_member_is_dead_and_no_key_returns_with_it() {
+    let mut cluster = filled_cluster(Options::new(3, 3, 1, 2), &["gone"]);
     let kept = fill(&mut cluster.client(1), "kept", KEYS);
-    fill(&mut cluster.client(1), "gone", KEYS);
-    await_equal(&cluster);
     cluster.kill(3);
-    let before = tombstones_collected(&cluster, 1);
-    let mut client = cluster.client(1);
-    (0..KEYS).for_each(|i| write(&mut client, &["DEL", &format!("gone:{i}")]));
-    until("INFO names the node that delays GC", HEAL_TIMEOUT, || {
-        let shown = client.info("quorum", "deletes_remembered_for").expect("INFO");
-        if shown == "n3" { Ok(()) } else { Err(shown) }
-    });
-    assert!(cluster.tool(1, &["status"]).1.contains("tombstones that wait for n3;"));
-    let shown = pairs(&client.run("KV.DIVERGENCE").expect("an answer"));
-    assert_eq!(shown["deletes-remembered-for"], Value::Array(vec![Value::bulk("n3")]));
-    assert_eq!(tombstones_collected(&cluster, 1), before);
+    // The new processes have never seen n3.
+    drop_backlogs(&mut cluster, &[1, 2]);
+    delete_and_await_gc(&cluster, "gone", &[1, 2]);
+    drop_backlogs(&mut cluster, &[1, 2]);
     cluster.restart(3);
     await_up(&cluster, &[1, 2], 3);
-    (1..=3).for_each(|node| {
-        let least = if node == 3 { 0 } else { before };
-        await_collected(&cluster, node, least + KEYS as u64);
-    });
     assert_gone(&cluster, "gone");
+    await_equal(&cluster);
     assert_stored_locally(&cluster, 3, &kept);
+}
+
+#[test]
+fn both_sides_of_a_partition_purge_and_keep_each_others_writes() {
+    let mut cluster = filled_cluster(Options::new(3, 3, 1, 1).cuttable(), &["left", "right"]);
+    write(&mut cluster.client(1), &["SADD", "set", "old"]);
+    await_equal(&cluster);
+    cluster.partition(&[1, 2], &[3]);
+    let mut kept = fill(&mut cluster.client(3), "of n3", KEYS);
+    kept.extend(fill(&mut cluster.client(1), "of n1", KEYS));
+    write(&mut cluster.client(3), &["SADD", "set", "concurrent"]);
+    write(&mut cluster.client(1), &["DEL", "set"]);
+    delete_and_await_gc(&cluster, "left", &[1, 2]);
+    delete_and_await_gc(&cluster, "right", &[3]);
+    drop_backlogs(&mut cluster, &[1, 2, 3]);
+    cluster.heal();
+    await_equal(&cluster);
+    assert_gone(&cluster, "left");
+    assert_gone(&cluster, "right");
+    (1..=3).for_each(|node| assert_stored_locally(&cluster, node, &kept));
+    let members = cluster.client(2).run("SMEMBERS set").expect("an answer");
+    assert_eq!(members, Value::Array(vec![Value::bulk("concurrent")]));
+}
+
+#[test]
+fn returning_member_reads_no_purged_key_at_quorum() {
+    let mut cluster = filled_cluster(Options::new(3, 3, 2, 2).cuttable(), &["gone"]);
+    cluster.partition(&[1, 2], &[3]);
+    delete_and_await_gc(&cluster, "gone", &[1, 2]);
+    drop_backlogs(&mut cluster, &[1, 2]);
+    cluster.heal();
+    let mut client = cluster.client(3);
+    for key in (0..KEYS).map(|i| format!("gone:{i}")) {
+        let reply = until("the key is read", HEAL_TIMEOUT, || {
+            match client.call(&["GET", &key]).expect("an answer") {
+                Value::Error(error) => Err(error),
+                reply => Ok(reply),
+            }
+        });
+        assert!(reply.is_nil(), "{key} is {reply:?}");
+    }
 }
 
 /// One flush marker per vnode records the flush, even for a node that returns after all stream
@@ -190,6 +238,9 @@ fn flushall_reaches_a_node_that_was_down() {
         let shown = client.info("quorum", "deletes_remembered_for").expect("INFO");
         if shown == "n3" { Ok(()) } else { Err(shown) }
     });
+    assert!(cluster.tool(1, &["status"]).1.contains("tombstones that wait for n3;"));
+    let shown = pairs(&client.run("KV.DIVERGENCE").expect("an answer"));
+    assert_eq!(shown["deletes-remembered-for"], Value::Array(vec![Value::bulk("n3")]));
     let remembered = sum_counter(&cluster, &[1], "deletes_remembered");
     assert!(remembered <= 256, "{remembered} tombstones remain");
     for node in [1, 2] {

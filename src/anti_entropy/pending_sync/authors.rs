@@ -1,0 +1,64 @@
+//! The conditions for [author watermarks](crate::anti_entropy::author_progress): when an author may
+//! report, when a replica may accept that, and when it has learned what a peer has purged.
+
+use crate::anti_entropy::recovery::LossExtent;
+use crate::base::id::{NodeId, VnodeId};
+use crate::causality::watermark::Watermark;
+
+use super::{PendingSync, StreamState, SyncSeq};
+
+impl PendingSync {
+    /// Whether this node has every write that its actor has made to `vnode`. A lost tail always
+    /// brings a new actor; a damaged or replaced directory may not, and only a peer can detect the
+    /// latter.
+    pub fn has_own_writes(&self, vnode: VnodeId) -> bool {
+        self.is_directory_verified
+            && self.is_serving(vnode)
+            && self.recovery.loss(vnode) != Some(LossExtent::Anything)
+    }
+
+    /// Whether the streams alone bring this node and `peer` each other's writes to `vnode`.
+    pub fn is_in_step(&self, vnode: VnodeId, peer: NodeId) -> bool {
+        self.is_serving(vnode)
+            && self.other_replicas[&vnode].contains(&peer)
+            && !self.wal_unwritable
+            && self.peers.get(&peer).is_some_and(|state| {
+                state.stream == StreamState::CaughtUp
+                    && !state.pending.contains_key(&vnode)
+                    && !state.unconfirmed.contains_key(&vnode)
+            })
+    }
+
+    fn is_serving(&self, vnode: VnodeId) -> bool {
+        self.other_replicas.contains_key(&vnode) && !self.non_serving.contains(&vnode)
+    }
+
+    /// Whether this node still has everything that it received since `started_at`.
+    pub fn has_all_since(&self, started_at: SyncSeq) -> bool {
+        started_at >= self.last_loss && !self.wal_unwritable
+    }
+
+    /// Records a full exchange that began with the watermark `own`, and in which that of `peer`
+    /// reached `theirs`. Returns whether it has conveyed the removals that this node missed.
+    ///
+    /// Purged removals are conveyed by adopting the peer's watermark. A removed value may arrive
+    /// from a third node until then, so only an exchange that begins afterwards is conclusive. The
+    /// goal is the watermark of the first attempt; otherwise a busy peer would always be ahead.
+    pub fn record_purged_removals(
+        &mut self,
+        (vnode, peer): (VnodeId, NodeId),
+        started_at: SyncSeq,
+        own: &Watermark,
+        theirs: &Watermark,
+    ) -> bool {
+        let Some(state) = self.peers.get_mut(&peer) else { return true };
+        let missed_at = state.pending_removals.get(&vnode).copied().unwrap_or_default();
+        let first = state.watermark_goals.remove(&vnode).filter(|(at, _)| *at >= missed_at);
+        let (at, goal) = first.unwrap_or_else(|| (started_at, theirs.clone()));
+        let is_conclusive = own.covers_authors_of(&goal) || own.covers_authors_of(theirs);
+        if !is_conclusive {
+            state.watermark_goals.insert(vnode, (at, goal));
+        }
+        is_conclusive
+    }
+}

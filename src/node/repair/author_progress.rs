@@ -1,0 +1,156 @@
+//! Keeps tombstone GC going while the common watermark waits for a member: exchanges
+//! [progress reports](crate::anti_entropy::author_progress), and decides when they are used.
+//!
+//! Reports are sent in a healthy cluster too, because a dead author cannot report any more. Timers
+//! decide only when author watermarks are used, never what they cover.
+
+use std::time::Duration;
+
+use tokio::task::block_in_place;
+use tokio::time::sleep;
+use tracing::{error, warn};
+
+use crate::anti_entropy::author_progress::ProgressReport;
+use crate::anti_entropy::pending_sync::PendingSync;
+use crate::base::id::{MemberIndex, VnodeId};
+use crate::base::time::UnixMs;
+use crate::causality::watermark::Watermark;
+use crate::node::cluster::capabilities::Capability;
+use crate::node::common::clock;
+use crate::peer::message::Message;
+
+use super::RepairService;
+
+/// Interval between reports. The tombstones of what an author wrote after its last report wait for
+/// the common watermark.
+const REPORT_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A common watermark that is this far behind is held up, although no member is known to be dead.
+const STALL_MS: u64 = 6_500;
+
+impl RepairService {
+    pub(super) async fn progress_report_loop(&self) {
+        let grace_periods = &self.executor.grace_periods;
+        let (mut pending, mut is_support_recorded) = (None, false);
+        loop {
+            sleep(REPORT_INTERVAL).await;
+            if self.engine.is_loading() || self.purges_immediately() {
+                continue;
+            }
+            is_support_recorded = is_support_recorded || self.record_author_watermark_support();
+            self.confirm_progress();
+            if let Some((own, _)) = pending.take_if(|(_, token)| grace_periods.has_elapsed(token)) {
+                self.report_progress(own);
+            }
+            if pending.is_none() {
+                let clock_of = |vnode| (vnode, self.engine.store.hlc(vnode));
+                let actor = self.engine.actor();
+                let clocks = self.cluster.replica_vnodes().map(clock_of).collect();
+                let own = ProgressReport { actor, clocks };
+                pending = grace_periods.start_grace_period().map(|token| (own, token));
+            }
+        }
+    }
+
+    /// Reports the clocks in `own`, up to which all writes are in the streams by now.
+    fn report_progress(&self, mut own: ProgressReport) {
+        let (mut progress, unsettled) = (self.gc.progress.lock(), &self.cluster.unsettled);
+        unsettled.read(|pending| own.clocks.retain(|&(vnode, _)| pending.has_own_writes(vnode)));
+        if own.actor != self.engine.actor() || self.engine.is_ignoring_changes() {
+            return;
+        }
+        progress.on_own_report(&own);
+        for peer in self.cluster.peers() {
+            let node = self.cluster.routes.node(peer);
+            let news = |pending: &PendingSync| {
+                progress.report_for(node, &own, |vnode| pending.is_in_step(vnode, node))
+            };
+            if let Some(link) = self.replication.outbox(peer)
+                && self.replication.supports(peer, Capability::AuthorWatermarks)
+                && let Some(report) = unsettled.read(news)
+            {
+                let mut body = Vec::new();
+                report.encode(&mut body);
+                // If the link is closed, the next one starts with a whole report.
+                let _ = link.send(&Message::AuthorProgress { body: &body });
+            }
+        }
+    }
+
+    pub(in crate::node) fn on_progress_report(&self, peer: MemberIndex, body: &[u8]) {
+        let peer = self.cluster.routes.node(peer);
+        match ProgressReport::decode(body) {
+            Ok(report) => self.gc.progress.lock().on_report(peer, &report),
+            Err(why) => error!(%peer, %why, "cannot decode a peer's progress report"),
+        }
+        self.confirm_progress();
+    }
+
+    fn confirm_progress(&self) {
+        // Locked first: a report that arrives after the check may follow an unmerged write.
+        let mut progress = self.gc.progress.lock();
+        if self.has_merged_all() {
+            let confirm = |pending: &PendingSync| {
+                progress.confirm(|vnode, peer| pending.is_in_step(vnode, peer));
+            };
+            self.cluster.unsettled.read(confirm);
+        }
+    }
+
+    /// Whether every member understands author watermarks. One of an earlier release would keep the
+    /// keys that were deleted without it.
+    pub(super) fn all_support_author_watermarks(&self) -> bool {
+        let supports = |peer, capability| self.replication.supports(peer, capability);
+        let is_in_doubt = |peer: &MemberIndex| !supports(*peer, Capability::AuthorWatermarks);
+        self.cluster.peers().filter(is_in_doubt).all(|peer| {
+            let (state, node) = (&self.engine.node_state, self.cluster.routes.node(peer));
+            let is_in_use = |vnode| self.engine.store.watermark(vnode).has_authors();
+            // A member that no node has met has no keys.
+            !supports(peer, Capability::GcWatermarks)
+                && (state.uses_author_watermarks()
+                    || state.peer_incarnations().get(node).is_none()
+                    || self.cluster.replica_vnodes().any(is_in_use))
+        })
+    }
+
+    /// Persists that all members support author watermarks, for a restart while one is away.
+    /// Returns whether there is nothing left to try.
+    fn record_author_watermark_support(&self) -> bool {
+        let (state, support) = (&self.engine.node_state, Capability::AuthorWatermarks);
+        let is_supported = self.replication.member_without(support).is_none();
+        if is_supported
+            && !state.uses_author_watermarks()
+            && let Err(error) = block_in_place(|| state.record_author_watermarks())
+        {
+            warn!(%error, "cannot persist that all members are upgraded; retrying at the next start");
+        }
+        is_supported
+    }
+
+    /// Whether this node can purge the tombstones of its own writes while a member is away.
+    pub(in crate::node) fn can_purge_without_all_members(&self) -> bool {
+        let vnodes: Vec<VnodeId> = self.cluster.replica_vnodes().collect();
+        let reports = |pending: &PendingSync| vnodes.iter().any(|&one| pending.has_own_writes(one));
+        self.cluster.unsettled.read(reports) && self.all_support_author_watermarks()
+    }
+
+    /// Whether tombstones of `vnode` wait for a common watermark that does not rise.
+    pub(super) fn is_gc_stalled(&self, vnode: VnodeId) -> bool {
+        let (store, now) = (&self.engine.store, clock::now());
+        let Some(since) = store.gc_backlog_since(vnode) else { return false };
+        let (watermark, is_old) = (store.watermark(vnode), |at: UnixMs| at.0 + STALL_MS < now.0);
+        is_old(since)
+            || watermark.has_authors() && is_old(watermark.common().ms())
+            || self.cluster.peers().any(|peer| self.replication.is_dead_and_unlinked(peer))
+    }
+
+    /// The watermark of `vnode`, as far as `peer` understands it. It is valid for the keys that are
+    /// read under the same lock of the vnode.
+    pub(in crate::node) fn watermark_for(&self, peer: MemberIndex, vnode: VnodeId) -> Watermark {
+        let watermark = self.engine.store.watermark(vnode);
+        match self.replication.supports(peer, Capability::AuthorWatermarks) {
+            true => watermark,
+            false => watermark.common().into(),
+        }
+    }
+}
