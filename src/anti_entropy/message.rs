@@ -448,7 +448,7 @@ mod tests {
         assert_eq!(bytes, frozen);
         assert!(Message::decode(&[1, 3, 0, 0, 0, 3]).is_err());
         assert_eq!(
-            Message::decode(&[12, 0, 0, 0, 0]),
+            Message::decode(&[13, 0, 0, 0, 0]),
             Err(WireError::Malformed("exchange message"))
         );
     }
