@@ -1,19 +1,30 @@
 //! The set of all function libraries as data: what FUNCTION modifies, and what is stored and
 //! replicated.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use super::dump;
 use super::engine::ScriptEngine;
 use super::library::{FunctionLibrary, parse_library_name};
+use super::source::ScriptSha;
 
-/// The libraries, by name. Cheap to clone.
+/// The libraries, by name.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct FunctionLibraries {
     by_name: BTreeMap<String, Arc<FunctionLibrary>>,
+    /// Each function with the name of its library. After a merge, two may have the same function.
+    functions: BTreeSet<(FunctionKey, String)>,
+}
+
+/// A function's name in lower case.
+type FunctionKey = SmallVec<[u8; 32]>;
+
+fn function_key(name: &[u8]) -> FunctionKey {
+    name.iter().map(u8::to_ascii_lowercase).collect()
 }
 
 /// How FUNCTION RESTORE treats existing libraries.
@@ -33,9 +44,30 @@ impl FunctionLibraries {
         self.by_name.values()
     }
 
+    /// The digest of the library `name`.
+    pub(crate) fn digest_of(&self, name: &str) -> Option<ScriptSha> {
+        self.by_name.get(name).map(|library| library.digest)
+    }
+
     /// The library that has the function `name`.
     pub fn with_function(&self, name: &[u8]) -> Option<&Arc<FunctionLibrary>> {
-        self.iter().find(|library| library.function(name).is_some())
+        let first = (function_key(name), String::new());
+        let (function, library) = self.functions.range(&first..).next()?;
+        self.by_name.get(library).filter(|_| *function == first.0)
+    }
+
+    /// A set of only the library `name`, if that exists.
+    pub(crate) fn subset(&self, name: &str) -> FunctionLibraries {
+        self.by_name.get(name).cloned().into_iter().collect()
+    }
+
+    /// Adds a library, or replaces the one with its name.
+    fn insert(&mut self, library: Arc<FunctionLibrary>) {
+        self.delete(library.name.as_bytes());
+        for function in &library.functions {
+            self.functions.insert((function_key(&function.name), library.name.clone()));
+        }
+        self.by_name.insert(library.name.clone(), library);
     }
 
     /// Loads the library in `text` and returns its name. On error returns the reply text and
@@ -53,7 +85,7 @@ impl FunctionLibraries {
         }
         let library = FunctionLibrary::load(engine, text, is_timed_out)?;
         self.check_name_conflicts(&library)?;
-        self.by_name.insert(name.clone(), Arc::new(library));
+        self.insert(Arc::new(library));
         Ok(name)
     }
 
@@ -71,7 +103,12 @@ impl FunctionLibraries {
 
     /// Removes the library `name`; `false` if there is none.
     pub(crate) fn delete(&mut self, name: &[u8]) -> bool {
-        std::str::from_utf8(name).is_ok_and(|name| self.by_name.remove(name).is_some())
+        let removed = std::str::from_utf8(name).ok().and_then(|name| self.by_name.remove(name));
+        let Some(library) = removed else { return false };
+        for function in &library.functions {
+            self.functions.remove(&(function_key(&function.name), library.name.clone()));
+        }
+        true
     }
 
     /// The payload of FUNCTION DUMP.
@@ -98,14 +135,14 @@ impl FunctionLibraries {
             self.clone()
         };
         for library in restored.iter() {
-            if all.by_name.remove(&library.name).is_some() && policy == RestorePolicy::Append {
+            if all.delete(library.name.as_bytes()) && policy == RestorePolicy::Append {
                 return Err(format!("ERR Library {} already exists", library.name));
             }
         }
         for library in restored.iter() {
             all.check_name_conflicts(library)?;
         }
-        all.by_name.append(&mut restored.by_name);
+        restored.by_name.into_values().for_each(|library| all.insert(library));
         *self = all;
         Ok(())
     }
@@ -113,8 +150,9 @@ impl FunctionLibraries {
 
 impl FromIterator<Arc<FunctionLibrary>> for FunctionLibraries {
     fn from_iter<I: IntoIterator<Item = Arc<FunctionLibrary>>>(libraries: I) -> FunctionLibraries {
-        let named = |library: Arc<FunctionLibrary>| (library.name.clone(), library);
-        FunctionLibraries { by_name: libraries.into_iter().map(named).collect() }
+        let mut all = FunctionLibraries::default();
+        libraries.into_iter().for_each(|library| all.insert(library));
+        all
     }
 }
 

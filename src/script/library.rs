@@ -54,7 +54,7 @@ fn is_valid_name(name: &[u8]) -> bool {
 }
 
 /// Parses the library's name from its shebang line.
-pub(in crate::script) fn parse_library_name(text: &[u8]) -> Result<String, String> {
+pub(crate) fn parse_library_name(text: &[u8]) -> Result<String, String> {
     if !text.starts_with(b"#!") {
         return Err("Missing library metadata".to_owned());
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::command::spec::error::EXEC_ABORT_PREFIX;
 use crate::config::tls::connector::TlsConnector;
 use crate::resp::decode::ReplyDecoder;
 use crate::resp::reply::Protocol;
@@ -221,6 +222,7 @@ pub(super) fn successful(reply: RespValue) -> io::Result<RespValue> {
 
 /// Whether an error reply means that nothing was done, and that a later attempt may succeed.
 pub(super) fn is_temporary(error: &[u8]) -> bool {
+    let error = error.strip_prefix(EXEC_ABORT_PREFIX.as_bytes()).unwrap_or(error);
     let codes: [&[u8]; 5] = [b"NOQUORUM ", b"CLUSTERDOWN ", b"TRYAGAIN ", b"LOADING ", b"BUSY "];
     codes.iter().any(|code| error.starts_with(code))
 }

@@ -346,6 +346,9 @@ pub fn subcommand_syntax_error(args: &[&[u8]], container: &str) -> Vec<u8> {
     [&text[..], what, b"'. Try ", container.as_bytes(), b" HELP."].concat()
 }
 
+/// Precedes the error for which an EXEC was refused.
+pub const EXEC_ABORT_PREFIX: &str = "EXECABORT Transaction discarded because of: ";
+
 /// The part of `arg` that an error quotes. Redis prints it as a C string, up to the first zero
 /// byte.
 pub fn quoted(arg: &[u8]) -> &[u8] {

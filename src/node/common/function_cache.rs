@@ -5,6 +5,7 @@
 //! hash.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
@@ -24,8 +25,8 @@ use crate::script::source::ScriptSha;
 pub static LIBRARIES_KEY: LazyLock<StoredKey> =
     LazyLock::new(|| Database::INTERNAL.stored(b"functions"));
 
-/// Maximum number of compiled libraries cached by digest.
-const LOADED_MAX: usize = 500;
+/// How many more compiled libraries are cached than exist.
+const SURPLUS_MAX: usize = 500;
 
 /// How long a node without a usable local copy trusts the libraries that it fetched, in
 /// milliseconds.
@@ -45,6 +46,8 @@ pub(in crate::node) enum LibraryVersion {
 pub struct FunctionCache {
     /// Libraries whose code has run once, with the metadata of their functions.
     loaded: Mutex<HashMap<ScriptSha, Arc<FunctionLibrary>>>,
+    /// The number of libraries that exist. All must fit, because they are read together.
+    library_count: AtomicUsize,
     last: Mutex<LibrarySnapshot>,
 }
 
@@ -110,10 +113,15 @@ impl FunctionCache {
         self.loaded.lock().get(digest).cloned()
     }
 
+    /// Records how many libraries exist.
+    pub(in crate::node) fn set_library_count(&self, count: usize) {
+        self.library_count.store(count, Ordering::Relaxed);
+    }
+
     /// Caches a compiled library.
     pub(in crate::node) fn insert(&self, library: &Arc<FunctionLibrary>) {
         let mut loaded = self.loaded.lock();
-        if loaded.len() >= LOADED_MAX {
+        if loaded.len() >= self.library_count.load(Ordering::Relaxed) + SURPLUS_MAX {
             loaded.clear();
         }
         loaded.insert(library.digest, library.clone());
@@ -140,6 +148,17 @@ mod tests {
             cache.is_fresh(LibraryVersion::Local(Digest(1)))
                 && !cache.is_fresh(LibraryVersion::Local(Digest(2)))
         );
+    }
+
+    #[test]
+    fn all_existing_libraries_stay_compiled() {
+        let (cache, count) = (FunctionCache::default(), 2 * SURPLUS_MAX);
+        cache.set_library_count(count);
+        for name in (0..count).map(|number| number.to_string()) {
+            let (text, digest) = (Bytes::new(), ScriptSha::of(name.as_bytes()));
+            cache.insert(&Arc::new(FunctionLibrary { name, text, digest, functions: Vec::new() }));
+        }
+        assert!(cache.loaded(&ScriptSha::of(b"0")).is_some());
     }
 
     #[test]

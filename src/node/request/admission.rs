@@ -12,9 +12,10 @@
 
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
-use crate::command::spec::ExecKind;
+use crate::command::spec::error::EXEC_ABORT_PREFIX;
 use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::AtomicCommand;
+use crate::command::spec::{ExecKind, Spec};
 use crate::coordinator::admission::{AdmissionError, RouteDecision};
 use crate::coordinator::quorum::Quorum;
 use crate::coordinator::sloppy_quorum::QuorumPlan;
@@ -213,14 +214,19 @@ impl Executor {
             }
             Rejection::Write(error) => {
                 self.engine.count_write_error(&error);
-                let prefix = match request.spec.run {
-                    ExecKind::Atomic(AtomicCommand::Exec) => {
-                        "EXECABORT Transaction discarded because of: "
-                    }
-                    _ => "",
-                };
-                reply_error(out, format!("{prefix}{error}"))
+                reply_refused(out, request.spec, &error.to_string())
             }
         }
+    }
+}
+
+/// Replies that a request was not run, with an error that Redis has too. A refused EXEC also says
+/// that its transaction is discarded.
+pub(super) fn reply_refused(out: &mut Reply, spec: &Spec, error: &str) -> RequestOutcome {
+    match spec.run {
+        ExecKind::Atomic(AtomicCommand::Exec) => {
+            reply_error(out, [EXEC_ABORT_PREFIX, error].concat())
+        }
+        _ => reply_error(out, error),
     }
 }

@@ -40,6 +40,7 @@ use crate::resp::reply::Reply;
 use crate::storage::store::vnode_write::VnodeWrite;
 use crate::value::mutation::Mutation;
 
+use super::admission::reply_refused;
 use super::txn::busy_script::BusyStatus;
 use super::{Executor, run_detached};
 
@@ -153,7 +154,7 @@ impl Executor {
             if let Some(script) =
                 self.busy_script_for(request).filter(|script| script.is_past_threshold)
             {
-                return reply_error(out, script.error);
+                return reply_refused(out, request.spec, script.error);
             }
             return self.park(batch, task, ColdKeys::new(), reply_to());
         }
@@ -326,7 +327,7 @@ impl Executor {
         let origin = RequestOrigin::of(&reply_to);
         run_detached(batch, parked.request.protocol, reply_to, |batch, out, take| {
             if let Some(busy) = *parked.busy_error.lock() {
-                return reply_error(out, busy);
+                return reply_refused(out, parked.request.spec, busy);
             }
             let mut cold = std::mem::take(&mut *parked.cold_keys.lock());
             loop {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use crate::command::spec::error::EXEC_ABORT_PREFIX;
 use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::{Connection, Kv, SessionCommand, Transaction};
 use crate::command::spec::{ExecKind, Spec};
@@ -166,7 +167,7 @@ impl Session {
             let mut line = denial.line(&self.login.user().name, spec);
             if spec.name == "exec" {
                 self.end_multi();
-                line.splice(..0, *b"EXECABORT Transaction discarded because of: ");
+                line.splice(..0, EXEC_ABORT_PREFIX.bytes());
             }
             out.error(line);
             return true;
@@ -186,10 +187,9 @@ impl Session {
             },
             Err(LookupError::Arity(spec)) if spec.name == "exec" => {
                 self.end_multi();
-                out.error(
-                    "EXECABORT Transaction discarded because of: wrong number of arguments for \
-                     'exec' command",
-                );
+                out.error(format!(
+                    "{EXEC_ABORT_PREFIX}wrong number of arguments for 'exec' command"
+                ));
                 return true;
             }
             Err(error) => {

@@ -26,6 +26,24 @@ fn call(client: &mut Client, name: &str) -> Value {
 }
 
 #[test]
+fn function_name_is_free_once_its_library_drops_it() {
+    let cluster = Cluster::start(1, 1, 1, 1);
+    let mut client = cluster.client(1);
+    let mut try_load = |library: &str, function: &str| {
+        let code =
+            format!("redis.register_function('{function}', function() return '{library}' end)");
+        let text = format!("#!lua name={library}\n{code}");
+        client.call(&["FUNCTION", "LOAD", "REPLACE", &text]).unwrap() == Value::bulk(library)
+    };
+    assert!(try_load("old", "total") && !try_load("new", "total"));
+    assert!(try_load("old", "totals") && try_load("new", "total"));
+    assert_eq!(call(&mut client, "TOTAL"), Value::bulk("new"));
+    assert_eq!(client.run("FUNCTION DELETE new").unwrap(), Value::ok());
+    assert_eq!(call(&mut client, "total").error_code(), Some("ERR"));
+    assert_eq!(call(&mut client, "totals"), Value::bulk("old"));
+}
+
+#[test]
 fn every_node_calls_the_latest_library_loaded_anywhere() {
     // With more nodes than replicas, some nodes store no copy.
     for (nodes, n) in [(3, 3), (4, 2)] {

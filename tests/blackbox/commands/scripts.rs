@@ -34,6 +34,17 @@ fn script_loaded_at_one_node_runs_at_all() {
     }
 }
 
+#[test]
+fn wait_in_script_answers_that_no_replica_has_its_writes() {
+    const WAIT: &str = "redis.call('SET', KEYS[1], 1) return redis.pcall('WAIT', 1, ARGV[1])";
+    let cluster = Cluster::with(Options::new(2, 2, 1, 2).together().args("--vnodes 32"));
+    for node in [1, 2] {
+        let wait = |timeout| cluster.client(node).call(&["EVAL", WAIT, "1", "k", timeout]).unwrap();
+        assert_eq!(wait("0"), Value::Integer(0));
+        assert!(wait("-1").text().contains("ERR timeout is negative"));
+    }
+}
+
 fn assert_keyless_requests_run(cluster: &Cluster) {
     for node in 1..=3 {
         let mut client = cluster.client(node);
@@ -189,8 +200,9 @@ fn endless_script_without_keys_holds_up_only_transactions() {
             // One of these arrives before the script counts as long-running.
             until("a transaction gets BUSY", WITHIN, || {
                 let replies = waiting.pipeline([vec!["MULTI"], vec!["INCR", "n"], vec!["EXEC"]]);
-                let reply = replies.expect("answers").remove(2);
-                if reply.error_code() == Some("BUSY") { Ok(()) } else { Err(reply.text()) }
+                let reply = replies.expect("answers").remove(2).text();
+                let refusal = "EXECABORT Transaction discarded because of: BUSY ";
+                if reply.contains(refusal) { Ok(()) } else { Err(reply) }
             });
             assert_eq!(other.run("GET free").expect("an answer"), Value::Nil, "R={r}, n{node}");
             assert_eq!(other.run("SCRIPT KILL").expect("an answer"), Value::ok());

@@ -1,7 +1,7 @@
 //! Redis functions: FCALL runs a script from a library, and FUNCTION changes the libraries.
 //!
 //! ```text
-//!  FUNCTION LOAD ─► a transaction on the libraries' key: read all, change, write the difference
+//!  FUNCTION LOAD ─► a transaction on the libraries' key: read, change, write the difference
 //!  FCALL ─► key changed since it was cached? ─ yes ─► HGETALL ─┐
 //!               └ no ───────────────────────────────────────► a transaction with the source
 //! ```
@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use smallvec::{SmallVec, smallvec};
 
+use crate::base::hash::Digest;
 use crate::command::spec::ExecKind;
 use crate::command::spec::handler::{AtomicCommand, Function, SessionCommand};
 use crate::command::table::{lookup, resolve};
@@ -25,7 +26,7 @@ use crate::node::common::{Request, RequestOutcome, Submitted};
 use crate::resp::reply::{Protocol, Reply};
 use crate::ring::database::Database;
 use crate::script::libraries::FunctionLibraries;
-use crate::script::library::FunctionLibrary;
+use crate::script::library::{FunctionLibrary, parse_library_name};
 use crate::script::source::ScriptSha;
 use crate::value::view::{KeyReader, ValueKind};
 
@@ -78,7 +79,9 @@ impl Scripting {
             let library = self.load_library(&ScriptSha::of(&text), &text);
             library.inspect_err(|why| tracing::error!("cannot load a function library: {why}")).ok()
         });
-        loaded.collect()
+        let libraries: FunctionLibraries = loaded.collect();
+        self.libraries.set_library_count(libraries.iter().len());
+        libraries
     }
 
     /// Compiles the library `text`, or finds it in the cache by `digest`.
@@ -138,6 +141,15 @@ fn load_deadline() -> impl FnMut() -> bool {
     move || begun.elapsed() > LOAD_MAX
 }
 
+/// The only library that a FUNCTION command can change, if it names one.
+fn named_library(what: Function, args: &[&[u8]]) -> Option<String> {
+    match what {
+        Function::Load => parse_library_name(args.last()?).ok(),
+        Function::Delete => String::from_utf8(args[2].to_vec()).ok(),
+        _ => None,
+    }
+}
+
 impl TxnExecutor<'_, '_> {
     /// Reads the libraries, whose key this transaction has locked.
     fn libraries(&mut self) -> Result<FunctionLibraries, String> {
@@ -150,11 +162,24 @@ impl TxnExecutor<'_, '_> {
         if let Err(why) = self.txn.load(&LIBRARIES_KEY) {
             return Err(format!("ERR the libraries are on disk and cannot be read: {why}"));
         }
+        let state = self.libraries_state();
         let view = self.txn.view(&LIBRARIES_KEY);
         let fields = view.as_ref().and_then(|view| view.collection(ValueKind::Hash).ok());
+        // If a library is missing because it failed to load, it is tried again.
+        if let Some((written, libraries)) = self.executor.scripting.written_libraries.lock().take()
+            && Some(written) == state
+            && fields.as_ref().is_some_and(|fields| fields.len() == libraries.iter().len())
+        {
+            return Ok(libraries);
+        }
         let texts = fields.iter().flat_map(|fields| fields.iter());
         let texts = texts.map(|field| Bytes::copy_from_slice(&field.value));
         Ok(self.executor.scripting.load_all(texts))
+    }
+
+    /// The state digest of the libraries' key.
+    fn libraries_state(&self) -> Option<Digest> {
+        Some(self.txn.read(&LIBRARIES_KEY)?.state_digest(&LIBRARIES_KEY))
     }
 
     /// Whether to run the library that the client's node has sent. If this transaction's group holds
@@ -183,18 +208,33 @@ impl TxnExecutor<'_, '_> {
             }
             _ => return out.error("ERR malformed internal FUNCTION request, nothing was done"),
         };
-        let before = match self.libraries() {
+        let mut libraries = match self.libraries() {
             Ok(libraries) => libraries,
             Err(why) => return out.error(why),
         };
-        let (mut after, mark) = (before.clone(), out.bytes.len());
+        let name = named_library(what, requested);
+        let affected = |all: &FunctionLibraries| match &name {
+            Some(name) => all.subset(name),
+            None => all.clone(),
+        };
+        let (before, mark) = (affected(&libraries), out.bytes.len());
         self.executor.scripting.with_engine(|engine| {
-            function_library::run(what, &mut after, engine, requested, &mut load_deadline(), out);
+            function_library::run(
+                what,
+                &mut libraries,
+                engine,
+                requested,
+                &mut load_deadline(),
+                out,
+            );
         });
+        let after = affected(&libraries);
         if let Err(why) = self.store_libraries(&before, &after) {
             out.bytes.truncate(mark);
             return out.error(why);
         }
+        *self.executor.scripting.written_libraries.lock() =
+            self.libraries_state().map(|state| (state, libraries));
         // At level `linear` only one of two equal commands can be the one that made the change.
         if self.executor.scope.is_some() {
             return;
@@ -215,14 +255,11 @@ impl TxnExecutor<'_, '_> {
         before: &FunctionLibraries,
         after: &FunctionLibraries,
     ) -> Result<(), Vec<u8>> {
-        let lacks = |libraries: &FunctionLibraries, library: &FunctionLibrary| {
-            !libraries.iter().any(|other| other.name == library.name)
-        };
         let mut deletes: SmallVec<[&[u8]; 8]> = smallvec![&b"hdel"[..], &LIBRARIES_KEY[..]];
-        let removed = before.iter().filter(|library| lacks(after, library));
+        let removed = before.iter().filter(|library| after.digest_of(&library.name).is_none());
         deletes.extend(removed.map(|library| library.name.as_bytes()));
         let mut new: SmallVec<[&[u8]; 8]> = smallvec![&b"hset"[..], &LIBRARIES_KEY[..]];
-        for library in after.iter().filter(|&library| !before.iter().any(|old| old == library)) {
+        for library in after.iter().filter(|one| before.digest_of(&one.name) != Some(one.digest)) {
             new.extend([library.name.as_bytes(), &library.text[..]]);
         }
         for args in [new, deletes].iter().filter(|args| args.len() > 2) {

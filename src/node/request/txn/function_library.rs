@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use crate::command::args::glob;
+use crate::command::spec::error::subcommand_syntax_error;
 use crate::command::spec::handler::Function;
 use crate::command::spec::parse::is_keyword;
 use crate::resp::reply::Reply;
@@ -30,8 +31,8 @@ pub fn run(
             }
             false => Err("ERR Library not found".to_owned()),
         },
-        Function::Flush => flush(libraries, &args[2..]).map(|()| reply.ok()),
-        Function::Restore => restore(libraries, engine, &args[2..], is_late).map(|()| reply.ok()),
+        Function::Flush => flush(libraries, args).map(|()| reply.ok()),
+        Function::Restore => restore(libraries, engine, args, is_late).map(|()| reply.ok()),
         Function::Dump | Function::List | Function::Stats => {
             return query(subcommand, libraries, args, reply);
         }
@@ -77,14 +78,14 @@ fn load(
     libraries.load(engine, Bytes::copy_from_slice(text), !options.is_empty(), is_late)
 }
 
-/// The error for a subcommand with too many arguments.
-fn arity_error(name: &str) -> String {
-    format!("ERR unknown subcommand or wrong number of arguments for '{name}'. Try FUNCTION HELP.")
+/// The error for a request with too many arguments.
+fn arity_error(args: &[&[u8]]) -> String {
+    String::from_utf8_lossy(&subcommand_syntax_error(args, "FUNCTION")).into_owned()
 }
 
 fn flush(libraries: &mut FunctionLibraries, args: &[&[u8]]) -> Result<(), String> {
-    match args {
-        [_, _, ..] => return Err(arity_error("FLUSH")),
+    match &args[2..] {
+        [_, _, ..] => return Err(arity_error(args)),
         [how] if !is_keyword(how, "sync") && !is_keyword(how, "async") => {
             return Err("ERR FUNCTION FLUSH only supports SYNC|ASYNC option".to_owned());
         }
@@ -99,7 +100,7 @@ fn restore(
     args: &[&[u8]],
     is_late: &mut dyn FnMut() -> bool,
 ) -> Result<(), String> {
-    let policy = match args {
+    let policy = match &args[2..] {
         [_] => RestorePolicy::Append,
         [_, policy] if is_keyword(policy, "append") => RestorePolicy::Append,
         [_, policy] if is_keyword(policy, "replace") => RestorePolicy::Replace,
@@ -109,9 +110,9 @@ fn restore(
                 "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.";
             return Err(text.to_owned());
         }
-        _ => return Err(arity_error("RESTORE")),
+        _ => return Err(arity_error(args)),
     };
-    libraries.restore(engine, args[0], policy, is_late)
+    libraries.restore(engine, args[2], policy, is_late)
 }
 
 fn list(libraries: &FunctionLibraries, args: &[&[u8]], reply: &mut Reply) -> Result<(), String> {

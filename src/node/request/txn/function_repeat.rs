@@ -54,10 +54,6 @@ impl FunctionCommand<'_> {
     }
 }
 
-fn digest_of(libraries: &FunctionLibraries, name: &str) -> Option<ScriptSha> {
-    libraries.iter().find(|library| library.name == name).map(|library| library.digest)
-}
-
 impl RecentLibraryChanges {
     /// Remembers a command that has succeeded with `reply`, if it has changed the libraries.
     pub(super) fn record(
@@ -68,8 +64,8 @@ impl RecentLibraryChanges {
     ) {
         let names = before.iter().chain(after.iter()).map(|library| &library.name);
         let results: Vec<_> = names
-            .filter(|name| digest_of(before, name) != digest_of(after, name))
-            .map(|name| (name.clone(), digest_of(after, name)))
+            .filter(|name| before.digest_of(name) != after.digest_of(name))
+            .map(|name| (name.clone(), after.digest_of(name)))
             .collect();
         if results.is_empty() {
             return;
@@ -95,7 +91,7 @@ impl RecentLibraryChanges {
         let change = changes.iter_mut().find(|change| change.command == hash)?;
         let is_repeat = command.now.0 < change.at.0 + REMEMBER_MS
             && !change.origins.contains(&command.origin)
-            && change.results.iter().all(|(name, digest)| digest_of(libraries, name) == *digest);
+            && change.results.iter().all(|(name, digest)| libraries.digest_of(name) == *digest);
         is_repeat.then(|| {
             change.origins.push(command.origin);
             change.reply.clone()

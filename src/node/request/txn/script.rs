@@ -17,10 +17,13 @@ use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use smallvec::SmallVec;
 
+use crate::base::hash::Digest;
 use crate::command::acl::user::User;
+use crate::command::args::blocking::parse_timeout_ms;
 use crate::command::key::database::{KeyRewrite, parse_db_index};
 use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::{AtomicCommand, Connection, Info, Pubsub, SessionCommand};
+use crate::command::spec::parse::parse_i64;
 use crate::command::spec::{ExecKind, Spec};
 use crate::command::table::error::LookupError;
 use crate::command::table::resolve;
@@ -38,6 +41,7 @@ use crate::script::flags::RunConditions;
 use crate::script::host::{
     CallOutcome, Interrupt, LuaHost, ScriptAccess, ScriptCallError, ScriptLogLevel,
 };
+use crate::script::libraries::FunctionLibraries;
 use crate::script::source::{ScriptSha, ScriptSource};
 use crate::value::number::parse_strict_integer;
 
@@ -79,6 +83,8 @@ pub struct Scripting {
     pub scripts: Arc<ScriptCache>,
     /// The function library cache for FCALL.
     pub(super) libraries: Arc<FunctionCache>,
+    /// The libraries after the last FUNCTION command that ran here, and the state of their key.
+    pub(super) written_libraries: Mutex<Option<(Digest, FunctionLibraries)>>,
     pub(super) library_changes: RecentLibraryChanges,
     pub(super) busy_scripts: Arc<BusyScripts>,
     /// Supplied by the server, which is a layer above.
@@ -97,6 +103,7 @@ impl Scripting {
             request_timeout_ms,
             scripts: Arc::default(),
             libraries: Arc::default(),
+            written_libraries: Mutex::default(),
             library_changes: RecentLibraryChanges::default(),
             busy_scripts: Arc::default(),
             info: Arc::default(),
@@ -385,6 +392,13 @@ impl ScriptHost<'_, '_, '_> {
                     }
                 }
                 reply.ok();
+            }
+            ExecKind::Session(SessionCommand::Connection(Connection::Wait)) => {
+                match parse_i64(args[1]).and_then(|_| parse_timeout_ms(args[2], self.txn.now)) {
+                    // No replica gets a script's writes before it ends.
+                    Ok(_) => reply.integer(0),
+                    Err(error) => reply.error(error.line()),
+                }
             }
             ExecKind::Session(SessionCommand::Info(Info::Info)) => {
                 // INFO counts the keys of every vnode, those of this script too.
