@@ -97,6 +97,10 @@ impl Session {
     }
 
     fn exec(&mut self, server: &Server, exec_args: &[&[u8]], out: &mut Reply) {
+        let is_monitored = server.node.pubsub.is_monitored();
+        if is_monitored && self.multi.queue.as_ref().is_none_or(|queue| queue.is_aborted) {
+            self.feed_monitors(server, exec_args);
+        }
         let Some(queue) = self.multi.queue.take() else {
             return out.error("ERR EXEC without MULTI");
         };
@@ -109,7 +113,7 @@ impl Session {
         let mut local_replies = Reply::new(self.protocol);
         let (count, mut runs, mut grows) = (queue.commands().len(), !watched.is_empty(), false);
         let (mut changes_libraries, mut command_lines) = (false, Vec::new());
-        let (database, is_monitored) = (self.database, server.node.pubsub.is_monitored());
+        let database = self.database;
         for queued in queue.commands() {
             let (spec, args) = (queued.spec, &queued.args()[..]);
             // The user may have changed since the command was queued.
