@@ -7,10 +7,10 @@ use crate::command::spec::handler::{Pubsub as PubsubCommand, SessionCommand};
 use crate::command::spec::keyspec::KeySpec;
 use crate::command::spec::{ExecKind, Spec};
 
-use Flag::{Fast, Loading, Noscript, Pubsub, Stale};
+use Flag::{Fast, Loading, MayReplicate, Noscript, Pubsub, Stale};
 
 const SUBSCRIBE_FLAGS: &[Flag] = &[Pubsub, Noscript, Loading, Stale];
-const PUBLISH_FLAGS: &[Flag] = &[Pubsub, Loading, Stale, Fast];
+const PUBLISH_FLAGS: &[Flag] = &[Pubsub, Loading, Stale, Fast, MayReplicate];
 const INTROSPECT_FLAGS: &[Flag] = &[Pubsub, Loading, Stale];
 
 const PER_NAME: &str = "O(N) in the number of names";

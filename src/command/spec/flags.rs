@@ -32,7 +32,7 @@ pub enum Flag {
     Fast,
     /// It needs no authentication.
     NoAuth,
-    /// It may be replicated although it is not a plain write.
+    /// It is not a write, but `CLIENT PAUSE WRITE` holds it up. Not reported by `COMMAND INFO`.
     MayReplicate,
     /// Its key arguments may be absent.
     NoMandatoryKeys,
@@ -53,7 +53,7 @@ pub enum Flag {
 }
 
 impl Flag {
-    const REPORTED: [(Flag, &'static str); 19] = [
+    const REPORTED: [(Flag, &'static str); 18] = [
         (Flag::Write, "write"),
         (Flag::Readonly, "readonly"),
         (Flag::Denyoom, "denyoom"),
@@ -67,7 +67,6 @@ impl Flag {
         (Flag::SkipSlowlog, "skip_slowlog"),
         (Flag::Fast, "fast"),
         (Flag::NoAuth, "no_auth"),
-        (Flag::MayReplicate, "may_replicate"),
         (Flag::NoMandatoryKeys, "no_mandatory_keys"),
         (Flag::NoAsyncLoading, "no_async_loading"),
         (Flag::NoMulti, "no_multi"),

@@ -9,7 +9,7 @@ use crate::command::spec::{ExecKind, Spec};
 use super::hyperloglog;
 
 use Access::{Exposed, Insert, Ro, Rw};
-use Flag::{Denyoom, Fast, Readonly, Write};
+use Flag::{Denyoom, Fast, MayReplicate, Readonly, Write};
 
 const fn hyperloglog_spec(name: &'static str, arity: i32, flags: &[Flag], run: ExecKind) -> Spec {
     Spec::new(name, arity, run).flags(flags, &[AclCategory::Hyperloglog])
@@ -27,15 +27,20 @@ pub const SPECS: &[Spec] = &[
         )
         .args(&[KEY, Arg::string("element").optional().multiple()]),
     // Redis reports RW, because its PFCOUNT caches the estimate in the string. Ours never writes.
-    hyperloglog_spec("pfcount", -2, &[Readonly], ExecKind::Slot(hyperloglog::pfcount))
-        .keys(&[KeySpec::from(1, 1, &[Ro, Exposed])])
-        .docs(
-            CommandGroup::Hyperloglog,
-            "2.8.9",
-            "O(N) in the number of keys, with a large constant",
-            "Estimates the number of distinct elements in the union of HyperLogLogs",
-        )
-        .args(&[KEYS]),
+    hyperloglog_spec(
+        "pfcount",
+        -2,
+        &[Readonly, MayReplicate],
+        ExecKind::Slot(hyperloglog::pfcount),
+    )
+    .keys(&[KeySpec::from(1, 1, &[Ro, Exposed])])
+    .docs(
+        CommandGroup::Hyperloglog,
+        "2.8.9",
+        "O(N) in the number of keys, with a large constant",
+        "Estimates the number of distinct elements in the union of HyperLogLogs",
+    )
+    .args(&[KEYS]),
     hyperloglog_spec("pfmerge", -2, &[Write, Denyoom], ExecKind::Slot(hyperloglog::pfmerge))
         .keys(&[KeySpec::at(1, &[Rw, Exposed, Insert]), KeySpec::from(2, 1, &[Ro, Exposed])])
         .docs(

@@ -68,7 +68,7 @@ pub(in crate::server) fn run(
             tracking::client_trackinginfo(session, out);
             Ok(())
         }
-        handler::Client::Pause => pause(server, args, out),
+        handler::Client::Pause => pause(server, session, args, out),
         handler::Client::Unpause => {
             server.pauses.end();
             out.ok();
@@ -132,7 +132,12 @@ fn switch(args: &[&[u8]], out: &mut Reply, set: impl FnOnce(bool)) -> Result<(),
     Ok(())
 }
 
-fn pause(server: &Server, args: &[&[u8]], out: &mut Reply) -> Result<(), ErrorLine> {
+fn pause(
+    server: &Server,
+    session: &mut Session,
+    args: &[&[u8]],
+    out: &mut Reply,
+) -> Result<(), ErrorLine> {
     let mode = match args[3..] {
         [] => PauseMode::All,
         [word] if is_keyword(word, "all") => PauseMode::All,
@@ -141,6 +146,7 @@ fn pause(server: &Server, args: &[&[u8]], out: &mut Reply) -> Result<(), ErrorLi
         _ => return Err(subcommand_syntax_error(args, "CLIENT")),
     };
     server.pauses.begin(mode, parse_timeout(args[2])?.min(PAUSE_MAX));
+    session.pause_mode = server.pauses.mode();
     out.ok();
     Ok(())
 }

@@ -159,7 +159,7 @@ pub(super) struct Session {
     /// Set while the last request is a blocking command. Nothing else runs until it is answered.
     pub(super) blocked: Option<BlockingWait>,
     pub(super) timer: CommandTimer,
-    /// The CLIENT PAUSE mode at the start of the batch.
+    /// The CLIENT PAUSE mode at the start of the batch, or after its own CLIENT PAUSE.
     pub(super) pause_mode: Option<PauseMode>,
     /// CLIENT TRACKING.
     pub(super) tracking: Option<Box<TrackingState>>,
@@ -394,7 +394,7 @@ impl Session {
             }
             let backpressure_size =
                 if let StopReason::Backpressure(size) = reason { size } else { 0 };
-            let idle = self.idle_limit();
+            let idle = self.idle_limit(reason);
             let rest =
                 (self.buffer_size_max > KEEP_SIZE_MAX && input.is_empty() && out.bytes.is_empty())
                     .then_some(RELEASE_BUFFERS_AFTER);
@@ -534,9 +534,9 @@ impl Session {
         }
     }
 
-    fn idle_limit(&self) -> Option<Duration> {
+    fn idle_limit(&self, reason: StopReason) -> Option<Duration> {
         let waits = self.blocked.is_some() || self.subscriptions.is_any() || self.is_monitor;
-        self.settings.timeout.filter(|_| !waits)
+        self.settings.timeout.filter(|_| !waits && reason != StopReason::ClientPause)
     }
 
     /// Writes what the socket takes at once; the rest stays in `out`.

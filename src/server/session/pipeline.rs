@@ -24,6 +24,7 @@ use super::Session;
 use super::flow_control::ExpectedReply;
 use super::subscriptions::is_publish;
 use crate::server::Server;
+use crate::server::client_pause::PauseMode;
 
 /// Requests that are scanned before the first of them is run.
 const LOOK_AHEAD: usize = 16;
@@ -336,7 +337,7 @@ impl Session {
         if self.blocked.is_some() {
             return Some(StopReason::Blocked);
         }
-        if self.pause_mode.is_some_and(|mode| self.is_paused(server, mode, args)) {
+        if self.pause_mode == Some(PauseMode::All) && self.is_paused(server, PauseMode::All, args) {
             return Some(StopReason::ClientPause);
         }
         if out.bytes.len() >= self.write_at {
@@ -354,6 +355,10 @@ impl Session {
         }
         if self.must_fetch(server, args) {
             return Some(StopReason::AwaitReplies);
+        }
+        // After the fetch, because the flags of a script say whether it may write.
+        if self.pause_mode.is_some_and(|mode| self.is_paused(server, mode, args)) {
+            return Some(StopReason::ClientPause);
         }
         if self.may_publish && is_publish(args) {
             return Some(StopReason::AwaitReplies);

@@ -108,7 +108,7 @@ impl Session {
             |function: &[u8]| executor.scripting.libraries().0.with_function(function).is_some();
         let must_know = match args {
             [name, function, ..] if is_keyword(name, "fcall") || is_keyword(name, "fcall_ro") => {
-                !self.multi.is_open()
+                (!self.multi.is_open() || self.pause_mode.is_some())
                     && (!executor.scripting.has_fresh_libraries(&self.batch) || !knows(function))
             }
             [name, ..] if is_keyword(name, "function") => {

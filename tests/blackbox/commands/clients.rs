@@ -23,13 +23,13 @@ fn pause_of_writes_holds_up_exactly_the_requests_that_may_write() {
     cluster.await_settled();
     let [mut admin, mut queued] = [(); 2].map(|()| cluster.client(2));
     admin.call(&["FUNCTION", "LOAD", LIBRARY]).expect("an answer");
-    assert_eq!(run(&mut admin, "FCALL reads 0"), Value::Integer(1));
     run(&mut queued, "MULTI");
     run(&mut queued, "SET a 1");
     assert_eq!(run(&mut admin, "CLIENT PAUSE 600000 WRITE"), Value::ok());
 
     for request in [
         &["MULTI"][..],
+        &["FCALL", "reads", "0"],
         &["GET", "a"],
         &["EVAL_RO", "return 1", "0"],
         &["EXEC"],
@@ -45,6 +45,9 @@ fn pause_of_writes_holds_up_exactly_the_requests_that_may_write() {
         &["SET", "a", "1"][..],
         &["EVAL", "return 1", "0"],
         &["FCALL", "writes", "0"],
+        &["PUBLISH", "news", "1"],
+        &["SPUBLISH", "news", "1"],
+        &["PFCOUNT", "visitors"],
         &["KV.QUORUM", "W", "2", "SET", "a", "1"],
     ] {
         let mut client = cluster.client(2);
@@ -61,6 +64,18 @@ fn pause_of_writes_holds_up_exactly_the_requests_that_may_write() {
         assert_eq!(client.receive().expect("an answer").error_code(), None);
     }
     assert_eq!(admin.info("clients", "blocked_clients").expect("INFO"), "0");
+}
+
+#[test]
+fn pause_holds_up_its_own_pipeline_beyond_the_idle_timeout() {
+    let cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--timeout 1"));
+    let mut paused = cluster.client(1);
+    paused.send_raw(b"CLIENT PAUSE 600000 WRITE\r\nINCR n\r\n").expect("it is sent");
+    assert_eq!(paused.receive().expect("an answer"), Value::ok());
+    cluster.client(1).receive_until_closed().expect("a younger idle connection times out");
+    assert_eq!(run(&mut cluster.client(1), "GET n"), Value::Nil);
+    run(&mut cluster.client(1), "CLIENT UNPAUSE");
+    assert_eq!(paused.receive().expect("an answer"), Value::Integer(1));
 }
 
 #[test]
