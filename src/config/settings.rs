@@ -158,6 +158,8 @@ pub struct Settings {
     pub slowlog_log_slower_than: Option<Duration>,
     /// Maximum number of slow log entries.
     pub slowlog_max_len: usize,
+    /// Maximum number of keys tracked for client-side caching; 0: no limit.
+    pub tracking_table_max_keys: usize,
     /// The latency monitor's threshold; zero disables it.
     pub latency_monitor_threshold: Duration,
     /// Maximum number of client connections.
@@ -622,6 +624,11 @@ pub static SETTINGS: &[SettingDescriptor] = &[
         help: "Maximum number of SLOWLOG entries",
         read: |to, text| set(&mut to.slowlog_max_len, count(text, 0..=u64::MAX >> 1)),
         print: |of| of.slowlog_max_len.to_string(), ..CLIENTS },
+    SettingDescriptor { name: "tracking-table-max-keys", value: "COUNT", default: Value("1000000"),
+        help: "Maximum number of keys that this node tracks for client-side caching; 0 means no \
+             limit",
+        read: |to, text| set(&mut to.tracking_table_max_keys, count(text, 0..=u64::MAX >> 1)),
+        print: |of| of.tracking_table_max_keys.to_string(), ..CLIENTS },
     SettingDescriptor { name: "latency-monitor-threshold", value: "MS", default: Value("0"),
         help: "Commands that take at least this long on this node are recorded for LATENCY; 0 \
              disables it",

@@ -49,6 +49,7 @@ fn apply_settings(node: &Node, settings: &Settings) {
     node.set_data_limits(settings.maxdisk, settings.maxmemory_policy);
     node.engine.set_fsync(settings.fsync);
     node.pubsub.set_push_limit(settings.client_output_buffer_limit.pubsub.hard);
+    node.pubsub.set_tracked_keys_max(settings.tracking_table_max_keys);
     node.pubsub.set_slowlog_threshold(settings.slowlog_log_slower_than);
     node.executor.scripting.set_busy_after(settings.busy_reply_threshold);
     node.executor.set_scan_own_slots(settings.scan_own_slots);

@@ -92,7 +92,7 @@ const IGNORED: &str = "always-show-logo aof_rewrite_cpulist \
     oom-score-adj-values pidfile prefetch-batch-max-size primaryauth primaryuser \
     proc-title-template propagation-error-behavior rdbchecksum sanitize-dump-payload save \
     server-cpulist server_cpulist set-proc-title socket-mark-id stop-writes-on-bgsave-error \
-    supervised syslog-facility syslog-ident tracking-table-max-keys";
+    supervised syslog-facility syslog-ident";
 
 /// Prefixes of further ignored directives. The remaining `tls-` ones tune OpenSSL, and the last
 /// few configure the modules of Redis 8.

@@ -31,6 +31,15 @@ pub(in crate::node) enum Invalidation {
     All,
 }
 
+/// A changed key, for tracking clients in broadcast mode.
+#[derive(Debug)]
+pub(in crate::node) struct BroadcastKey {
+    /// Its name as clients see it.
+    pub(in crate::node) name: Box<[u8]>,
+    /// The local connection that changed it, if any.
+    pub(in crate::node) origin: Option<Arc<ReplyQueue>>,
+}
+
 /// The keyspace events and invalidations that a batch collects.
 #[derive(Debug, Default)]
 pub(in crate::node) struct KeyspaceEvents {
@@ -40,6 +49,8 @@ pub(in crate::node) struct KeyspaceEvents {
     pub(in crate::node) is_tracked: bool,
     /// Invalidations for keys that clients may have cached.
     pub(in crate::node) changed: Vec<Invalidation>,
+    /// The keys, changed here or at a peer, that local BCAST clients have yet to be sent.
+    pub(in crate::node) broadcast_keys: Vec<BroadcastKey>,
     /// The current request, if a peer forwarded it.
     pub(in crate::node) forwarded: Option<(MemberIndex, u64)>,
     /// Local clients' forwarded requests that peers have answered in this batch.

@@ -72,6 +72,12 @@ impl PushQueue {
         true
     }
 
+    /// Makes the pushes that directly precede the last reply, at `position`, follow it instead.
+    pub(super) fn move_behind(&mut self, position: u64) {
+        let last = self.chunks.iter_mut().rev().take_while(|(next, _)| *next >= position);
+        last.for_each(|(next, _)| *next = position + 1);
+    }
+
     /// Moves the pushes that may precede the reply at `position` to `out`, while that has fewer
     /// than `size_max` bytes.
     pub(super) fn drain(&mut self, position: u64, out: &mut BytesMut, size_max: usize) {

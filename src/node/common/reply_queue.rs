@@ -241,6 +241,15 @@ impl ReplyQueue {
         self.ring.lock().drain_pushes(out, usize::MAX);
     }
 
+    /// Makes the pushes that directly precede the last outstanding reply follow it instead.
+    pub fn move_pushes_behind_last(&self) {
+        let mut ring = self.ring.lock();
+        if !ring.slots.is_empty() {
+            let last = ring.next() - 1;
+            ring.pushes.move_behind(last);
+        }
+    }
+
     /// Pushes bytes that are the same in all protocols, and wakes the connection if needed.
     pub fn push_and_wake(&self, bytes: &Bytes, size_max: usize) {
         if self.enqueue_push(|_| bytes, size_max) {

@@ -196,7 +196,7 @@ impl PubSub {
             return;
         }
         match kind {
-            KEY_CHANGED => return self.on_key_changed(channel, payload, origin),
+            KEY_CHANGED => return self.on_key_changed(batch, channel, payload, origin),
             ALL_FLUSHED => return self.invalidate_all(),
             SCRIPT_CALL => return self.feed_monitors(channel.to_vec()),
             SLOW_COMMAND => return self.on_slow_report(channel, origin),
@@ -220,6 +220,9 @@ impl PubSub {
     pub(super) fn publish_pending(&self, batch: &mut Batch) {
         for changed in std::mem::take(&mut batch.events.changed) {
             self.send_invalidation(batch, &changed);
+        }
+        if !batch.events.broadcast_keys.is_empty() {
+            self.invalidate_prefixes(std::mem::take(&mut batch.events.broadcast_keys));
         }
         let events = std::mem::take(&mut batch.events.messages);
         for PendingMessage { kind, channel, payload } in

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use bytes::{Bytes, BytesMut};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use smallvec::SmallVec;
 
 use crate::base::id::MemberIndex;
@@ -28,7 +28,7 @@ use crate::command::acl::user::User;
 use crate::coordinator::member_set::AtomicMemberSet;
 use crate::node::common::batch::Batch;
 use crate::node::common::blocked_clients::BlockedAt;
-use crate::node::common::keyspace_events::{Invalidation, KeyspaceEvents};
+use crate::node::common::keyspace_events::{BroadcastKey, Invalidation, KeyspaceEvents};
 use crate::node::common::reply_queue::ReplyQueue;
 use crate::node::common::slab::SlabKey;
 use crate::peer::message::Message;
@@ -48,9 +48,6 @@ pub(super) const READ_BY_SCRIPT: u8 = 7;
 
 /// The channel on which RESP2 connections receive invalidations.
 const CHANNEL: &[u8] = b"__redis__:invalidate";
-
-/// Maximum number of tracked keys. Beyond it, each new key evicts and invalidates another.
-const KEYS_MAX: usize = 1_000_000;
 
 /// A connection with tracking enabled.
 #[derive(Debug)]
@@ -100,14 +97,34 @@ impl Tracker {
         self.options.read().redirect.as_ref().is_some_and(|(_, target)| target.is_closed())
     }
 
-    fn matches_prefix(&self, name: &[u8]) -> bool {
+    /// Whether NOLOOP hides the changes that `origin` makes.
+    fn is_muted_for(&self, options: &TrackerOptions, origin: Option<&Arc<ReplyQueue>>) -> bool {
+        options.is_noloop && origin.is_some_and(|origin| Arc::ptr_eq(origin, &self.client))
+    }
+
+    /// For each prefix that matches any of the sorted `keys`, the distinct names to invalidate.
+    fn names_by_prefix<'k>(&self, keys: &'k [BroadcastKey]) -> Vec<Vec<&'k [u8]>> {
         let options = self.options.read();
-        options.prefixes.iter().flatten().any(|prefix| name.starts_with(prefix))
-            && options.user.as_ref().is_none_or(|user| user.can_read(name))
+        let names_of = |prefix: &Bytes| {
+            let first = keys.partition_point(|key| key.name[..] < prefix[..]);
+            let mut names: Vec<_> = keys[first..]
+                .iter()
+                .take_while(|key| key.name.starts_with(prefix))
+                .filter(|key| !self.is_muted_for(&options, key.origin.as_ref()))
+                .map(|key| &key.name[..])
+                .filter(|name| options.user.as_ref().is_none_or(|user| user.can_read(name)))
+                .collect();
+            names.dedup();
+            names
+        };
+        options.prefixes.iter().flatten().map(names_of).filter(|names| !names.is_empty()).collect()
     }
 }
 
 type TrackerList = SmallVec<[Arc<Tracker>; 1]>;
+
+/// The trackers of each key, by stored name.
+type TrackedKeys = HashMap<Box<[u8]>, TrackerList>;
 
 /// The node's tracking connections and the keys that they cache.
 #[derive(Debug, Default)]
@@ -115,9 +132,12 @@ pub(super) struct TrackingTable {
     /// Peers with tracking clients.
     peers: AtomicMemberSet,
     local_count: AtomicUsize,
+    /// Whether any local tracker is in broadcast mode.
+    has_broadcast: AtomicBool,
     all: RwLock<Vec<Arc<Tracker>>>,
-    /// The trackers of each key, by stored name.
-    keys: Mutex<HashMap<Box<[u8]>, TrackerList>>,
+    keys: Mutex<TrackedKeys>,
+    /// Maximum number of tracked keys; 0: no limit.
+    keys_max: AtomicUsize,
     /// The connections that cache what their latest script reads, by [`connection_id`].
     scripting: Mutex<HashMap<usize, Arc<Tracker>>>,
 }
@@ -158,14 +178,6 @@ impl TrackingTable {
     pub(super) fn set_peer_count(&self, peer: MemberIndex, count: u32) {
         self.peers.set(peer, count > 0);
     }
-
-    /// Returns the trackers to notify of a change of `key`, and stops tracking the key.
-    fn take_trackers(&self, key: &[u8]) -> TrackerList {
-        let mut trackers = self.keys.lock().remove(key).unwrap_or_default();
-        let all = self.all.read();
-        trackers.extend(all.iter().filter(|tracker| tracker.matches_prefix(name_of(key))).cloned());
-        trackers
-    }
 }
 
 impl PubSub {
@@ -188,6 +200,8 @@ impl PubSub {
         let before = all.len();
         change(&mut all);
         self.tracking.local_count.store(all.len(), Ordering::Relaxed);
+        let has_broadcast = all.iter().any(|tracker| tracker.is_broadcast());
+        self.tracking.has_broadcast.store(has_broadcast, Ordering::Relaxed);
         if all.is_empty() {
             self.tracking.keys.lock().clear();
         }
@@ -218,18 +232,32 @@ impl PubSub {
     pub fn track_key(&self, tracker: &Arc<Tracker>, key: &[u8]) {
         tracker.is_cache_empty.store(false, Ordering::Relaxed);
         let mut keys = self.tracking.keys.lock();
-        let evicted = match keys.len() >= KEYS_MAX && !keys.contains_key(key) {
-            true => keys.keys().next().cloned().and_then(|key| keys.remove_entry(&*key)),
-            false => None,
-        };
         let trackers = keys.entry(key.into()).or_default();
         trackers.retain(|other| !other.has_ended.load(Ordering::Relaxed));
         if !trackers.iter().any(|other| Arc::ptr_eq(other, tracker)) {
             trackers.push(tracker.clone());
         }
+        self.evict_tracked_keys(keys, Some(key));
+    }
+
+    /// Sets the maximum number of tracked keys; 0: no limit.
+    pub fn set_tracked_keys_max(&self, count: usize) {
+        self.tracking.keys_max.store(count, Ordering::Relaxed);
+        self.evict_tracked_keys(self.tracking.keys.lock(), None);
+    }
+
+    /// Invalidates arbitrary keys other than `spared`, until the table is within its limit.
+    fn evict_tracked_keys(&self, mut keys: MutexGuard<'_, TrackedKeys>, spared: Option<&[u8]>) {
+        let keys_max = self.tracking.keys_max.load(Ordering::Relaxed);
+        if keys_max == 0 || keys.len() <= keys_max {
+            return;
+        }
+        let excess = keys.len() - keys_max;
+        let evicted: Vec<_> =
+            keys.extract_if(|key, _| Some(&key[..]) != spared).take(excess).collect();
         drop(keys);
-        if let Some((key, trackers)) = evicted {
-            trackers.iter().for_each(|keeper| self.invalidate(keeper, Some(&key)));
+        for (key, trackers) in evicted {
+            trackers.iter().for_each(|keeper| self.invalidate(keeper, Some(&[name_of(&key)])));
         }
     }
 
@@ -295,7 +323,7 @@ impl PubSub {
             batch.to(peer).send(&Message::Publish { kind, channel, text });
         }
         match changed {
-            Invalidation::Key(key, _, origin) => self.invalidate_key(key, origin.as_ref()),
+            Invalidation::Key(key, _, origin) => self.invalidate_key(batch, key, origin.as_ref()),
             Invalidation::All => self.invalidate_all(),
         }
     }
@@ -303,6 +331,7 @@ impl PubSub {
     /// Handles a peer's change of `key`. If `origin` has caused it, `request_id` names its request.
     pub(super) fn on_key_changed(
         &self,
+        batch: &mut Batch,
         key: &[u8],
         request_id: &[u8],
         origin: Option<&Arc<ReplyQueue>>,
@@ -310,18 +339,36 @@ impl PubSub {
         if let (Some(origin), Ok(id)) = (origin, request_id.try_into()) {
             origin.mark_served(BlockedAt::Remote(SlabKey::of(u64::from_le_bytes(id))));
         }
-        self.invalidate_key(key, origin);
+        self.invalidate_key(batch, key, origin);
     }
 
-    /// Invalidates `key` for the local clients that track it.
-    fn invalidate_key(&self, key: &[u8], origin: Option<&Arc<ReplyQueue>>) {
+    /// Invalidates `key` for the local clients that track it, and stops tracking it. Clients in
+    /// broadcast mode get it at the end of the batch.
+    fn invalidate_key(&self, batch: &mut Batch, key: &[u8], origin: Option<&Arc<ReplyQueue>>) {
         if self.tracker_count() == 0 {
             return;
         }
-        for tracker in self.tracking.take_trackers(key) {
-            let is_own = origin.is_some_and(|origin| Arc::ptr_eq(origin, &tracker.client));
-            if !(is_own && tracker.options.read().is_noloop) {
-                self.invalidate(&tracker, Some(key));
+        let name = name_of(key);
+        let trackers = self.tracking.keys.lock().remove(key).unwrap_or_default();
+        for tracker in trackers {
+            if !tracker.is_muted_for(&tracker.options.read(), origin) {
+                self.invalidate(&tracker, Some(&[name]));
+            }
+        }
+        if self.tracking.has_broadcast.load(Ordering::Relaxed) {
+            batch
+                .events
+                .broadcast_keys
+                .push(BroadcastKey { name: name.into(), origin: origin.cloned() });
+        }
+    }
+
+    /// Sends each local client in broadcast mode one message for each prefix with changed `keys`.
+    pub(super) fn invalidate_prefixes(&self, mut keys: Vec<BroadcastKey>) {
+        keys.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+        for tracker in self.tracking.all.read().iter() {
+            for names in tracker.names_by_prefix(&keys) {
+                self.invalidate(tracker, Some(&names));
             }
         }
     }
@@ -340,9 +387,9 @@ impl PubSub {
         all.iter().filter(needs_flush).for_each(|tracker| self.invalidate(tracker, None));
     }
 
-    /// Pushes an invalidation for one key, or for all. In RESP2 only a subscriber can tell it from a
-    /// reply.
-    fn invalidate(&self, tracker: &Tracker, key: Option<&[u8]>) {
+    /// Pushes an invalidation for some keys, or for all. In RESP2 only a subscriber can tell it
+    /// from a reply.
+    fn invalidate(&self, tracker: &Tracker, names: Option<&[&[u8]]>) {
         if tracker.has_ended.load(Ordering::Relaxed) {
             return;
         }
@@ -368,10 +415,10 @@ impl PubSub {
             }
             Protocol::Resp2 => return,
         }
-        match key {
-            Some(key) => {
-                push.array(1);
-                push.bulk(name_of(key));
+        match names {
+            Some(names) => {
+                push.array(names.len());
+                names.iter().for_each(|name| push.bulk(name));
             }
             None if protocol == Protocol::Resp3 => push.null(),
             None => push.null_array(),

@@ -37,6 +37,8 @@ pub(in crate::server) fn run(
         }
         Connection::Quit => {
             session.closing = true;
+            // Invalidations that are redirected here from now on must be reported as lost.
+            session.replies.close();
             out.ok();
             Ok(())
         }

@@ -271,7 +271,12 @@ impl Session {
                 tracker
             }
         };
-        self.tracking = Some(Box::new(TrackingState { tracker, mode, caching_override: None }));
+        self.tracking = Some(Box::new(TrackingState {
+            tracker,
+            mode,
+            caching_override: None,
+            is_command_tracked: false,
+        }));
         Ok(())
     }
 }

@@ -97,6 +97,7 @@ impl Session {
             self.reply_mode = ReplyMode::On;
         }
         self.queue_reply(out, mark);
+        self.order_invalidations();
     }
 
     /// Builds an executor request with this connection's options.

@@ -364,6 +364,10 @@ impl Session {
             if self.can_resume(server, reason, input.len(), out.bytes.len()) {
                 let input_size = input.len();
                 self.buffer_size_max = self.buffer_size_max.max(input_size);
+                if self.accepts_pushes && self.pending == 0 {
+                    // These replies bypass the queue, and would overtake the pushes in it.
+                    self.drain(&mut out);
+                }
                 reason = self.run_batch(server, &mut input, &mut scanner, &mut out);
                 server
                     .node

@@ -26,6 +26,8 @@ pub(in crate::server) struct TrackingState {
     pub(in crate::server) mode: TrackingMode,
     /// What CLIENT CACHING has set for the next command.
     pub(in crate::server) caching_override: Option<bool>,
+    /// Whether the reads of the current command are tracked.
+    pub(in crate::server) is_command_tracked: bool,
 }
 
 impl Session {
@@ -48,9 +50,20 @@ impl Session {
         }
     }
 
+    /// Called after each command. A key can be invalidated after it was tracked and before the
+    /// reply has its position. The client would keep that value for good if the push came first.
+    pub(super) fn order_invalidations(&mut self) {
+        if let Some(caching) = &mut self.tracking
+            && std::mem::take(&mut caching.is_command_tracked)
+            && self.pending > 0
+        {
+            self.replies.move_pushes_behind_last();
+        }
+    }
+
     /// Tracks the reads of a command queued in a transaction, given client-visible key names.
     pub(in crate::server) fn track_queued_reads(
-        &self,
+        &mut self,
         server: &Server,
         spec: &'static Spec,
         args: &[&[u8]],
@@ -61,8 +74,8 @@ impl Session {
     }
 
     /// Tracks the keys that a command is about to read, given stored key names.
-    pub(in crate::server) fn track_reads(&self, server: &Server, spec: &Spec, args: &[&[u8]]) {
-        let Some(caching) = &self.tracking else { return };
+    pub(in crate::server) fn track_reads(&mut self, server: &Server, spec: &Spec, args: &[&[u8]]) {
+        let Some(caching) = &mut self.tracking else { return };
         let is_cached = match caching.mode {
             TrackingMode::All => true,
             TrackingMode::OptIn => caching.caching_override == Some(true),
@@ -70,8 +83,10 @@ impl Session {
         };
         let is_cached = is_cached && !caching.tracker.is_broadcast();
         if matches!(spec.run, ExecKind::Atomic(_)) {
+            caching.is_command_tracked |= is_cached;
             server.node.pubsub.track_script(&caching.tracker, is_cached);
         } else if is_cached && spec.flags.has(Flag::Readonly) {
+            caching.is_command_tracked = true;
             for index in spec.key_positions(args).into_iter().flatten() {
                 server.node.pubsub.track_key(&caching.tracker, args[index]);
             }

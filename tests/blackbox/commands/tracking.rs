@@ -13,9 +13,10 @@ fn run(client: &mut Client, line: &str) -> Value {
     client.run(line).expect("an answer")
 }
 
-/// The RESP3 invalidation message for `key`.
-fn invalidation(key: &str) -> Value {
-    Value::Push(vec![Value::bulk("invalidate"), Value::Array(vec![Value::bulk(key)])])
+/// The RESP3 invalidation message for `keys`, which are separated by spaces.
+fn invalidation(keys: &str) -> Value {
+    let keys = keys.split(' ').map(Value::bulk).collect();
+    Value::Push(vec![Value::bulk("invalidate"), Value::Array(keys)])
 }
 
 #[test]
@@ -171,4 +172,54 @@ fn served_blocking_command_is_answered_before_its_invalidation() {
             assert_eq!(tracker.receive().expect("a push"), invalidation("doing"));
         }
     }
+}
+
+#[test]
+fn keys_that_change_together_share_one_broadcast_for_each_prefix() {
+    for (r, level) in [(1, "eventual"), (2, "quorum"), (2, "linear")] {
+        let args = format!("--level {level} --vnodes 32");
+        let cluster = Cluster::with(Options::new(3, 3, r, 2).together().args(&args));
+        cluster.await_settled();
+        for node in [1, 2] {
+            let mut tracker = resp3_client(&cluster, node);
+            run(&mut tracker, "CLIENT TRACKING ON BCAST PREFIX {s}cart: PREFIX {s}user: NOLOOP");
+            run(&mut tracker, "SET {s}cart:own 1");
+            let write = "MSET {s}user:2 x {s}cart:1 x {s}log x {s}user:1 x {s}user:2 y";
+            assert_eq!(run(&mut cluster.client(3), write), Value::ok());
+            for keys in ["{s}cart:1", "{s}user:1 {s}user:2"] {
+                assert_eq!(tracker.receive().unwrap(), invalidation(keys), "{level}, n{node}");
+            }
+        }
+    }
+}
+
+#[test]
+fn key_beyond_the_table_limit_is_invalidated_after_its_value() {
+    let cluster = Cluster::with(Options::new(2, 2, 1, 2).together().args("--vnodes 32"));
+    cluster.await_settled();
+    for node in [1, 2] {
+        let (mut tracker, mut admin) = (resp3_client(&cluster, node), cluster.client(node));
+        assert_eq!(run(&mut admin, "CONFIG SET tracking-table-max-keys 1"), Value::ok());
+        run(&mut tracker, "CLIENT TRACKING ON");
+        assert_eq!(run(&mut tracker, "EXISTS a b"), Value::Integer(0), "n{node}");
+        assert_eq!(tracker.receive().expect("a push"), invalidation("a"));
+
+        run(&mut admin, "CONFIG SET tracking-table-max-keys 0");
+        run(&mut tracker, "EXISTS c d");
+        assert_eq!(admin.info("stats", "tracking_total_keys").expect("INFO"), "3");
+        run(&mut admin, "CONFIG SET tracking-table-max-keys 2");
+        assert!(["b", "c", "d"].map(invalidation).contains(&tracker.receive().expect("a push")));
+        assert_eq!(run(&mut tracker, "ECHO end"), Value::bulk("end"));
+    }
+}
+
+#[test]
+fn queued_invalidation_precedes_later_replies() {
+    let cluster = Cluster::start(1, 1, 1, 1);
+    let mut tracker = resp3_client(&cluster, 1);
+    run(&mut tracker, "SETRANGE large 263000 x");
+    run(&mut tracker, "CLIENT TRACKING ON BCAST");
+    // The large reply ends a batch, so the push is queued before PING runs.
+    let requests = [vec!["SET", "a", "1"], vec!["GET", "large"], vec!["PING"]];
+    assert_eq!(tracker.pipeline(requests).expect("answers")[2], invalidation("a"));
 }
