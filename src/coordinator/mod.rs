@@ -16,6 +16,7 @@ pub mod quorum;
 pub mod quorum_round;
 pub mod reachability;
 pub mod read;
+pub mod read_race;
 pub mod replica_probe;
 pub mod routing_table;
 pub mod sloppy_quorum;

@@ -104,7 +104,7 @@ pub struct RoutingTable {
     is_together: AtomicBool,
     /// The layout that the topology records; it overrides what the members agree to.
     layout: Mutex<Option<Layout>>,
-    /// How often the routes have been recomputed.
+    /// How often the routes have changed.
     version: AtomicU64,
     /// Serializes changes to member views and to placements.
     update_lock: Mutex<()>,
@@ -586,6 +586,11 @@ impl RoutingTable {
             route.store(u32::from(coordinator) << 8 | eligible as u32, Ordering::Release);
         }
         self.is_together.store(is_together, Ordering::Release);
+        self.advance_version();
+    }
+
+    /// Records that requests in flight may be on another route than new ones will take.
+    pub fn advance_version(&self) {
         self.version.fetch_add(1, Ordering::Release);
     }
 

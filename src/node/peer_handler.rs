@@ -429,7 +429,7 @@ impl Node {
     ) {
         let batch = &mut reader.batch;
         if message.is_response() {
-            self.replication.record_reply(peer, batch.now);
+            self.replication.record_reply(peer, batch.monotonic);
         }
         match *message {
             Message::Rep { vnode, record } => self.executor.merge_replicated(
@@ -457,8 +457,8 @@ impl Node {
                     except.chunks_exact(8).filter_map(|bytes| Cursor::new(bytes).u64().ok());
                 self.on_replication_ack(batch, peer, upto, &numbers.collect::<PendingSeqs>());
             }
-            Message::Fwd { id, options, request, .. } => {
-                let forward = IncomingForward { peer, id, options, request };
+            Message::Fwd { id, options, deadline_ms, request } => {
+                let forward = IncomingForward { peer, id, options, deadline_ms, request };
                 let (scanner, reply, repair) =
                     (&mut reader.scanner, &mut reader.reply, &self.repair);
                 self.executor.on_forward(
@@ -474,7 +474,7 @@ impl Node {
             }
             Message::FwdReply { id, status, reply } => {
                 self.cluster.routes.set_slow(peer, false);
-                self.executor.inflight.on_forward_reply(batch, id, status, reply);
+                self.executor.inflight.on_forward_reply(batch, peer, id, status, reply);
             }
             Message::FwdCancel { id, reason } => {
                 self.executor.on_forward_end(batch, peer, id, reason)

@@ -89,7 +89,7 @@ pub(in crate::node) struct PendingWrite {
     pub(in crate::node) tally: AckTally,
     pub(in crate::node) reply_to: ReplyTo,
     pub(in crate::node) reply: ReplyBytes,
-    pub(in crate::node) deadline: UnixMs,
+    pub(in crate::node) deadline: MonotonicMs,
 }
 
 /// What will wait for a peer's acknowledgement once the batch is sent.
@@ -236,6 +236,8 @@ pub struct Batch {
     pub(in crate::node) random: fastrand::Rng,
     /// The peer that forwarded the current request; `None` for a local client.
     pub(in crate::node) origin: Option<MemberIndex>,
+    /// The routing deadline that the current request got earlier, here or on another node.
+    pub(in crate::node) routing_deadline: Option<MonotonicMs>,
     pub(in crate::node) outgoing: OutgoingByPeer,
     pub(in crate::node) pending_writes: Vec<PendingWrite>,
     pub(in crate::node) records: CommandRecords,
@@ -284,6 +286,7 @@ impl Batch {
             monotonic: MonotonicMs(0),
             random: fastrand::Rng::new(),
             origin: None,
+            routing_deadline: None,
             outgoing: OutgoingByPeer::default(),
             pending_writes: Vec::new(),
             records: CommandRecords::default(),
@@ -320,6 +323,18 @@ impl Batch {
 
     pub(in crate::node) fn to(&mut self, peer: MemberIndex) -> &mut OutgoingFrames {
         self.outgoing.to(peer)
+    }
+
+    /// Calls `route` for a request that already has a routing deadline.
+    pub(in crate::node) fn with_routing_deadline<T>(
+        &mut self,
+        deadline: MonotonicMs,
+        route: impl FnOnce(&mut Batch) -> T,
+    ) -> T {
+        let outer = self.routing_deadline.replace(deadline);
+        let routed = route(self);
+        self.routing_deadline = outer;
+        routed
     }
 
     /// Passes the output of commands in `linear` groups to the groups' drivers.

@@ -1,9 +1,12 @@
 //! The local state of forwarded requests, kept until the peer replies.
 
+use std::sync::Arc;
+
 use crate::base::id::{MemberIndex, VnodeId};
-use crate::base::time::{MonotonicMs, UnixMs};
+use crate::base::time::MonotonicMs;
 use crate::coordinator::blocked_queue::UnblockReason;
 use crate::coordinator::quorum::Quorum;
+use crate::coordinator::read_race::ReadRace;
 use crate::node::common::held_output::LeaderForward;
 use crate::peer::message::ForwardOptions;
 
@@ -16,7 +19,9 @@ pub(in crate::node) struct ForwardedRequest {
     pub(in crate::node) reply_to: ReplyTo,
     pub(in crate::node) peer: MemberIndex,
     pub(in crate::node) writes: bool,
-    pub(in crate::node) deadline: UnixMs,
+    /// When it fails if its peer is silent.
+    pub(in crate::node) deadline: MonotonicMs,
+    pub(in crate::node) routing_deadline: MonotonicMs,
     /// Set if it may block on a key there.
     pub(in crate::node) remote_block: Option<Box<RemoteBlock>>,
     /// Set if another replica could run it too.
@@ -28,11 +33,20 @@ pub(in crate::node) struct ForwardedRequest {
 impl ForwardedRequest {
     /// Whether it is at `peer`, as far as this node knows.
     pub(in crate::node) fn is_at(&self, peer: MemberIndex) -> bool {
-        self.peer == peer && self.remote_block.as_ref().is_none_or(|remote| remote.is_at_peer())
+        self.awaited_peer() == peer
+            && self.remote_block.as_ref().is_none_or(|remote| remote.is_at_peer())
     }
-}
 
-impl ForwardedRequest {
+    /// The node whose reply it waits for.
+    pub(in crate::node) fn awaited_peer(&self) -> MemberIndex {
+        self.race().map_or(self.peer, ReadRace::awaited_peer)
+    }
+
+    /// Its race, if it is a hedged read.
+    pub(in crate::node) fn race(&self) -> Option<&ReadRace> {
+        self.retry.as_ref()?.race.as_deref()
+    }
+
     /// Whether it is a read that must be retried.
     pub(in crate::node) fn is_lost(&self) -> bool {
         self.retry.as_ref().is_some_and(|retry| retry.is_lost)
@@ -50,6 +64,8 @@ pub(in crate::node) struct ReadRetry {
     pub(in crate::node) since: MonotonicMs,
     /// Its coordinator is lost, and the successor must run it again.
     pub(in crate::node) is_lost: bool,
+    /// Set once a second replica has been asked.
+    pub(in crate::node) race: Option<Arc<ReadRace>>,
 }
 
 /// A forwarded request that may block on the node that runs it.
@@ -86,7 +102,7 @@ impl RemoteBlock {
 impl ForwardedRequest {
     /// Requests the end of its wait; the peer is notified until it replies. A disconnected client
     /// needs no reply, but the peer must be notified by `deadline`.
-    pub(in crate::node) fn end(&mut self, ending: UnblockReason, deadline: UnixMs) {
+    pub(in crate::node) fn end(&mut self, ending: UnblockReason, deadline: MonotonicMs) {
         if let Some(remote) = &mut self.remote_block
             && remote.ending.is_none()
         {

@@ -158,8 +158,7 @@ impl HeldOutput {
 pub(in crate::node) struct WaitingRequest {
     pub(in crate::node) request: OwnedRequest,
     pub(in crate::node) reply_to: ReplyTo,
-    /// When it first arrived.
-    pub(in crate::node) since: MonotonicMs,
+    pub(in crate::node) routing_deadline: MonotonicMs,
 }
 
 /// A group's waiting requests, in order. While there are any, new ones queue behind them.
@@ -204,7 +203,6 @@ impl WaitingQueue {
 #[derive(Debug)]
 pub(in crate::node) struct LeaderForward {
     pub(in crate::node) queue: Arc<WaitingQueue>,
-    pub(in crate::node) since: MonotonicMs,
     /// A read, which may run again at the next leader. A write is never sent twice.
     pub(in crate::node) read: Option<Box<OwnedRequest>>,
 }

@@ -1,6 +1,9 @@
 //! A generational slab for in-flight requests: a stale key never matches a later entry in the same
 //! slot.
 
+/// The top bit of a key is reserved for peer message flags.
+const GENERATION_MASK: u32 = u32::MAX >> 1;
+
 /// A slot index and its generation. A reply that arrives too late finds no entry.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(in crate::node) struct SlabKey(u64);
@@ -41,7 +44,8 @@ impl<T> Default for Slab<T> {
 impl<T> Slab<T> {
     pub(in crate::node) fn insert(&mut self, value: T) -> SlabKey {
         let index = self.free.pop().unwrap_or_else(|| {
-            self.slots.push((0, None));
+            // Random, because a peer may still answer a request of this node's previous process.
+            self.slots.push((fastrand::u32(..) & GENERATION_MASK, None));
             u32::try_from(self.slots.len() - 1).expect("fewer than 2^32 entries")
         });
         let slot = &mut self.slots[index as usize];
@@ -57,8 +61,7 @@ impl<T> Slab<T> {
     pub(in crate::node) fn remove(&mut self, key: SlabKey) -> Option<T> {
         self.find(key)?;
         let (generation, value) = &mut self.slots[key.index()];
-        // The top bit of the number is reserved for peer message flags.
-        *generation = generation.wrapping_add(1) & (u32::MAX >> 1);
+        *generation = generation.wrapping_add(1) & GENERATION_MASK;
         self.free.push(key.index() as u32);
         value.take()
     }

@@ -10,7 +10,7 @@ use parking_lot::{Mutex, MutexGuard};
 use smallvec::SmallVec;
 
 use crate::base::id::MemberIndex;
-use crate::base::time::UnixMs;
+use crate::base::time::MonotonicMs;
 use crate::node::common::batch::{AckWaiter, OutgoingFrames};
 use crate::node::common::slab::SlabKey;
 use crate::peer::outbox::OutboxError;
@@ -137,7 +137,7 @@ impl Replication {
         peer: MemberIndex,
         upto: u64,
         except: &[u64],
-        now: UnixMs,
+        now: MonotonicMs,
         outcomes: &mut AckOutcomes,
     ) -> bool {
         let state = &self.peers[usize::from(peer)];
@@ -172,7 +172,7 @@ impl Replication {
     /// their large record.
     pub(in crate::node) fn waiters_in_progressing_streams(
         &self,
-        now: UnixMs,
+        now: MonotonicMs,
         wanted: impl Fn(AckTarget) -> Option<SlabKey>,
     ) -> HashSet<SlabKey> {
         let timeout_ms = u64::from(self.request_timeout_ms);

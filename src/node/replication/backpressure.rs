@@ -22,7 +22,7 @@ use std::sync::atomic::Ordering;
 use tokio::sync::MutexGuard;
 
 use crate::base::id::{MemberIndex, VnodeId};
-use crate::base::time::UnixMs;
+use crate::base::time::MonotonicMs;
 use crate::node::common::Request;
 use crate::node::engine::Engine;
 use crate::peer::queue_depth::QueueDepth;
@@ -190,12 +190,12 @@ impl Replication {
     }
 
     /// Records a reply from `peer`, which shows that it is processing requests.
-    pub(in crate::node) fn record_reply(&self, peer: MemberIndex, now: UnixMs) {
+    pub(in crate::node) fn record_reply(&self, peer: MemberIndex, now: MonotonicMs) {
         self.peers[usize::from(peer)].last_reply_ms.store(now.0, Ordering::Relaxed);
     }
 
     /// Whether `peer` has replied to anything within the request timeout.
-    pub(in crate::node) fn is_responsive(&self, peer: MemberIndex, now: UnixMs) -> bool {
+    pub(in crate::node) fn is_responsive(&self, peer: MemberIndex, now: MonotonicMs) -> bool {
         let last_reply_ms = self.peers[usize::from(peer)].last_reply_ms.load(Ordering::Relaxed);
         now.0.saturating_sub(last_reply_ms) < u64::from(self.request_timeout_ms)
     }

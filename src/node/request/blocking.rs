@@ -25,7 +25,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::base::id::{MemberIndex, VnodeId};
-use crate::base::time::UnixMs;
+use crate::base::time::MonotonicMs;
 use crate::command::args::blocking::{awaited_keys, awaited_kind, is_null_reply};
 use crate::command::stream::read::{pinned_id, relative_ids};
 use crate::coordinator::blocked_queue::UnblockReason;
@@ -248,7 +248,7 @@ impl Executor {
                 }
             }
             BlockedAt::Remote(key) => {
-                let deadline = self.deadline(batch.now, 0);
+                let deadline = self.deadline(&batch, 0);
                 self.inflight.unblock_remote(&mut batch, key, ending, deadline)
             }
             BlockedAt::Queued => self.handover.unblock_queued(&mut batch, replies, ending),
@@ -329,7 +329,7 @@ impl Inflight {
         batch: &mut Batch,
         key: SlabKey,
         ending: UnblockReason,
-        deadline: UnixMs,
+        deadline: MonotonicMs,
     ) {
         let mut forwards = self.forwards.lock();
         let Some(forward) = forwards.find(key) else { return };
@@ -438,7 +438,7 @@ impl Inflight {
 }
 
 /// No deadline.
-pub(super) const FOREVER: UnixMs = UnixMs(u64::MAX);
+pub(super) const FOREVER: MonotonicMs = MonotonicMs(u64::MAX);
 
 /// Answers a request whose wait has ended.
 pub(super) fn reply_unblocked(

@@ -374,7 +374,7 @@ impl Executor {
             Some(AckWaiter::BatchWrite(nth)),
             plan.effective.w,
         );
-        let deadline = self.deadline(batch.now, batch.records.bytes.len());
+        let deadline = self.deadline(batch, batch.records.bytes.len());
         match self.cluster.routes.tally(replicas, candidates, plan.effective.w, plan.contract_w) {
             Some(tally) => {
                 batch.pending_writes.push(PendingWrite { tally, reply_to, reply, deadline })

@@ -14,7 +14,7 @@ use smallvec::SmallVec;
 
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::limits::FORWARD_SIZE_MAX;
-use crate::base::time::UnixMs;
+use crate::base::time::MonotonicMs;
 use crate::base::wire::{Cursor, WireWrite};
 use crate::command::spec::handler::{AdminCommand, PeerQuery};
 use crate::command::spec::{ExecKind, Spec};
@@ -46,6 +46,10 @@ const TOO_LONG_REPLY: &[u8] =
 /// map.
 const LEAVING_REPLY: &[u8] = b"-CLUSTERDOWN this node leaves its cluster, nothing was done\r\n";
 
+/// The reply to a request whose routing deadline has passed.
+const TOO_LATE_REPLY: &[u8] =
+    b"-TRYAGAIN no coordinator took the request in time, nothing was done\r\n";
+
 /// Timeout for a forwarded request that may run for long, unless its node is lost earlier.
 const LONG_MS_MAX: u64 = 3_600_000;
 
@@ -54,6 +58,8 @@ pub(in crate::node) struct IncomingForward<'a> {
     pub(in crate::node) peer: MemberIndex,
     pub(in crate::node) id: u64,
     pub(in crate::node) options: ForwardOptions,
+    /// The time that the sender had left for routing it.
+    pub(in crate::node) deadline_ms: u32,
     /// The request in RESP.
     pub(in crate::node) request: &'a [u8],
 }
@@ -235,14 +241,20 @@ impl Executor {
             batch.complete(reply_to, FwdStatus::NotRun, ReplyBytes::from_slice(TOO_LONG_REPLY));
             return RequestOutcome::Pending;
         }
-        // A blocking command has no deadline: the coordinator is notified when it ends.
         let size = batch.records.bytes.len();
-        let timeout_ms =
-            if remote_block.is_some() { 0 } else { self.part_timeout_ms(request, size) };
+        let routing_deadline = self.routing_deadline(batch, size);
+        let left_ms = routing_deadline.since(batch.monotonic) as u32;
+        if left_ms == 0 {
+            self.metrics.tryagain.bump();
+            batch.complete(reply_to, FwdStatus::NotRun, ReplyBytes::from_slice(TOO_LATE_REPLY));
+            return RequestOutcome::Pending;
+        }
+        // A blocking command has no deadline: the coordinator is notified when it ends.
+        let deadline_ms = if remote_block.is_some() { 0 } else { left_ms };
         let deadline = match remote_block {
             Some(_) => FOREVER,
-            None if may_be_silent(request) => UnixMs(batch.now.0 + LONG_MS_MAX),
-            None => UnixMs(batch.now.0 + u64::from(timeout_ms)),
+            None if may_be_silent(request) => MonotonicMs(batch.monotonic.0 + LONG_MS_MAX),
+            None => self.part_deadline(batch, request, size),
         };
         let (retry, leader) = match failover {
             Failover::None => (None, None),
@@ -264,6 +276,7 @@ impl Executor {
                 peer,
                 writes,
                 deadline,
+                routing_deadline,
                 remote_block,
                 retry,
                 leader,
@@ -272,7 +285,7 @@ impl Executor {
                 && let Some(forward) = forwards.find(id)
             {
                 // The coordinator is notified at the next tick, and repeatedly until it replies.
-                forward.end(ending, self.deadline(batch.now, 0));
+                forward.end(ending, self.deadline(batch, 0));
             }
             id
         };
@@ -283,7 +296,7 @@ impl Executor {
         let message = Message::Fwd {
             id: id.number(),
             options: ForwardOptions { is_no_touch, ..options_of(request, mode) },
-            deadline_ms: timeout_ms,
+            deadline_ms,
             request: &batch.records.bytes,
         };
         batch.outgoing.to(peer).send(&message);
@@ -337,13 +350,16 @@ impl Executor {
         reply: &mut Reply,
         run_admin: AdminHandler<'_>,
     ) {
-        let IncomingForward { peer, id, options, request } = *forward;
+        let IncomingForward { peer, id, options, deadline_ms, request } = *forward;
         self.metrics.forwarded_here.bump();
         reply.bytes.clear();
         reply.protocol = protocol_of(options);
         batch.events.forwarded = Some((peer, id));
+        let deadline = self.deadline_after_hop(batch, deadline_ms);
         let outcome = with_decoded(scanner, request, options, reply, |request, out| {
-            self.dispatch_forward(batch, forward, request, out, run_admin)
+            batch.with_routing_deadline(deadline, |batch| {
+                self.dispatch_forward(batch, forward, request, out, run_admin)
+            })
         });
         batch.events.forwarded = None;
         if let RequestOutcome::Replied(status) = outcome {

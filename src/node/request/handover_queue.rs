@@ -20,7 +20,7 @@ use std::{mem, ptr};
 use parking_lot::Mutex;
 
 use crate::base::id::{MemberIndex, VnodeId};
-use crate::base::time::UnixMs;
+use crate::base::time::MonotonicMs;
 use crate::coordinator::admission::{AdmissionError, ForwardReason, RouteDecision};
 use crate::coordinator::blocked_queue::UnblockReason;
 use crate::node::cluster::Cluster;
@@ -51,7 +51,7 @@ struct QueuedRequest {
     vnode: VnodeId,
     mode: ForwardMode,
     reply_to: ReplyTo,
-    deadline: UnixMs,
+    deadline: MonotonicMs,
 }
 
 /// The requests that wait for a coordinator handover.
@@ -140,7 +140,7 @@ impl Executor {
         {
             return reply_unblocked(batch, reply_to, request.protocol, ending);
         }
-        let deadline = self.deadline(batch.now, request.size());
+        let deadline = self.routing_deadline(batch, request.size());
         let request = OwnedRequest::of(request);
         queued.push_back(QueuedRequest { request, vnode, mode, reply_to, deadline });
     }
@@ -198,7 +198,7 @@ impl Executor {
                 let mut queued = self.handover.queue.lock();
                 let all = mem::take(&mut *queued).into_iter();
                 let keeps = |queued: &QueuedRequest| {
-                    queued.deadline > batch.now
+                    queued.deadline > batch.monotonic
                         && self.route_queued(queued)
                             == RouteDecision::Rejected(AdmissionError::CoordinatorReconnecting)
                 };
@@ -316,7 +316,7 @@ impl Executor {
         let late: VecDeque<QueuedRequest> = {
             let mut queued = self.handover.queue.lock();
             let all = mem::take(&mut *queued).into_iter();
-            let (late, still) = all.partition(|queued| queued.deadline <= batch.now);
+            let (late, still) = all.partition(|queued| queued.deadline <= batch.monotonic);
             *queued = still;
             late
         };
@@ -373,7 +373,7 @@ impl Executor {
         let (caller, vnode, mode) =
             (RequestOrigin::of(&queued.reply_to), queued.vnode, queued.mode);
         let decision = self.route_queued(&queued);
-        batch.origin = queued.reply_to.peer();
+        (batch.origin, batch.routing_deadline) = (queued.reply_to.peer(), Some(queued.deadline));
         run_detached(batch, queued.request.protocol, queued.reply_to, |batch, out, take| {
             queued.request.with(|request| {
                 let task = VnodeRequest { request, vnode };
@@ -389,7 +389,7 @@ impl Executor {
                 })
             })
         });
-        batch.origin = None;
+        (batch.origin, batch.routing_deadline) = (None, None);
     }
 
     /// Waits until the writes of all batches started so far are in the replication streams.

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use crate::base::id::MemberIndex;
-use crate::base::time::UnixMs;
+use crate::base::time::MonotonicMs;
 use crate::coordinator::tally::{AckTally, TallyOutcome};
 use crate::metrics::counters::Metrics;
 use crate::node::common::batch::{AckWaiter, Batch, PendingWrite, ReplyTo};
@@ -23,8 +23,7 @@ use crate::peer::message::FwdStatus;
 
 use super::Executor;
 
-/// A request fails this long after its deadline even if its peer answers others, because a node
-/// whose WAL fails sends no reply for the batch.
+/// A request fails this long after its deadline even if its peer answers others.
 const QUEUE_MS_MAX: u64 = 60_000;
 
 /// The tables of pending writes and forwarded requests.
@@ -113,12 +112,13 @@ impl Inflight {
     pub(super) fn fail_forwards(
         &self,
         batch: &mut Batch,
-        which: impl Fn(UnixMs, &ForwardedRequest) -> bool,
+        which: impl Fn(MonotonicMs, &ForwardedRequest) -> bool,
     ) {
-        let now = batch.now;
+        let now = batch.monotonic;
         for forward in self.take_forwards(|forward| which(now, forward)) {
-            if let Some(LeaderForward { queue, since, read: Some(request) }) = forward.leader {
-                queue.push(WaitingRequest { request: *request, reply_to: forward.reply_to, since });
+            if let Some(LeaderForward { queue, read: Some(request) }) = forward.leader {
+                let (reply_to, routing_deadline) = (forward.reply_to, forward.routing_deadline);
+                queue.push(WaitingRequest { request: *request, reply_to, routing_deadline });
             } else if forward.writes {
                 self.metrics.uncertain.bump();
                 batch.complete(
@@ -138,6 +138,7 @@ impl Inflight {
     pub(in crate::node) fn on_forward_reply(
         &self,
         batch: &mut Batch,
+        peer: MemberIndex,
         id: u64,
         status: FwdStatus,
         reply: &[u8],
@@ -145,10 +146,19 @@ impl Inflight {
         if status == FwdStatus::Unserved {
             return self.on_forward_unserved(batch, SlabKey::of(id));
         }
-        let forward = self.forwards.lock().remove(SlabKey::of(id));
+        let forward = {
+            let (mut forwards, key) = (self.forwards.lock(), SlabKey::of(id));
+            let race = forwards.find(key).and_then(|forward| forward.race());
+            if race.is_some_and(|race| !race.on_reply(peer, status == FwdStatus::Ok)) {
+                return;
+            }
+            forwards.remove(key)
+        };
         if let Some(forward) = forward {
             if let Some(retry) = &forward.retry {
-                batch.forwards.latencies_ms.push(batch.monotonic.since(retry.since));
+                let won_by_backup = forward.race().filter(|_| peer != forward.peer);
+                let since = won_by_backup.map_or(retry.since, |race| race.since);
+                batch.forwards.latencies_ms.push(batch.monotonic.since(since));
             }
             if batch.events.is_tracked {
                 batch
@@ -242,6 +252,9 @@ impl Executor {
             let outgoing = std::mem::take(batch.to(peer));
             if outgoing.reps > 0 {
                 self.replication.break_stream(peer);
+            } else if !outgoing.frames.is_empty() {
+                // Requests on both nodes wait for these frames, some without a deadline.
+                self.replication.close_link(peer);
             }
         }
         batch.grace_guard.leave();
@@ -292,7 +305,7 @@ impl Executor {
     ) -> bool {
         let mut outcomes = AckOutcomes::default();
         let has_caught_up =
-            self.replication.acknowledge(peer, upto, except, batch.now, &mut outcomes);
+            self.replication.acknowledge(peer, upto, except, batch.monotonic, &mut outcomes);
         if !outcomes.lost.is_empty() {
             self.on_acks_lost(batch, peer, &outcomes.lost);
         }
@@ -325,7 +338,7 @@ impl Executor {
     /// Times out requests that wait for a silent peer. Requests in a long queue that is making
     /// progress keep waiting.
     pub(in crate::node) fn expire_inflight(&self, batch: &mut Batch) {
-        let now = batch.now;
+        let now = batch.monotonic;
         let mut late =
             self.inflight.pending_writes.lock().keys_where(|write| write.deadline <= now);
         if !late.is_empty() {
@@ -345,13 +358,13 @@ impl Executor {
         }
         self.inflight.complete_writes(batch, completed);
         self.inflight.fail_forwards(batch, |now, forward| {
-            forward.deadline <= now && !self.replication.is_responsive(forward.peer, now)
+            forward.deadline <= now && !self.replication.is_responsive(forward.awaited_peer(), now)
                 || forward.deadline.0.saturating_add(QUEUE_MS_MAX) <= now.0
         });
     }
 
     /// The operations that wait for a peer that keeps acknowledging writes.
-    pub(super) fn operations_in_progressing_streams(&self, now: UnixMs) -> HashSet<SlabKey> {
+    pub(super) fn operations_in_progressing_streams(&self, now: MonotonicMs) -> HashSet<SlabKey> {
         self.replication.waiters_in_progressing_streams(now, |target| match target {
             AckTarget::Quorum(key) => Some(key),
             AckTarget::Write(_) => None,

@@ -3,6 +3,7 @@
 pub(crate) mod admission;
 mod blocking;
 mod commit;
+mod deadline;
 mod eviction;
 mod execute;
 pub(crate) mod explain;
@@ -35,9 +36,6 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use crate::base::id::{Slot, VnodeId};
-use crate::base::time::UnixMs;
-use crate::command::spec::ExecKind;
-use crate::command::spec::handler::{AdminCommand, PeerQuery};
 use crate::metrics::counters::Metrics;
 use crate::resp::reply::{Protocol, Reply};
 use crate::ring::slot::slot_of;
@@ -45,12 +43,12 @@ use crate::storage::store::eviction::Victim;
 
 use super::access::AccessControl;
 use super::cluster::Cluster;
+use super::common::RequestOutcome;
 use super::common::batch::{Batch, ReplyTo};
 use super::common::blocked_clients::BlockedClients;
 use super::common::expired_events::ExpiredEvents;
 use super::common::grace_period::GracePeriods;
 use super::common::reply_queue::{ReplyBytes, ReplyQueue};
-use super::common::{Request, RequestOutcome};
 use super::engine::Engine;
 use super::pubsub::PubSub;
 use super::replication::Replication;
@@ -62,9 +60,6 @@ use quorum::OperationTable;
 use quorum::hedge::HedgeTimers;
 use quorum::key_order::KeyQueues;
 use txn::script::Scripting;
-
-/// Timeout for one node's part of KV.DIVERGENCE or KV.REPORT, which may walk all of its vnodes.
-const DIVERGENCE_TIMEOUT_MS: u32 = 60_000;
 
 /// Executes the requests of clients and peers, and tracks those in flight.
 pub(crate) struct Executor {
@@ -237,27 +232,6 @@ impl Executor {
                 .prefetch(&targets, writes),
         }
         slots
-    }
-
-    /// The deadline for a round trip of `size` bytes to other nodes.
-    fn deadline(&self, now: UnixMs, size: usize) -> UnixMs {
-        UnixMs(now.0 + u64::from(self.timeout_ms(size)))
-    }
-
-    /// How long to wait for other nodes. Adds half a second per MiB, because a collection is merged
-    /// element by element.
-    fn timeout_ms(&self, size: usize) -> u32 {
-        self.request_timeout_ms.saturating_add((size >> 11) as u32)
-    }
-
-    /// Timeout in milliseconds for a peer's part of this request, which has `size` bytes.
-    fn part_timeout_ms(&self, request: &Request<'_>, size: usize) -> u32 {
-        match request.spec.run {
-            ExecKind::Admin(AdminCommand::Divergence) | ExecKind::Peer(PeerQuery::Report) => {
-                self.request_timeout_ms.max(DIVERGENCE_TIMEOUT_MS)
-            }
-            _ => self.timeout_ms(size),
-        }
     }
 }
 

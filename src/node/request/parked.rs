@@ -26,6 +26,7 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use crate::base::id::VnodeId;
+use crate::base::time::MonotonicMs;
 use crate::node::common::batch::{Batch, ReplyTo};
 use crate::node::common::{
     ColdKeys, OwnedRequest, Request, RequestOutcome, VnodeRequest, keys_of, reply_error,
@@ -54,6 +55,8 @@ struct ParkedRequest {
     /// The backpressure condition that it waits for, if any.
     capacity_wait: Option<CapacityWait>,
     size: usize,
+    /// The time left for routing it. Waiting in a queue that makes progress does not count.
+    routing_ms: u64,
     /// The error to reply with instead, because a script has held its keys for too long.
     busy_error: Mutex<Option<&'static str>>,
     pub(in crate::node) reply_to: Mutex<Option<ReplyTo>>,
@@ -245,6 +248,7 @@ impl Executor {
                 false => batch.origin.map(CapacityWait::ReplyDrain),
             },
             size: request.size(),
+            routing_ms: self.routing_deadline(batch, request.size()).since(batch.monotonic),
             busy_error: Mutex::new(None),
             reply_to: Mutex::new(Some(reply_to)),
         });
@@ -296,7 +300,8 @@ impl Executor {
             self.begin(&mut batch);
             let requester = parked.reply_to.lock().as_ref().and_then(ReplyTo::peer);
             self.replication.count_deferred(requester, true);
-            self.run_parked_in_scope(&mut batch, &parked);
+            let deadline = MonotonicMs(batch.monotonic.0 + parked.routing_ms);
+            batch.with_routing_deadline(deadline, |batch| self.run_parked_in_scope(batch, &parked));
             self.replication.count_deferred(requester, false);
             // The next request runs even if this one fails to commit.
             let _ = self.commit_batch_blocking(&mut batch);

@@ -192,7 +192,7 @@ impl Executor {
             tally: AckTally::new(candidates, group.permit.w - 1),
             reply_to: ReplyTo::WriteGroup { replies: replies.clone(), position, count },
             reply: ReplyBytes::from_slice(&out.bytes[group.reply_start..]),
-            deadline: self.deadline(batch.now, group.size),
+            deadline: self.deadline(batch, group.size),
         });
         out.bytes.truncate(group.reply_start);
         self.serve_blocked_clients(batch);

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use crate::base::id::MemberIndex;
 use crate::base::id::{NodeId, VnodeId};
-use crate::base::time::MonotonicMs;
 use crate::command::spec::ExecKind;
 use crate::coordinator::blocked_queue::{UnblockReason, WaiterId};
 use crate::linear::replica::GroupRoute;
@@ -77,28 +76,30 @@ impl Executor {
         let mut reply_to = Some(reply_to);
         let mut take = || reply_to.take().expect("the reply target is taken once")();
         if !group.queue.is_active()
-            && let Some(outcome) =
-                self.dispatch_to_leader(batch, group, request, None, out, &mut take)
+            && let Some(outcome) = self.dispatch_to_leader(batch, group, request, out, &mut take)
         {
             return outcome;
         }
-        let (reply_to, since) = (take(), group.inbox.now());
+        let (reply_to, routing_deadline) = (take(), self.routing_deadline(batch, request.size()));
         if let Some(replies) = session_of(&reply_to).filter(|_| request.can_block()) {
             // A timeout is remembered, and takes effect after the first look at the keys.
             replies.block_at(BlockedAt::Queued);
         }
         batch.is_deferred |= reply_to.is_whole_request();
-        group.queue.push(WaitingRequest { request: OwnedRequest::of(request), reply_to, since });
+        group.queue.push(WaitingRequest {
+            request: OwnedRequest::of(request),
+            reply_to,
+            routing_deadline,
+        });
         RequestOutcome::Pending
     }
 
-    /// Runs, forwards or rejects a request that has waited `since`. `None` if it must wait.
+    /// Runs, forwards or rejects a request. `None` if it must wait.
     fn dispatch_to_leader(
         &self,
         batch: &mut Batch,
         group: &LinearGroup,
         request: &Request<'_>,
-        since: Option<MonotonicMs>,
         out: &mut Reply,
         take: TakeReplyTo<'_>,
     ) -> Option<RequestOutcome> {
@@ -119,8 +120,7 @@ impl Executor {
                 }
                 let can_retry = !request.writes() && !request.can_block();
                 let read = can_retry.then(|| Box::new(OwnedRequest::of(request)));
-                let since = since.unwrap_or_else(|| group.inbox.now());
-                let forward = LeaderForward { queue: group.queue.clone(), since, read };
+                let forward = LeaderForward { queue: group.queue.clone(), read };
                 Some(self.forward_to_leader(
                     batch,
                     request,
@@ -167,45 +167,44 @@ impl Executor {
         group: &LinearGroup,
         waiting: WaitingRequest,
     ) -> Option<WaitingRequest> {
-        let WaitingRequest { request, reply_to, since } = waiting;
+        let WaitingRequest { request, reply_to, routing_deadline } = waiting;
         let (mut out, origin) = (Reply::new(request.protocol), RequestOrigin::of(&reply_to));
         let mut reply_to = Some(reply_to);
         let mut take = || reply_to.take().expect("the reply target is taken once");
         let outcome = request.with(|request| {
             let dispatch = |batch: &mut Batch| {
-                self.dispatch_to_leader(batch, group, request, Some(since), &mut out, &mut take)
+                batch.with_routing_deadline(routing_deadline, |batch| {
+                    self.dispatch_to_leader(batch, group, request, &mut out, &mut take)
+                })
             };
             self.run_timed(batch, origin.as_ref(), request, dispatch)
         });
-        let is_late = group.inbox.now().since(since) >= self.request_timeout_ms.into();
+        let is_late = routing_deadline <= batch.monotonic;
         let outcome = outcome.or_else(|| is_late.then(|| reply_error(&mut out, NOT_SERVING)));
         match (outcome, reply_to?) {
             (Some(RequestOutcome::Replied(status)), reply_to) => {
                 batch.complete(reply_to, status, ReplyBytes::from_slice(&out.bytes));
                 None
             }
-            (_, reply_to) => Some(WaitingRequest { request, reply_to, since }),
+            (_, reply_to) => Some(WaitingRequest { request, reply_to, routing_deadline }),
         }
     }
 
     /// Gives up the requests at a former leader that is silent, or has not answered in time. Reads
-    /// go to the next leader; writes are uncertain.
+    /// go to the next leader if time is left; writes are uncertain.
     pub(in crate::node) fn abandon_forwards(
         &self,
         batch: &mut Batch,
         group: &LinearGroup,
         is_silent: impl Fn(NodeId) -> bool,
     ) {
-        let (route, now) = (group.route(), group.inbox.now());
+        let (route, now) = (group.route(), self.cluster.monotonic_now());
         self.inflight.fail_forwards(batch, |_, forward| {
-            let Some(own) =
-                forward.leader.as_ref().filter(|own| Arc::ptr_eq(&own.queue, &group.queue))
-            else {
+            if !forward.leader.as_ref().is_some_and(|own| Arc::ptr_eq(&own.queue, &group.queue)) {
                 return false;
-            };
+            }
             let node = self.cluster.routes.node(forward.peer);
-            let is_late = now.since(own.since) >= self.request_timeout_ms.into()
-                && forward.remote_block.is_none();
+            let is_late = forward.routing_deadline <= now && forward.remote_block.is_none();
             route != GroupRoute::Forward(node)
                 && forward.is_at(forward.peer)
                 && (is_silent(node) || is_late)

@@ -112,6 +112,8 @@ impl Executor {
         output.is_writing = may_write;
         output.has_writes |= may_write;
         let wall = mem::replace(&mut batch.now, permit.now);
+        // A long script samples the monotonic clock of the group, which has another origin.
+        let monotonic = batch.monotonic;
         let ready_keys = mem::take(&mut batch.ready_keys);
         let marks = (batch.events.messages.len(), batch.events.changed.len());
         batch.holding = Some(at);
@@ -124,7 +126,7 @@ impl Executor {
         let output = &mut batch.held[at].1;
         output.events.extend(batch.events.messages.drain(marks.0..));
         output.invalidations.extend(batch.events.changed.drain(marks.1..));
-        (batch.now, batch.ready_keys) = (wall, ready_keys);
+        (batch.now, batch.monotonic, batch.ready_keys) = (wall, monotonic, ready_keys);
         self.engine.store.spill_if_needed(UnixMs(0));
         Some(done)
     }

@@ -17,7 +17,7 @@ use std::collections::hash_map::Entry;
 use smallvec::smallvec;
 
 use crate::base::id::{MemberIndex, VnodeId};
-use crate::base::time::{MonotonicMs, UnixMs};
+use crate::base::time::MonotonicMs;
 use crate::causality::summary::ObservedEntry;
 use crate::command::spec::ExecKind;
 use crate::coordinator::operation::{self, Effect};
@@ -53,7 +53,7 @@ pub(in crate::node) struct DigestRead {
     reply: ReplyBytes,
     absent: AbsentKeys,
     reply_to: ReplyTo,
-    deadline: UnixMs,
+    deadline: MonotonicMs,
     queue: KeyQueueId,
 }
 
@@ -62,7 +62,7 @@ impl DigestRead {
         self.peer
     }
 
-    pub(in crate::node::request) fn is_late(&self, now: UnixMs) -> bool {
+    pub(in crate::node::request) fn is_late(&self, now: MonotonicMs) -> bool {
         self.deadline <= now
     }
 }
@@ -125,7 +125,7 @@ impl Executor {
                 reply,
                 absent,
                 reply_to,
-                deadline: self.deadline(batch.now, request.size()),
+                deadline: self.deadline(batch, request.size()),
                 queue,
             };
             *last.insert(self.operations.0.lock().insert(OperationSlot::Digest(read)))

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::MutexGuard;
 
 use crate::base::id::MemberIndex;
-use crate::base::time::{MonotonicMs, UnixMs};
+use crate::base::time::MonotonicMs;
 use crate::node::common::batch::{Batch, ReplyTo};
 use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
 use crate::node::common::slab::{Slab, SlabKey};
@@ -50,11 +50,11 @@ pub(in crate::node) struct GroupPrecheck {
     outstanding: usize,
     result: PrecheckResult,
     reply_to: ReplyTo,
-    deadline: UnixMs,
+    deadline: MonotonicMs,
 }
 
 impl GroupPrecheck {
-    pub(super) fn is_late(&self, now: UnixMs) -> bool {
+    pub(super) fn is_late(&self, now: MonotonicMs) -> bool {
         self.deadline <= now
     }
 }
@@ -76,7 +76,7 @@ impl Executor {
             outstanding: keys.len(),
             result: result.clone(),
             reply_to: ReplyTo::Session { replies: replies.clone(), position: replies.reserve() },
-            deadline: self.deadline(batch.now, 0),
+            deadline: self.deadline(batch, 0),
         };
         let slab_key = self.operations.0.lock().insert(OperationSlot::Precheck(precheck));
         let id = slab_key.number() | CHECK_DIGEST_READ;

@@ -19,7 +19,7 @@ use smallvec::{SmallVec, smallvec};
 
 use crate::base::hash::Digest;
 use crate::base::id::{MemberIndex, NodeId, VnodeId};
-use crate::base::time::UnixMs;
+use crate::base::time::{MonotonicMs, UnixMs};
 use crate::causality::summary::ObservedEntry;
 use crate::command::spec::ExecKind;
 use crate::command::spec::flags::Flag;
@@ -110,7 +110,7 @@ pub(in crate::node) struct QuorumTask {
     /// The keys that the reply reports as missing, if `keymiss` events are enabled.
     pub(super) absent: AbsentKeys,
     pub(in crate::node) reply_to: Option<ReplyTo>,
-    pub(super) deadline: UnixMs,
+    pub(super) deadline: MonotonicMs,
     pub(in crate::node) position: QueuePosition,
     /// The unanswered check that it sent as a digest read, and the peer that it went to.
     pub(super) digest_check: Option<(MemberIndex, SlabKey)>,
@@ -206,7 +206,7 @@ impl Executor {
             _ => QueuePosition::default(),
         };
         let (queue, reply_to) = (position.queue, Some(reply_to));
-        let deadline = self.deadline(batch.now, request.size());
+        let deadline = self.deadline(batch, request.size());
         let operation = QuorumTask {
             machine,
             work,
@@ -253,7 +253,7 @@ impl Executor {
             reply,
             absent: AbsentKeys::new(),
             reply_to: Some(reply_to),
-            deadline: self.deadline(batch.now, 0),
+            deadline: self.deadline(batch, 0),
             position: QueuePosition::default(),
             digest_check: None,
             thread: RunThread::Current,
@@ -406,7 +406,7 @@ impl Executor {
         operation.reply_to =
             operation.reply_to.take().map(|reply_to| self.attach_publishes(batch, reply_to));
         // The command may have run for long and written much, so restart the replicas' deadline.
-        operation.deadline = self.deadline(batch.now, batch.records.bytes.len());
+        operation.deadline = self.deadline(batch, batch.records.bytes.len());
         if batch.records.ends.is_empty() {
             // States only grow, so if this equals the confirmed state, the command ran on that.
             return Some(self.key_states(batch.now, work));
@@ -536,7 +536,7 @@ impl Executor {
 
     /// Times out overdue operations, and drops RPCs that no operation waits for.
     pub(in crate::node) fn expire_operations(&self, batch: &mut Batch) {
-        let now = batch.now;
+        let now = batch.monotonic;
         let is_late = |one: &OperationSlot| match one {
             OperationSlot::Digest(read) => read.is_late(now),
             OperationSlot::Precheck(precheck) => precheck.is_late(now),
@@ -552,6 +552,6 @@ impl Executor {
             self.abandon_precheck(batch, slab_key);
             self.update_operation_by_key(batch, slab_key, operation::QuorumOperation::on_deadline);
         }
-        self.expire_rpcs(now);
+        self.expire_rpcs(batch.now);
     }
 }

@@ -4,22 +4,25 @@
 //! notice the failure.
 //!
 //! At level `quorum` a read can run on any replica, because it queries the others anyway, and it
-//! can run twice. So a read that its coordinator does not answer within the hedge delay is run by
-//! the next replica, and later reads avoid that node until it responds again. A write is never sent
-//! twice: it waits until its coordinator replies or is declared dead.
+//! can run twice. So a read that its coordinator does not answer within the hedge delay is also sent
+//! to one other replica ([`ReadRace`]), and later reads avoid that node until it responds again. A
+//! write is never sent twice: it waits until its coordinator replies or is declared dead.
+//!
+//! Invariant: neither hedging nor a rerun extends a read's deadline.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::base::id::{MemberIndex, VnodeId};
+use crate::base::time::MonotonicMs;
 use crate::coordinator::quorum::QuorumOverride;
+use crate::coordinator::read_race::ReadRace;
 use crate::node::common::batch::{Batch, ReplyTo};
 use crate::node::common::forwarded_request::{ForwardedRequest, ReadRetry};
 use crate::node::common::reply_queue::ReplyQueue;
 use crate::node::common::slab::SlabKey;
-use crate::node::common::{Request, RequestOutcome, VnodeRequest};
-use crate::peer::message::{ForwardMode, ForwardOptions};
-use crate::resp::reply::Reply;
+use crate::node::common::{Request, VnodeRequest};
+use crate::peer::message::{ForwardMode, ForwardOptions, Message};
 use crate::resp::scanner::RequestScanner;
 
 use crate::node::request::forward::{options_of, protocol_of, with_decoded};
@@ -31,6 +34,11 @@ impl Inflight {
     /// followed with a write: the write may have been applied, and the read would see it.
     pub(in crate::node::request) fn mark_reads_lost(&self, peer: MemberIndex) {
         let mut forwards = self.forwards.lock();
+        for key in forwards.keys_where(|forward| forward.race().is_some()) {
+            if let Some(race) = forwards.find(key).and_then(|forward| forward.race()) {
+                race.on_failure(peer);
+            }
+        }
         let mut written: HashMap<*const ReplyQueue, u64> = HashMap::new();
         for key in forwards.keys_where(|forward| forward.writes && forward.is_at(peer)) {
             if let Some(ForwardedRequest {
@@ -77,43 +85,57 @@ impl Executor {
             request: batch.records.bytes[..].into(),
             since: batch.monotonic,
             is_lost: false,
+            race: None,
         })
     }
 
     /// Handles a forwarded read that has exceeded the hedge delay. Returns whether any read was
-    /// rerouted.
+    /// hedged.
     pub(in crate::node::request) fn on_forward_slow(
         &self,
         batch: &mut Batch,
         key: SlabKey,
     ) -> bool {
-        let Some(peer) = self.inflight.forwards.lock().find(key).map(|forward| forward.peer) else {
+        let mut forwards = self.inflight.forwards.lock();
+        let Some(slow) = forwards.find(key).filter(|forward| forward.race().is_none()) else {
             return false;
         };
+        let peer = slow.peer;
         self.cluster.routes.set_slow(peer, true);
-        let mut stuck = self.inflight.take_forwards(|forward| {
-            let retry = forward.retry.as_ref().filter(|_| forward.peer == peer);
-            retry.is_some_and(|retry| {
-                let admission = self.cluster.admission(retry.quorum);
-                retry.quorum.is_strict() && admission.failover_reader(retry.vnode).is_some()
-            })
-        });
-        stuck.sort_by_key(reply_position);
-        let is_rerouted = !stuck.is_empty();
-        for ForwardedRequest { reply_to, retry, .. } in stuck {
-            let retry = retry.expect("only retryable reads were selected");
-            self.metrics.quorum_slow.bump();
-            rerun_read(batch, reply_to, &retry, |batch, task, out, take| {
-                match self.cluster.admission(retry.quorum).failover_reader(retry.vnode) {
-                    Some(peer) if peer != self.cluster.routes.me() => {
-                        let vnode = Some(retry.vnode);
-                        self.forward(batch, task.request, vnode, peer, retry.options.mode, take())
-                    }
-                    _ => self.coordinate(batch, task, out, take),
-                }
-            });
+        if self.backup_reader(slow).is_none() {
+            return false;
         }
-        is_rerouted
+        // A session's next read of a key must not overtake one that is now on two routes.
+        self.cluster.routes.advance_version();
+        let mut stuck = forwards.keys_where(|forward| forward.peer == peer);
+        stuck.sort_by_cached_key(|&key| forwards.find(key).map(|forward| send_order(forward)));
+        let (mut races, now) = (HashMap::new(), batch.monotonic);
+        for key in stuck {
+            let Some(forward) = forwards.find(key) else { continue };
+            let deadline_ms = forward.routing_deadline.since(now).max(1) as u32;
+            let backup = self.backup_reader(forward);
+            let (Some(backup), Some(retry)) = (backup, &mut forward.retry) else { continue };
+            // The reads of a vnode stay together, even if the choice of a backup changes meanwhile.
+            let (backup, race) = races
+                .entry(retry.vnode)
+                .or_insert_with(|| (backup, Arc::new(ReadRace::new(peer, backup, now))));
+            retry.race = Some(race.clone());
+            let is_no_touch = retry.options.is_no_touch && self.pubsub.is_peer_active(*backup);
+            let options = ForwardOptions { is_no_touch, ..retry.options };
+            let (id, request) = (key.number(), &*retry.request);
+            batch.to(*backup).send(&Message::Fwd { id, options, deadline_ms, request });
+            self.metrics.quorum_slow.bump();
+        }
+        true
+    }
+
+    /// The second replica to ask, if `forward` is a read that may be hedged.
+    fn backup_reader(&self, forward: &ForwardedRequest) -> Option<MemberIndex> {
+        let can_hedge =
+            |retry: &&ReadRetry| retry.quorum.is_strict() && retry.race.is_none() && !retry.is_lost;
+        let retry = forward.retry.as_ref().filter(can_hedge)?;
+        let backup = self.cluster.admission(retry.quorum).failover_reader(retry.vnode)?;
+        (backup != forward.peer && backup != self.cluster.routes.me()).then_some(backup)
     }
 
     /// Reruns the reads whose coordinator was lost, once its successor is known.
@@ -124,40 +146,31 @@ impl Executor {
         };
         let mut lost =
             self.inflight.take_forwards(|forward| forward.retry.as_ref().is_some_and(may_run));
-        lost.sort_by_key(reply_position);
-        for ForwardedRequest { reply_to, retry, .. } in lost {
+        lost.sort_by_key(send_order);
+        for ForwardedRequest { reply_to, retry, routing_deadline, .. } in lost {
             let retry = retry.expect("only retryable reads were selected");
-            rerun_read(batch, reply_to, &retry, |batch, task, out, take| {
-                self.execute_at(batch, task, retry.options.mode, out, take)
+            batch.with_routing_deadline(routing_deadline, |batch| {
+                self.rerun_read(batch, reply_to, &retry)
             });
         }
     }
+
+    fn rerun_read(&self, batch: &mut Batch, reply_to: ReplyTo, retry: &ReadRetry) {
+        run_detached(batch, protocol_of(retry.options), reply_to, |batch, out, take| {
+            let scanner = &mut RequestScanner::new();
+            with_decoded(scanner, &retry.request, retry.options, out, |request, out| {
+                let task = VnodeRequest { request, vnode: retry.vnode };
+                self.execute_at(batch, task, retry.options.mode, out, take)
+            })
+        });
+    }
 }
 
-/// Decodes a forwarded read, and has `run_task` run it or forward it again.
-fn rerun_read(
-    batch: &mut Batch,
-    reply_to: ReplyTo,
-    retry: &ReadRetry,
-    run_task: impl FnOnce(
-        &mut Batch,
-        VnodeRequest<'_, '_>,
-        &mut Reply,
-        &mut dyn FnMut() -> ReplyTo,
-    ) -> RequestOutcome,
-) {
-    run_detached(batch, protocol_of(retry.options), reply_to, |batch, out, take| {
-        let scanner = &mut RequestScanner::new();
-        with_decoded(scanner, &retry.request, retry.options, out, |request, out| {
-            run_task(batch, VnodeRequest { request, vnode: retry.vnode }, out, take)
-        })
-    });
-}
-
-/// Sort key: the order in which the client sent the requests.
-fn reply_position(forward: &ForwardedRequest) -> u64 {
-    match &forward.reply_to {
+/// Sort key: the order in which a client sent its reads.
+fn send_order(forward: &ForwardedRequest) -> (Option<MonotonicMs>, u64) {
+    let position = match &forward.reply_to {
         ReplyTo::Session { position, .. } => *position,
         _ => 0,
-    }
+    };
+    (forward.retry.as_ref().map(|retry| retry.since), position)
 }
