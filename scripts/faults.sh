@@ -7,24 +7,32 @@
 #                                        the eight set-ups once
 #   scripts/faults.sh linear [SECONDS]   level linear in four set-ups, also under clock jumps and
 #                                        power cuts, checked for strict serializability
+#   scripts/faults.sh degraded [SECONDS] all three levels at their memory and disk limits, with large
+#                                        collections, slow links, an absent member or a full disk
 #
 #   FAULT_SEED=17                 the first seed (default: the time)
 #   FAULT_SETUP=quorum-spread-5   only set-ups whose name contains this
-#   FAULT_CLUSTERS=2              how many clusters run at once (default: 4)
+#   FAULT_CLUSTERS=2              how many clusters run at once (default: 4; degraded: 2)
 #   FAULT_SKIP=clock,power        no faults whose name contains one of these: partition, kill,
-#                                 pause, restart, disk, join, replacement, power, clock, transfer
+#                                 pause, restart, disk, join, replacement, power, clock, transfer,
+#                                 away
+#   FAULT_RESUME_SECONDS=10       how soon a degraded cluster must take writes again (default: 5)
 #   FAULT_UPGRADE_FROM=BINARY     start on that build, and upgrade node by node under load first,
-#                                 then require encrypted links (not with linear)
+#                                 then require encrypted links
 #   KVORUM_BIN=BINARY             test that build instead of this tree's
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source scripts/stages.sh
 
-usage() { sed -n '2,18s/^# \{0,1\}//p' "$0"; }
+usage() { sed -n '2,22s/^# \{0,1\}//p' "$0"; }
 [[ ${1-} != --help ]] || { usage; exit; }
 test=faults::no_acknowledged_write_is_lost
 if [[ ${1-} == linear ]]; then
   test=faults::linear::histories_are_strictly_serializable
+  shift
+elif [[ ${1-} == degraded ]]; then
+  test=faults::degraded::healthy_majority_keeps_serving_within_its_limits
+  export FAULT_CLUSTERS=${FAULT_CLUSTERS:-2} FAULT_RESUME_SECONDS=${FAULT_RESUME_SECONDS:-5}
   shift
 fi
 [[ $# -le 1 && ${1-0} =~ ^[0-9]+$ ]] || { usage >&2; exit 2; }

@@ -195,7 +195,10 @@ fn check_writes(writes: &[Write], contents: &Contents, loses_a_disk: bool) -> Ve
         } else {
             continue;
         };
-        violations.push(format!("{problem}: found {found:?} of {write:?}"));
+        let (Write { items, call, removal }, sum) = (write, found.iter().sum::<u64>());
+        let shown: Vec<_> = found.iter().zip(items).take(SHOWN_MAX).collect();
+        let calls = format!("{call:?}, removal {removal:?}");
+        violations.push(format!("{problem}: found {sum} of {}: {shown:?}, {calls}", items.len()));
     }
     unexplained.retain(|_, rest| !rest.is_empty());
     violations.extend(unexplained.iter().map(|(key, rest)| format!("{key} has unknown {rest:?}")));

@@ -5,11 +5,14 @@
 //! different power of four to its counter.
 
 use std::collections::BTreeSet;
-use std::env;
+use std::io;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Instant;
 
+use crate::support::client::Value;
+
 use super::Setup;
+use super::liveness::{REPLY_TIMEOUT, is_hang};
 
 /// Keys of one group may meet in a transaction, whatever the layout.
 pub(super) const GROUPS: usize = 3;
@@ -28,6 +31,20 @@ pub(super) enum Outcome {
     Rejected,
     /// Not answered yet, never answered, or answered `-UNCERTAIN`.
     Uncertain,
+}
+
+impl Outcome {
+    /// What a reply means. `None` if it is an error that no fault explains.
+    pub(super) fn of(reply: &Value) -> Option<Outcome> {
+        let Value::Error(text) = reply else { return Some(Outcome::Acknowledged) };
+        let cause = text.trim_start_matches("EXECABORT Transaction discarded because of: ");
+        // A node that waits to join has the size limits of an unauthenticated connection.
+        let is_too_large = text.starts_with("ERR Protocol error: unauthenticated");
+        if Value::Error(cause.to_owned()).is_rejection() || is_too_large {
+            return Some(Outcome::Rejected);
+        }
+        (reply.error_code() == Some("UNCERTAIN")).then_some(Outcome::Uncertain)
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -54,7 +71,6 @@ pub(super) struct Item {
 /// One request. Times are nanoseconds since the round began.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Call {
-    #[expect(dead_code, reason = "failures print it")]
     pub(super) node: usize,
     pub(super) outcome: Outcome,
     pub(super) sent: u64,
@@ -112,8 +128,7 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    pub(super) fn new(setup: Setup, round: usize, loses_a_disk: bool) -> Ledger {
-        let has_streams = env::var_os("FAULT_UPGRADE_FROM").is_none();
+    pub(super) fn new(setup: Setup, round: usize, loses_a_disk: bool, has_streams: bool) -> Ledger {
         Ledger {
             setup,
             loses_a_disk,
@@ -122,6 +137,33 @@ impl Ledger {
             start: Instant::now(),
             entries: Mutex::default(),
         }
+    }
+
+    /// A ledger for keys that outlive the rounds. It expects only what every set-up promises.
+    pub(super) fn for_whole_run() -> Ledger {
+        Ledger::new(Setup { is_quorum: false, is_together: false, nodes: 0 }, 0, true, false)
+    }
+
+    /// Records a violation if a client's step has timed out. `None` if its connection is lost.
+    pub(super) fn check_no_hang(&self, node: usize, step: io::Result<()>) -> Option<()> {
+        if step.as_ref().is_err_and(is_hang) {
+            let now = self.start.elapsed();
+            self.entries()
+                .violations
+                .push(format!("a request hung at n{node} for {REPLY_TIMEOUT:?} until {now:.1?}"));
+        }
+        step.ok()
+    }
+
+    /// The number of writes or of removals, whichever is lower, that `node` has acknowledged `since`.
+    pub(super) fn writes_and_removals(&self, node: usize, since: Instant) -> usize {
+        let since = since.duration_since(self.start).as_nanos() as u64;
+        let counts = |call: &Call| {
+            call.node == node && call.sent >= since && call.outcome == Outcome::Acknowledged
+        };
+        let writes = &self.entries().writes;
+        let removals = writes.iter().filter_map(|write| write.removal).filter(counts).count();
+        writes.iter().map(|write| write.call).filter(counts).count().min(removals)
     }
 
     pub(super) fn entries(&self) -> MutexGuard<'_, Entries> {

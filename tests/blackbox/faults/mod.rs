@@ -12,12 +12,19 @@
 //!
 //! A feature that replicates anything adds its requests to [`workload`]. `scripts/faults.sh`
 //! explains the variables that make a run longer or select a set-up. [`linear`] holds level
-//! `linear` to its stronger promise, with the same nodes and schedule.
+//! `linear` to its stronger promise, with the same nodes and schedule. [`degraded`] runs all levels
+//! at their limits and without a member, and checks that they keep serving.
 
+mod bulk_load;
 mod check;
+mod conditions;
 mod consumers;
+mod deadlines;
+mod degradation;
+mod degraded;
 mod ledger;
 mod linear;
+mod liveness;
 mod nodes;
 mod proxy;
 mod schedule;
@@ -38,12 +45,17 @@ use fastrand::Rng;
 use crate::support::bank::env_or;
 use crate::support::permits;
 
+use bulk_load::BulkLoad;
+use conditions::Conditions;
 use ledger::Ledger;
 use nodes::{Launch, Nodes};
-use schedule::{Fault, MEMBERSHIP, NETWORK, Observer, PROCESS, Round, Schedule};
+use schedule::{DEGRADATION, Fault, MEMBERSHIP, NETWORK, Observer, PROCESS, Round, Schedule};
 
 /// A run starts no further round after this time.
-const RUN_SECONDS: u64 = 45;
+const RUN: Duration = Duration::from_secs(45);
+
+/// Keys with this prefix are at the level under test in every set-up.
+const PREFIX: &str = "tested:";
 
 /// How long a healed cluster may take to serve, to converge or to finish a membership change.
 const WITHIN: Duration = Duration::from_secs(90);
@@ -77,6 +89,31 @@ impl fmt::Display for Setup {
     }
 }
 
+/// What a run puts its cluster through.
+#[derive(Debug)]
+struct Plan {
+    conditions: Option<Conditions>,
+    /// The main faults of the first rounds.
+    opening: Vec<Fault>,
+    /// No further round starts after this time.
+    duration: Duration,
+}
+
+impl Plan {
+    /// Adds the conditions, and the build to upgrade from.
+    fn launch(&self, launch: Launch) -> Launch {
+        let old_program = env::var_os("FAULT_UPGRADE_FROM").map(PathBuf::from);
+        Launch { old_program, conditions: self.conditions, ..launch }
+    }
+
+    /// A schedule of the faults that all levels have, and of `others`.
+    fn schedule(&self, size: usize, others: &[Fault], seed: u64) -> Schedule {
+        let lasting = if self.conditions.is_some() { &DEGRADATION[..] } else { &[] };
+        let kinds = [&NETWORK[..], &PROCESS, &MEMBERSHIP, others, lasting].concat();
+        Schedule::new(size, schedule::unskipped(&kinds), &self.opening, seed)
+    }
+}
+
 /// Counts of requests and faults, by name.
 #[derive(Debug, Default)]
 struct Totals(Mutex<BTreeMap<&'static str, u64>>);
@@ -89,7 +126,9 @@ impl Totals {
 
 #[test]
 fn no_acknowledged_write_is_lost() {
-    run_setups(Setup::all(), run);
+    // Every run begins with the commonest partition.
+    let plan = Plan { conditions: None, opening: vec![Fault::Isolate], duration: RUN };
+    run_setups(Setup::all(), |setup, seed, totals| run(setup, &plan, seed, totals));
 }
 
 /// Runs the set-ups that the environment selects, several at once, and prints the totals.
@@ -128,24 +167,24 @@ fn run_setups<S: Copy + fmt::Display + Sync>(
 }
 
 /// One cluster. If it fails, its logs and data directories are kept.
-fn run(setup: Setup, seed: u64, totals: &Totals) -> Result<(), String> {
-    let old_program = env::var_os("FAULT_UPGRADE_FROM").map(PathBuf::from);
+fn run(setup: Setup, plan: &Plan, seed: u64, totals: &Totals) -> Result<(), String> {
     let r = if setup.is_quorum { 2 } else { 1 };
     let flags = format!("--n 3 --r {r} --w 2 --layout {}", setup.layout());
     let mut nodes =
-        Nodes::new(Launch { size: setup.nodes, flags, old_program, uses_machines: false });
+        Nodes::new(plan.launch(Launch { size: setup.nodes, flags, ..Launch::default() }));
     let mut rounds = || {
         nodes.start()?;
         nodes.await_convergence()?;
-        let kinds = schedule::unskipped(&[&NETWORK[..], &PROCESS, &MEMBERSHIP].concat());
-        // Every run begins with the commonest partition.
-        let mut schedule = Schedule::new(setup.nodes, kinds, &[Fault::Isolate], seed);
+        let has_streams = !nodes.request(1, "XLEN none").is_err_and(|why| why.contains("unknown"));
+        let load = BulkLoad::start(&nodes)?;
+        let mut schedule = plan.schedule(setup.nodes, &[], seed);
         let (start, mut ledgers) = (Instant::now(), Vec::new());
-        while schedule.must_continue(&nodes) || start.elapsed().as_secs() < RUN_SECONDS {
+        while schedule.must_continue(&nodes) || start.elapsed() < plan.duration {
             let round = schedule.next_round(&mut nodes);
             let name = format!("round {} ({round})", round.number);
-            let ledger =
-                run_round(setup, &mut nodes, &round).map_err(|why| format!("{name}: {why}"))?;
+            let ledger = Ledger::new(setup, round.number, round.loses_a_disk(), has_streams);
+            run_round(&mut nodes, &round, &ledger, load.as_ref())
+                .map_err(|why| format!("{name}: {why}"))?;
             let counts = ledger.counts();
             println!("{setup}, seed {seed}, {name}: {counts:?}");
             round.faults.iter().for_each(|fault| totals.add(fault.name(), 1));
@@ -171,42 +210,65 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// A round's ledger, and the coordinator that its keys had before the faults.
-struct RoundObserver<'a>(&'a Ledger, Option<usize>);
+struct RoundObserver<'a> {
+    ledger: &'a Ledger,
+    load: Option<&'a BulkLoad>,
+    /// The coordinator that the round's keys had before the faults.
+    coordinator: Option<usize>,
+}
 
 impl Observer for RoundObserver<'_> {
     fn target(&self, _: &Nodes) -> Option<usize> {
-        self.1
+        self.coordinator
     }
 
     fn acknowledged(&self) -> u64 {
-        self.0.counts().acknowledged
+        self.ledger.counts().acknowledged
+    }
+
+    fn bulk_load(&self) -> Option<&BulkLoad> {
+        self.load
+    }
+
+    fn lone_requests(&self, nodes: &Nodes, member: usize, since: Instant) -> Option<usize> {
+        // In a larger cluster it may be no replica of the round's keys.
+        let serves_alone = !self.ledger.setup.is_quorum && nodes.ids().len() == 3;
+        serves_alone.then(|| self.ledger.writes_and_removals(member, since))
     }
 }
 
-fn run_round(setup: Setup, nodes: &mut Nodes, round: &Round) -> Result<Ledger, String> {
-    let ledger = Ledger::new(setup, round.number, round.loses_a_disk());
+fn run_round(
+    nodes: &mut Nodes,
+    round: &Round,
+    ledger: &Ledger,
+    load: Option<&BulkLoad>,
+) -> Result<(), String> {
     let (is_over, mut rng) = (AtomicBool::new(false), Rng::with_seed(round.seed));
+    // A write at W=1 may be lost with one disk.
+    let may_use_w1 = !ledger.setup.is_quorum && !round.loses_a_disk();
+    let has_w1 = may_use_w1 && (round.number % 2 == 1 || round.faults.contains(&Fault::AwayCutOff));
     thread::scope(|scope| {
         let _stop = StopOnDrop(&is_over);
         for (node, address) in nodes.client_addresses() {
-            // A write at W=1 may be lost with one disk.
-            let may_use_w1 = !setup.is_quorum && !round.loses_a_disk();
-            for uses_w1 in [false, may_use_w1 && round.number % 2 == 1] {
-                let client = workload::Worker::new(&ledger, node, address, uses_w1, rng.fork());
+            for uses_w1 in [false, has_w1] {
+                let client = workload::Worker::new(ledger, node, address, uses_w1, rng.fork());
                 scope.spawn(|| client.run(&is_over));
             }
         }
+        if let Some(load) = load {
+            load.spawn(scope, nodes, has_w1, &mut rng, &is_over);
+        }
         let coordinator = nodes.coordinator(&ledger.key(0, "set"));
-        round.inject(nodes, &RoundObserver(&ledger, coordinator))
+        round.inject(nodes, &RoundObserver { ledger, load, coordinator })
     })?;
+    check::replies(ledger)?;
     nodes.await_convergence()?;
-    check::replies(&ledger)?;
-    check::final_state(nodes, &ledger)?;
+    check::final_state(nodes, ledger)?;
     if ledger.has_streams {
-        consumers::check_delivery(nodes, &ledger)?;
+        consumers::check_delivery(nodes, ledger)?;
     }
-    Ok(ledger)
+    load.map_or(Ok(()), |load| load.check(nodes))?;
+    nodes.check_logs()
 }
 
 /// Polls until the closure succeeds. Unlike `support::poll::until` it returns the failure, so that

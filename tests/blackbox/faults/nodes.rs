@@ -18,12 +18,17 @@ use crate::support::client::{Client, Value};
 use crate::support::cluster::{SECRET, free_ports, program};
 use crate::support::divergence::{pairs, text};
 use crate::support::machine::{self, Machine};
+use crate::support::volume::Volume;
 
+use super::conditions::{Conditions, Limits};
 use super::proxy::{Network, Proxy};
 use super::{WITHIN, eventually};
 
 /// Few vnodes keep membership changes short.
 const VNODES: i64 = 16;
+
+/// The size of a disk that can be filled.
+const VOLUME_MIB: usize = 256;
 
 #[derive(Debug)]
 struct Node {
@@ -34,6 +39,7 @@ struct Node {
     old_program: Option<PathBuf>,
     process: Option<(Child, Proxy)>,
     machine: Option<Machine>,
+    volume: Option<Volume>,
 }
 
 impl Drop for Node {
@@ -56,6 +62,8 @@ pub(super) struct Launch {
     pub(super) old_program: Option<PathBuf>,
     /// Whether each node runs on a [`Machine`], which clock jumps and power cuts need.
     pub(super) uses_machines: bool,
+    /// If there are any, each node also gets a disk of its own.
+    pub(super) conditions: Option<Conditions>,
 }
 
 /// The members of a cluster, and nodes that are about to join it.
@@ -87,6 +95,10 @@ impl Nodes {
             initial_members: String::new(),
             dir,
         };
+        if let Some(conditions) = new.launch.conditions {
+            new.launch.flags += &format!(" {}", conditions.flags());
+            new.network.set_round_trip(conditions.round_trip);
+        }
         let initial_members: Vec<usize> = (0..size).map(|_| new.reserve()).collect();
         new.initial_members =
             initial_members.iter().map(|&id| new.member(id)).collect::<Vec<_>>().join(",");
@@ -110,7 +122,9 @@ impl Nodes {
         self.last_id += 1;
         let dir = self.dir.path().join(format!("machine-{}", self.last_id));
         let machine = self.machine_library.as_ref().map(|library| Machine::new(library, dir));
-        let node = Node { clients, peers, proxy, old_program: None, process: None, machine };
+        let volume = self.launch.conditions.map(|_| Volume::mount(VOLUME_MIB));
+        let node =
+            Node { clients, peers, proxy, old_program: None, process: None, machine, volume };
         self.nodes.insert(self.last_id, node);
         self.last_id
     }
@@ -165,7 +179,20 @@ impl Nodes {
     }
 
     pub(super) fn data_dir(&self, id: usize) -> PathBuf {
-        self.dir.path().join(format!("node-{id}"))
+        let disk = self.nodes[&id].volume.as_ref().map(Volume::path);
+        disk.as_deref().unwrap_or(self.dir.path()).join(format!("node-{id}"))
+    }
+
+    pub(super) fn volume(&self, id: usize) -> &Volume {
+        self.nodes[&id].volume.as_ref().expect("the nodes have disks of their own")
+    }
+
+    pub(super) fn conditions(&self) -> Option<Conditions> {
+        self.launch.conditions
+    }
+
+    pub(super) fn limits(&self) -> Limits {
+        self.conditions().map_or(Limits::None, |conditions| conditions.limits)
     }
 
     pub(super) fn append_to(&self, name: &str) -> fs::File {
@@ -192,7 +219,7 @@ impl Nodes {
         let flags = format!(
             "server --node-id {id} --port {port} --peer-port {peer_port} --vnodes {VNODES} {flags}"
         );
-        command.args(flags.split(' ')).args(["--secret", SECRET]);
+        command.args(flags.split_ascii_whitespace()).args(["--secret", SECRET]);
         command.arg("--data-dir").arg(self.data_dir(id));
         let others = self.nodes.iter().filter(|(other, _)| **other != id);
         let others: Vec<String> = others.map(|(_, node)| node.clients.to_string()).collect();
@@ -248,6 +275,12 @@ impl Nodes {
         let client = Client::connect_within(self.nodes[&id].clients, Duration::from_millis(500));
         let value = client.and_then(|mut client| client.info(section, field));
         value.map_err(|error| format!("n{id}: INFO {section}: {error}"))
+    }
+
+    /// A numeric field of `INFO section`.
+    pub(super) fn number(&self, id: usize, section: &str, field: &str) -> Result<u64, String> {
+        let value = self.connect(id)?.info(section, field).map_err(|error| error.to_string())?;
+        value.parse().map_err(|_| format!("n{id}: {field} is {value:?}"))
     }
 
     pub(super) fn connect(&self, id: usize) -> Result<Client, String> {
@@ -368,6 +401,14 @@ impl Nodes {
             let info =
                 self.request(id, "INFO everything").map_or_else(|why| why, |info| text(&info));
             fs::write(self.dir.path().join(format!("node-{id}.info")), info).expect("a file");
+            if self.nodes[&id].volume.is_some() {
+                // The node may remove files meanwhile.
+                let _ = Command::new("cp")
+                    .arg("-r")
+                    .arg(self.data_dir(id))
+                    .arg(self.dir.path())
+                    .output();
+            }
         }
         self.dir.disable_cleanup(true);
         self.dir.path().to_owned()
@@ -378,5 +419,6 @@ impl Drop for Nodes {
     fn drop(&mut self) {
         // Lets stalled relay threads exit.
         self.network.heal();
+        self.network.set_absent(None);
     }
 }

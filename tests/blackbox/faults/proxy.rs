@@ -5,11 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
+use std::iter;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, mpsc};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Offset of the sender's id in its first packet: after the packet header (7 bytes), two format
 /// numbers and the hash of the cluster name.
@@ -17,6 +18,9 @@ const NODE_ID_OFFSET: usize = 19;
 
 /// What precedes the sender's id in the server name of a TLS handshake.
 const NODE_ID_PREFIX: &str = "from-n";
+
+/// How many reads a slow link has in flight, like a TCP window.
+const WINDOW_READS: usize = 256;
 
 /// A direction between two nodes: from, to.
 pub(super) type Edge = (usize, usize);
@@ -33,13 +37,21 @@ pub(super) enum Cut {
 #[derive(Debug, Default)]
 struct State {
     cuts: BTreeMap<Edge, Cut>,
+    /// A node that stays cut off when the other cuts heal.
+    absent: Option<(usize, Cut)>,
+    round_trip: Duration,
     connections: BTreeMap<u64, (Edge, [Arc<TcpStream>; 2])>,
     next_id: u64,
 }
 
 impl State {
+    fn cut_of(&self, edge: Edge) -> Option<Cut> {
+        let absent = self.absent.filter(|&(node, _)| node == edge.0 || node == edge.1);
+        absent.map(|(_, how)| how).or(self.cuts.get(&edge).copied())
+    }
+
     fn is_reset(&self, (from, to): Edge) -> bool {
-        [(from, to), (to, from)].iter().any(|edge| self.cuts.get(edge) == Some(&Cut::Reset))
+        [(from, to), (to, from)].iter().any(|&edge| self.cut_of(edge) == Some(Cut::Reset))
     }
 }
 
@@ -57,20 +69,34 @@ impl Network {
 
     /// Cuts these directions until the next [`Network::heal`].
     pub(super) fn cut(&self, edges: &BTreeSet<Edge>, how: Cut) {
-        let mut state = self.state();
-        state.cuts.extend(edges.iter().map(|&edge| (edge, how)));
-        for (_, ends) in state.connections.values().filter(|(edge, _)| state.is_reset(*edge)) {
-            ends.iter().for_each(|end| drop(end.shutdown(Shutdown::Both)));
-        }
+        self.update(|state| state.cuts.extend(edges.iter().map(|&edge| (edge, how))));
     }
 
     pub(super) fn heal(&self) {
-        self.state().cuts.clear();
+        self.update(|state| state.cuts.clear());
+    }
+
+    /// Cuts a node off from all others, or ends that.
+    pub(super) fn set_absent(&self, absent: Option<(usize, Cut)>) {
+        self.update(|state| state.absent = absent);
+    }
+
+    /// Slows down the connections that are opened from now on.
+    pub(super) fn set_round_trip(&self, round_trip: Duration) {
+        self.state().round_trip = round_trip;
+    }
+
+    fn update(&self, change: impl FnOnce(&mut State)) {
+        let mut state = self.state();
+        change(&mut state);
+        for (_, ends) in state.connections.values().filter(|(edge, _)| state.is_reset(*edge)) {
+            ends.iter().for_each(|end| drop(end.shutdown(Shutdown::Both)));
+        }
         self.changed.notify_all();
     }
 
     fn wait_while_stalled(&self, edge: Edge) {
-        let is_stalled = |state: &mut State| state.cuts.get(&edge) == Some(&Cut::Stall);
+        let is_stalled = |state: &mut State| state.cut_of(edge) == Some(Cut::Stall);
         drop(self.changed.wait_while(self.state(), is_stalled).expect("no proxy panics"));
     }
 
@@ -98,16 +124,36 @@ impl Network {
         Ok(())
     }
 
-    fn pump(&self, edge: Edge, mut source: impl Read, mut sink: &TcpStream) {
-        let mut buffer = vec![0; 16 << 10];
-        loop {
-            let len = source.read(&mut buffer).unwrap_or(0);
-            // Closing a connection does not cross a cut either.
-            self.wait_while_stalled(edge);
-            if len == 0 || sink.write_all(&buffer[..len]).is_err() {
-                break;
-            }
+    fn pump(&self, edge: Edge, mut source: impl Read, sink: &TcpStream) {
+        let (mut buffer, delay) = (vec![0; 16 << 10], self.state().round_trip / 2);
+        let mut reads = iter::from_fn(|| {
+            let len = source.read(&mut buffer).ok().filter(|&len| len > 0)?;
+            Some((Instant::now() + delay, buffer[..len].to_vec()))
+        });
+        if delay.is_zero() {
+            return self.deliver(edge, reads, sink);
         }
+        let (sender, in_flight) = mpsc::sync_channel(WINDOW_READS);
+        thread::scope(move |scope| {
+            scope.spawn(move || self.deliver(edge, in_flight.into_iter(), sink));
+            let _ = reads.try_for_each(move |read| sender.send(read));
+        });
+    }
+
+    /// Writes each read when it is due, and then closes the connection.
+    fn deliver(
+        &self,
+        edge: Edge,
+        mut reads: impl Iterator<Item = (Instant, Vec<u8>)>,
+        mut sink: &TcpStream,
+    ) {
+        let _ = reads.try_for_each(|(due, bytes)| {
+            thread::sleep(due.saturating_duration_since(Instant::now()));
+            self.wait_while_stalled(edge);
+            sink.write_all(&bytes)
+        });
+        // Closing a connection does not cross a cut either.
+        self.wait_while_stalled(edge);
         let _ = sink.shutdown(Shutdown::Both);
     }
 }

@@ -2,19 +2,22 @@
 //!
 //! A round has up to four faults that overlap: one of the network, one of a process, one of the
 //! clocks, and one membership change. At most one disk is lost per round, which W=2 must survive.
+//! A round with a [`Degradation`] has short faults of the network and of the other processes.
 
 use std::collections::BTreeSet;
 use std::env;
 use std::fmt;
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 use rustix::process::Signal;
 
+use super::bulk_load::BulkLoad;
+use super::degradation::Degradation;
 use super::nodes::Nodes;
 use super::proxy::{Cut, Edge};
-use super::{WITHIN, eventually};
+use super::{WITHIN, eventually, liveness};
 
 /// How long clients write before the faults and after the heal. Like the duration of a fault these
 /// are part of the schedule: nothing is assumed to be finished afterwards.
@@ -61,6 +64,11 @@ pub(super) enum Fault {
     Remove,
     /// A node dies permanently and a new one replaces it.
     Replace,
+    /// A member is down while the others write more than their memory holds.
+    AwayDead,
+    /// The same for a member that is cut off, and serves its own clients if it can.
+    AwayCutOff,
+    FullDisk,
 }
 
 use Fault::*;
@@ -70,6 +78,7 @@ pub(super) const PROCESS: [Fault; 4] = [Kill, KillAll, Pause, Restart];
 pub(super) const MEMBERSHIP: [Fault; 4] = [Wipe, Join, Remove, Replace];
 pub(super) const POWER: [Fault; 2] = [PowerCut, PowerCutAll];
 pub(super) const CLOCK: [Fault; 2] = [ClockJump, ClockJumpAll];
+pub(super) const DEGRADATION: [Fault; 3] = [AwayDead, AwayCutOff, FullDisk];
 
 /// How long an [`Outage`] lasts.
 pub(super) const OUTAGE: Duration = Duration::from_secs(8);
@@ -98,6 +107,9 @@ impl Fault {
             Join => "join",
             Remove => "removal",
             Replace => "replacement",
+            AwayDead => "member away: dead",
+            AwayCutOff => "member away: cut off",
+            FullDisk => "full disk",
         }
     }
 }
@@ -126,6 +138,22 @@ pub(super) trait Observer {
     fn transfer_command(&self) -> String {
         "KV.LINEAR TRANSFER".to_owned()
     }
+    fn bulk_load(&self) -> Option<&BulkLoad> {
+        None
+    }
+    /// How many writes, and as many deletes, a member has acknowledged since an instant. `None` if
+    /// it need not serve alone.
+    fn lone_requests(&self, _: &Nodes, _member: usize, _since: Instant) -> Option<usize> {
+        None
+    }
+    /// Waits until `count` more requests are acknowledged.
+    fn await_requests(&self, nodes: &mut Nodes, count: u64) -> Result<(), String> {
+        let before = self.acknowledged();
+        nodes.await_state("clients are served", |_| match self.acknowledged() - before {
+            served if served >= count => Ok(()),
+            served => Err(format!("{served} requests were acknowledged")),
+        })
+    }
 }
 
 /// The rounds of one run.
@@ -138,6 +166,8 @@ pub(super) struct Schedule {
     rounds: usize,
     /// Main faults of the next rounds, so that each kind comes before any comes twice.
     deck: Vec<Fault>,
+    /// How many rounds of faults must still be drawn.
+    rounds_due: usize,
 }
 
 #[derive(Debug)]
@@ -156,12 +186,19 @@ impl Schedule {
     /// A schedule of faults of these `kinds`, which begins with those in `opening`.
     pub(super) fn new(size: usize, kinds: Vec<Fault>, opening: &[Fault], seed: u64) -> Schedule {
         let deck = opening.iter().rev().copied().filter(|fault| kinds.contains(fault)).collect();
-        Schedule { size, kinds, rng: Rng::with_seed(seed), rounds: 0, deck }
+        Schedule {
+            size,
+            kinds,
+            rng: Rng::with_seed(seed),
+            rounds: 0,
+            deck,
+            rounds_due: opening.len(),
+        }
     }
 
     /// Whether the run is incomplete, however long it has taken.
     pub(super) fn must_continue(&self, nodes: &Nodes) -> bool {
-        self.rounds < 2 || nodes.is_upgrading()
+        self.rounds_due > 0 || nodes.is_upgrading()
     }
 
     pub(super) fn next_round(&mut self, nodes: &mut Nodes) -> Round {
@@ -177,6 +214,7 @@ impl Schedule {
     }
 
     fn draw_faults(&mut self, members: usize) -> Vec<Fault> {
+        self.rounds_due = self.rounds_due.saturating_sub(1);
         if self.deck.is_empty() {
             self.deck.clone_from(&self.kinds);
             self.rng.shuffle(&mut self.deck);
@@ -193,7 +231,9 @@ impl Schedule {
             faults.extend(self.draw(&NETWORK));
         }
         let stops_a_process = PROCESS.contains(&main) || POWER.contains(&main) || main == Wipe;
-        if !stops_a_process && self.rounds > 1 && self.rng.bool() {
+        if DEGRADATION.contains(&main) {
+            faults.extend(self.draw(&PROCESS).filter(|_| self.rng.bool()));
+        } else if !stops_a_process && self.rounds > 1 && self.rng.bool() {
             faults.extend(self.draw(&[Kill, Pause, Restart, PowerCut]));
         }
         if !CLOCK.contains(&main) && self.rng.u8(..5) == 0 {
@@ -241,7 +281,7 @@ impl Round {
         sleep(LEAD_IN);
 
         let (mut removal, mut down, mut paused, mut flapping) = (None, Vec::new(), None, None);
-        let mut skewed = Vec::new();
+        let (mut skewed, mut degradation) = (Vec::new(), None);
         for (nth, &fault) in self.faults.iter().enumerate() {
             if nth > 0 {
                 sleep(Duration::from_millis(rng.u64(..1_500)));
@@ -298,6 +338,10 @@ impl Round {
                     nodes.upgrade(node);
                     down.push(node);
                 }
+                AwayDead | AwayCutOff | FullDisk => {
+                    let begun = Degradation::begin(fault, nodes, observer, &mut rng)?;
+                    running.clone_from(&degradation.insert(begun).healthy);
+                }
                 RequireEncryption => nodes.require_encryption()?,
                 Join => nodes.launch(self.joiner.expect("it was reserved"))?,
                 Remove => removal = Some((node, format!("REMOVE n{node}"))),
@@ -307,6 +351,16 @@ impl Round {
                     let joiner = nodes.member(self.joiner.expect("it was reserved"));
                     removal = Some((node, format!("REPLACE n{node} n{joiner}")));
                 }
+            }
+            // After a single fault of one node, the others are a healthy majority.
+            if nodes.conditions().is_some()
+                && matches!(
+                    self.faults[..],
+                    [Isolate | Outage | Kill | Pause | Restart | PowerCut | Wipe]
+                )
+            {
+                running.retain(|&id| id != node);
+                liveness::check_writes(nodes, &running)?;
             }
             if let (Remove | Replace, Some((_, change))) = (fault, &removal) {
                 let commit = || nodes.request(running[0], &format!("KV.CLUSTER COMMIT {change}"));
@@ -320,6 +374,7 @@ impl Round {
         // broken link.
         match flapping {
             None if self.faults == [Outage] => sleep(OUTAGE),
+            None if degradation.is_some() && self.faults.len() == 1 => {}
             None => sleep(Duration::from_millis(rng.u64(700..4_500))),
             Some((edges, how)) => (0..3).for_each(|_| {
                 sleep(Duration::from_millis(rng.u64(200..1_800)));
@@ -342,18 +397,16 @@ impl Round {
         nodes.log("heal");
         nodes.network.heal();
         set_clocks(nodes, &skewed, 0);
+        degradation.map_or(Ok(()), |degradation| degradation.end(nodes, observer))?;
 
         if let Some((leaver, change)) = removal {
             nodes.await_removal(leaver, &change)?;
         }
         nodes.await_ready()?;
-        let before = observer.acknowledged();
-        nodes.await_state("clients are served again", |_| {
-            match observer.acknowledged() - before {
-                SERVED_MIN.. => Ok(()),
-                served => Err(format!("{served} requests were acknowledged")),
-            }
-        })?;
+        if nodes.conditions().is_some() {
+            liveness::check_writes(nodes, &nodes.ids())?;
+        }
+        observer.await_requests(nodes, SERVED_MIN)?;
         sleep(LEAD_OUT);
         Ok(())
     }

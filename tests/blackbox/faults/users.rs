@@ -65,7 +65,7 @@ fn check(nodes: &Nodes, expected: &ExpectedUsers) -> Result<(), String> {
 
 fn run(size: usize, seed: u64, totals: &Totals) -> Result<(), String> {
     let flags = "--n 3 --r 1 --w 2".to_owned();
-    let mut nodes = Nodes::new(Launch { size, flags, old_program: None, uses_machines: false });
+    let mut nodes = Nodes::new(Launch { size, flags, ..Launch::default() });
     let expected = ExpectedUsers::default();
     let mut rounds = || {
         nodes.start()?;

@@ -13,15 +13,14 @@ use crate::support::divergence::text;
 
 use super::consumers::consume;
 use super::ledger::{Call, GROUPS, Item, Kind, Ledger, Outcome, RegisterRecord, Write};
-
-/// Longer than any fault lasts.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
+use super::liveness::REPLY_TIMEOUT;
 
 /// The mean pause between two steps of a client. Several clusters share the processors.
 const PACE_MS: u64 = 12;
 
-/// Removals and reads choose among the latest writes, which are the most likely to be missed.
-const RECENT: usize = 300;
+/// Removals and reads choose among the latest writes, which are the most likely to be missed, or
+/// among the first, which an absent member has too.
+const CANDIDATES: usize = 300;
 
 const KINDS: [Kind; 8] = {
     use Kind::*;
@@ -38,7 +37,7 @@ fn command(words: &[&str]) -> Command {
     words.iter().map(|&word| word.to_owned()).collect()
 }
 
-fn add(Item { kind, key, name }: &Item) -> Command {
+pub(super) fn add(Item { kind, key, name }: &Item) -> Command {
     match kind {
         Kind::Set => command(&["SADD", key, name]),
         Kind::Hash => command(&["HSET", key, name, "1"]),
@@ -71,6 +70,11 @@ fn probe(Item { kind, key, name }: &Item) -> Option<Command> {
         Kind::Key => command(&["EXISTS", key]),
         Kind::List | Kind::Stream | Kind::Counter => return None,
     })
+}
+
+pub(super) fn connect(address: SocketAddr, uses_w1: bool) -> Option<Client> {
+    let mut client = Client::connect_within(address, REPLY_TIMEOUT).ok()?;
+    (!uses_w1 || client.run("KV.QUORUM W 1").ok()? == Value::ok()).then_some(client)
 }
 
 /// What a request is for. Numbers are indexes into the ledger's writes.
@@ -107,24 +111,21 @@ impl<'a> Worker<'a> {
         let mut connection = None;
         while !is_over.load(Ordering::SeqCst) {
             sleep(Duration::from_millis(self.rng.u64(..=2 * PACE_MS)));
-            connection = connection.or_else(|| self.connect()).and_then(|mut client| {
-                let step = match self.rng.u8(..10) {
-                    0 => self.transaction(&mut client),
-                    1 => self.pipeline(&mut client, 6),
-                    2 if self.rng.u8(..4) == 0 => self.fill_and_trim(&mut client),
-                    3 if self.ledger.has_streams => {
-                        consume(self.ledger, &mut client, self.node, self.rng.usize(..GROUPS))
-                    }
-                    _ => self.pipeline(&mut client, 1),
-                };
-                step.ok().map(|()| client)
-            });
+            connection = connection.or_else(|| connect(self.address, self.uses_w1)).and_then(
+                |mut client| {
+                    let step = match self.rng.u8(..10) {
+                        0 => self.transaction(&mut client),
+                        1 => self.pipeline(&mut client, 6),
+                        2 if self.rng.u8(..4) == 0 => self.fill_and_trim(&mut client),
+                        3 if self.ledger.has_streams => {
+                            consume(self.ledger, &mut client, self.node, self.rng.usize(..GROUPS))
+                        }
+                        _ => self.pipeline(&mut client, 1),
+                    };
+                    self.ledger.check_no_hang(self.node, step).map(|()| client)
+                },
+            );
         }
-    }
-
-    fn connect(&self) -> Option<Client> {
-        let mut client = Client::connect_within(self.address, REPLY_TIMEOUT).ok()?;
-        (!self.uses_w1 || client.run("KV.QUORUM W 1").ok()? == Value::ok()).then_some(client)
     }
 
     fn atomic_items(&mut self) -> Vec<Item> {
@@ -153,8 +154,8 @@ impl<'a> Worker<'a> {
                 eval.extend(items.iter().map(|item| item.name.clone()));
                 Some((eval, Purpose::Add(items)))
             }
-            7..10 => self.about_recent_write(true),
-            10..12 => self.about_recent_write(false),
+            7..10 => self.about_earlier_write(true),
+            10..12 => self.about_earlier_write(false),
             12..14 if self.ledger.has_streams => {
                 let item = self.ledger.new_item(Kind::Stream, group);
                 Some((add(&item), Purpose::Add(vec![item])))
@@ -168,10 +169,11 @@ impl<'a> Worker<'a> {
     }
 
     /// Removes or looks for the item of an acknowledged write of any client.
-    fn about_recent_write(&mut self, removes: bool) -> Option<(Command, Purpose)> {
+    fn about_earlier_write(&mut self, removes: bool) -> Option<(Command, Purpose)> {
         let mut entries = self.ledger.entries();
         let count = entries.writes.len();
-        let index = self.rng.choice(count.saturating_sub(RECENT)..count)?;
+        let end = if self.rng.u8(..5) == 0 { count.min(CANDIDATES) } else { count };
+        let index = self.rng.choice(end.saturating_sub(CANDIDATES)..end)?;
         let write = &mut entries.writes[index];
         let ([item], Outcome::Acknowledged) = (&write.items[..], write.call.outcome) else {
             return None;
@@ -232,9 +234,8 @@ impl<'a> Worker<'a> {
         let is_error = |value: &Value| value.error_code().is_some();
         let (outcome, is_expected) = match &reply {
             None => (Outcome::Uncertain, true),
-            Some(reply) if reply.is_rejection() => (Outcome::Rejected, true),
             Some(reply @ Value::Error(_)) => {
-                (Outcome::Uncertain, reply.error_code() == Some("UNCERTAIN"))
+                Outcome::of(reply).map_or((Outcome::Uncertain, false), |outcome| (outcome, true))
             }
             Some(Value::Array(replies)) => (Outcome::Acknowledged, !replies.iter().any(is_error)),
             Some(reply) => (Outcome::Acknowledged, *reply != Value::NilArray),

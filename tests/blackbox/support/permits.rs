@@ -48,7 +48,7 @@ pub(crate) fn exclusive() -> Permit {
 }
 
 /// Waits until there is capacity for a cluster of `nodes` nodes.
-pub(super) fn shared(nodes: usize) -> Permit {
+pub(crate) fn shared(nodes: usize) -> Permit {
     acquire(Some(nodes))
 }
 

@@ -11,11 +11,14 @@
 //! namespaces, the test fails and says why, because the full disk was not tested.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Write};
+use std::io::{self, BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use tempfile::TempDir;
+
+/// The ballast file that takes all free space.
+const FILLER: &str = "filler";
 
 /// A size-limited tmpfs that exists until it is dropped.
 #[derive(Debug)]
@@ -68,6 +71,17 @@ impl Volume {
     /// Fills `mebibytes` of the disk until [`Volume::drop_ballast`].
     pub(crate) fn add_ballast(&self, name: &str, mebibytes: usize) {
         fs::write(self.path().join(name), vec![b'b'; mebibytes << 20]).expect("there is space");
+    }
+
+    /// Takes all free space until [`Volume::unfill`].
+    pub(crate) fn fill(&self) {
+        let file = fs::File::options().create(true).append(true).open(self.path().join(FILLER));
+        let error = io::copy(&mut io::repeat(0), &mut file.expect("a file")).expect_err("it ends");
+        assert_eq!(error.kind(), io::ErrorKind::StorageFull);
+    }
+
+    pub(crate) fn unfill(&self) {
+        self.drop_ballast(FILLER);
     }
 
     /// Frees the space of a ballast file.

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use crate::faults::PREFIX;
 use crate::faults::ledger::Outcome;
 
 /// Acknowledged requests after which a key set is replaced.
@@ -134,9 +135,6 @@ pub(super) struct KeySet {
     pub(super) workload: Workload,
     number: usize,
 }
-
-/// The prefix of all checked keys.
-pub(super) const PREFIX: &str = "linear:";
 
 impl KeySet {
     pub(super) fn key(self, key: Key) -> String {

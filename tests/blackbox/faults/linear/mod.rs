@@ -30,13 +30,14 @@ use crate::support::client::Value;
 use crate::support::divergence::text;
 use crate::support::{machine, permits};
 
+use super::bulk_load::BulkLoad;
+use super::conditions::Limits;
+use super::liveness::{REPLY_TIMEOUT, resume_within};
 use super::nodes::{Launch, Nodes};
-use super::schedule::{
-    self, CLOCK, Fault, MEMBERSHIP, NETWORK, OUTAGE, Observer, POWER, PROCESS, Round, Schedule,
-};
-use super::{StopOnDrop, Totals, WITHIN, eventually, run_setups};
+use super::schedule::{CLOCK, Fault, OUTAGE, Observer, POWER, Round, Schedule};
+use super::{PREFIX, Plan, StopOnDrop, Totals, WITHIN, eventually, run_setups};
 
-use history::{ABSENT, History, KeySet, PREFIX, Step, Workload};
+use history::{ABSENT, History, KeySet, Step, Workload};
 use workload::{Role, Rules, Worker};
 
 /// A run starts no further round after this time.
@@ -47,9 +48,6 @@ const COVERAGE_WITHIN: Duration = Duration::from_secs(240);
 
 /// Three request timeouts, and less than an [`OUTAGE`]: a minority may not wait for the heal.
 const REPLY_WITHIN: Duration = OUTAGE.saturating_sub(Duration::from_secs(2));
-
-/// The limit in rounds in which a node may be paused, which is longer than any pause.
-const REPLY_WITHIN_PAUSE: Duration = Duration::from_secs(25);
 
 /// Where level `linear` applies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -62,16 +60,16 @@ enum Scope {
 
 /// How a cluster is configured.
 #[derive(Clone, Copy, Debug)]
-struct Setup {
+pub(super) struct Setup {
     name: &'static str,
     scope: Scope,
     nodes: usize,
     n: usize,
     flags: &'static str,
-    has_blobs: bool,
+    pub(super) has_blobs: bool,
 }
 
-const SETUPS: [Setup; 4] = {
+pub(super) const SETUPS: [Setup; 4] = {
     let three =
         Setup { name: "", scope: Scope::Cluster, nodes: 3, n: 3, flags: "", has_blobs: false };
     let cold = "--maxmemory 4mb --segment-size 1mb";
@@ -92,8 +90,7 @@ impl Setup {
     fn launch(self) -> Launch {
         let level = if self.scope == Scope::Cluster { "--level linear" } else { "" };
         let flags = format!("--n {} {level} {}", self.n, self.flags);
-        let flags = flags.split_ascii_whitespace().collect::<Vec<_>>().join(" ");
-        Launch { size: self.nodes, flags, old_program: None, uses_machines: true }
+        Launch { size: self.nodes, flags, uses_machines: true, ..Launch::default() }
     }
 }
 
@@ -106,14 +103,17 @@ impl fmt::Display for Setup {
 #[test]
 fn histories_are_strictly_serializable() {
     run_setups(SETUPS.into_iter(), |setup, seed, totals| {
-        let others = [Fault::Outage, Fault::Transfer];
-        let kinds = [&NETWORK[..], &PROCESS, &MEMBERSHIP, &POWER, &CLOCK, &others].concat();
         // A short run has few rounds, so the set-ups share out the faults that matter most.
         let first = [Fault::Outage, Fault::PowerCutAll, Fault::ClockJumpAll, Fault::Wipe];
-        let opening = [first[(seed % 4) as usize], Fault::Isolate];
-        let schedule = Schedule::new(setup.nodes, schedule::unskipped(&kinds), &opening, seed);
-        Run::new(setup).complete(schedule, RUN, totals)
+        let opening = vec![first[(seed % 4) as usize], Fault::Isolate];
+        run(setup, &Plan { conditions: None, opening, duration: RUN }, seed, totals)
     });
+}
+
+pub(super) fn run(setup: Setup, plan: &Plan, seed: u64, totals: &Totals) -> Result<(), String> {
+    let others = [POWER, CLOCK, [Fault::Outage, Fault::Transfer]].concat();
+    let schedule = plan.schedule(setup.nodes, &others, seed);
+    Run::new(setup, plan.launch(setup.launch())).complete(schedule, plan.duration, totals)
 }
 
 #[test]
@@ -125,7 +125,9 @@ fn single_node_that_syncs_every_write_is_accepted() {
     let setup = Setup { has_blobs: !duration.is_zero(), ..Setup::eventual(1, flags) };
     let kinds = [Fault::PowerCut, Fault::Kill];
     let schedule = Schedule::new(1, kinds.to_vec(), &kinds, env_or("FAULT_SEED", 0));
-    Run::new(setup).complete(schedule, duration, &totals).unwrap_or_else(|why| panic!("{why}"));
+    Run::new(setup, setup.launch())
+        .complete(schedule, duration, &totals)
+        .unwrap_or_else(|why| panic!("{why}"));
     println!("{:#?}", totals.0.lock().unwrap());
 }
 
@@ -145,7 +147,7 @@ fn level_eventual_is_rejected_under_partitions() {
 /// Repeats a fault until the checker has found an anomaly in each of these workloads.
 fn assert_rejected(setup: Setup, fault: Fault, workloads: &[Workload]) {
     let _machine = permits::exclusive();
-    let mut run = Run::new(setup);
+    let mut run = Run::new(setup, setup.launch());
     run.start().unwrap();
     let mut schedule = Schedule::new(setup.nodes, vec![fault], &[], env_or("FAULT_SEED", 0));
     let mut unrefuted = BTreeSet::from_iter(workloads);
@@ -180,11 +182,12 @@ struct Run {
     setup: Setup,
     nodes: Nodes,
     history: History,
+    load: Option<BulkLoad>,
     has_had_cold_values: bool,
     has_compacted: bool,
 }
 
-struct RunObserver<'a>(Scope, &'a History);
+struct RunObserver<'a>(Scope, &'a History, Option<&'a BulkLoad>);
 
 impl Observer for RunObserver<'_> {
     fn target(&self, nodes: &Nodes) -> Option<usize> {
@@ -195,16 +198,20 @@ impl Observer for RunObserver<'_> {
         self.1.entries().acknowledged
     }
 
+    fn bulk_load(&self) -> Option<&BulkLoad> {
+        self.2
+    }
+
     fn transfer_command(&self) -> String {
         format!("KV.LINEAR TRANSFER {}", if self.0 == Scope::Keyspace { PREFIX } else { "" })
     }
 }
 
 impl Run {
-    fn new(setup: Setup) -> Run {
-        let (nodes, history) = (Nodes::new(setup.launch()), History::new());
+    fn new(setup: Setup, launch: Launch) -> Run {
+        let (nodes, history) = (Nodes::new(launch), History::new());
         nodes.log("the history's clock is at 0 s");
-        Run { setup, nodes, history, has_had_cold_values: false, has_compacted: false }
+        Run { setup, nodes, history, load: None, has_had_cold_values: false, has_compacted: false }
     }
 
     /// Plays rounds for `duration` and checks them. After a failure the logs, the data directories
@@ -243,6 +250,7 @@ impl Run {
             eventually("the keyspace is created", WITHIN, || self.nodes.request(1, &create))?;
         }
         self.await_health()?;
+        self.load = BulkLoad::start(&self.nodes)?;
         self.load_library()
     }
 
@@ -322,9 +330,15 @@ impl Run {
 
     fn rules(&self, round: Option<&Round>) -> Rules {
         let has_pause = round.is_some_and(|round| round.faults.contains(&Fault::Pause));
+        let reply_within = match self.load {
+            _ if has_pause => REPLY_TIMEOUT,
+            Some(_) => REPLY_WITHIN.max(resume_within()),
+            None => REPLY_WITHIN,
+        };
+        let may_evict_locks = self.nodes.limits() != Limits::None;
         Rules {
-            reply_within: if has_pause { REPLY_WITHIN_PAUSE } else { REPLY_WITHIN },
-            may_shorten_ttls: round.is_some_and(Round::may_shorten_ttls),
+            reply_within,
+            may_shorten_ttls: may_evict_locks || round.is_some_and(Round::may_shorten_ttls),
             is_beside_eventual: self.setup.scope == Scope::Keyspace,
         }
     }
@@ -337,8 +351,8 @@ impl Run {
         }
         let (rules, began) = (self.rules(Some(round)), self.history.now());
         let (is_over, mut rng) = (AtomicBool::new(false), Rng::with_seed(round.seed));
-        let Run { setup, nodes, history, .. } = self;
-        let (history, is_over) = (&*history, &is_over);
+        let Run { setup, nodes, history, load, .. } = self;
+        let (history, load, is_over) = (&*history, load.as_ref(), &is_over);
         history.close_key_sets();
         thread::scope(|scope| {
             let _stop = StopOnDrop(is_over);
@@ -350,13 +364,17 @@ impl Run {
                     scope.spawn(move || worker.run(role, is_over));
                 }
             }
-            round.inject(nodes, &RunObserver(setup.scope, history))
+            if let Some(load) = load {
+                load.spawn(scope, nodes, false, &mut rng, is_over);
+            }
+            round.inject(nodes, &RunObserver(setup.scope, history, load))
         })?;
         self.await_health()?;
         for id in self.nodes.ids() {
             let write = || self.nodes.request(id, &format!("SET {PREFIX}probe {id}"));
             eventually("every node takes a write", WITHIN, write)?;
         }
+        self.load.as_ref().map_or(Ok(()), |load| load.check(&self.nodes))?;
         self.observe_storage();
         let entries = self.history.entries();
         let used = entries.ops.iter().filter(|(_, ops)| ops.iter().any(|op| op.sent >= began));

@@ -1,6 +1,6 @@
 //! The clients: which requests they choose, and how they record the replies.
 
-use std::io::{self, ErrorKind};
+use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::sleep;
@@ -9,6 +9,7 @@ use std::time::Duration;
 use fastrand::Rng;
 
 use crate::faults::ledger::Outcome;
+use crate::faults::liveness::is_hang;
 use crate::support::client::{Client, Value, encode};
 
 use super::history::{BALANCE_LIMIT, History, Key, KeySet, Op, Step, Version, Workload, balance};
@@ -208,8 +209,7 @@ impl<'a> Worker<'a> {
     }
 
     fn disconnect(&mut self, error: &io::Error, request: &str) {
-        let is_timeout = matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut);
-        if self.connection.take().is_some() && is_timeout {
+        if self.connection.take().is_some() && is_hang(error) {
             let (node, limit, now) = (self.node, self.rules.reply_within, self.history.now());
             self.violation(format!(
                 "a request hung for {limit:?} until {now:.3?}: n{node}: {request}"
@@ -266,12 +266,7 @@ impl<'a> Worker<'a> {
     fn failure(&self, reply: &Value) -> Option<Outcome> {
         let Value::Error(text) = reply else { return None };
         let lacks_library = self.rules.is_beside_eventual && text == "ERR Function not found";
-        // A node that waits to join has the size limits of an unauthenticated connection.
-        let is_too_large = text.starts_with("ERR Protocol error: unauthenticated");
-        if reply.is_rejection() || lacks_library || is_too_large {
-            return Some(Outcome::Rejected);
-        }
-        (reply.error_code() == Some("UNCERTAIN")).then_some(Outcome::Uncertain)
+        if lacks_library { Some(Outcome::Rejected) } else { Outcome::of(reply) }
     }
 
     /// The outcome of a request with these replies, and its steps if it was acknowledged. `None`
