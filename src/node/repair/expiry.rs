@@ -8,7 +8,8 @@
 //!
 //! Each vnode has an expiry index, so the cost is proportional to the number of expired keys. In a
 //! cluster the sweep pauses for as long as it works, and while replicas lag; otherwise a second's
-//! worth of deletes would queue ahead of client writes in the streams.
+//! worth of deletes would queue ahead of client writes in the streams. A sweep that has fallen
+//! behind pauses only briefly, or keys would expire faster than they are deleted.
 //!
 //! The coordinator announces each expiry, starting from the vnode's [expiry
 //! watermark](crate::node::common::expired_events). A node that was not announcing has left keys to
@@ -54,6 +55,15 @@ const WORK_MAX: Duration = Duration::from_millis(10);
 const UNACKED_MAX: usize = 512 << 10;
 const PAUSE_MAX: Duration = Duration::from_millis(40);
 
+/// A sweep that takes longer than this has fallen behind.
+const SWEEP_MAX: Duration = Duration::from_millis(500);
+
+/// The timing of one sweep.
+struct SweepPace {
+    started_at: Instant,
+    pause_at: Instant,
+}
+
 /// Whether `key` is gone only because all of its hash fields have expired.
 fn has_expired_by_fields(locked: &VnodeWrite<'_>, key: &[u8]) -> bool {
     let has_expiry = |entry: Entry| entry.meta().iter().any(|meta| meta.expire_at.is_some());
@@ -85,10 +95,11 @@ impl Executor {
             sweeps.tick().await;
             self.begin(&mut batch);
             let (now, mut is_swept) = (batch.now, true);
-            let mut pause_at = Instant::now() + WORK_MAX;
+            let started_at = Instant::now();
+            let mut pace = SweepPace { started_at, pause_at: started_at + WORK_MAX };
             for vnode in self.cluster.vnodes() {
                 let announced = &mut announced[vnode.index()];
-                self.collect_expired(&mut batch, vnode, announced, &mut pause_at).await;
+                self.collect_expired(&mut batch, vnode, announced, &mut pace).await;
                 is_swept &= !self.engine.store.has_expiry_due(vnode, now);
             }
             if is_swept {
@@ -111,7 +122,7 @@ impl Executor {
         batch: &mut Batch,
         vnode: VnodeId,
         announced: &mut bool,
-        pause_at: &mut Instant,
+        pace: &mut SweepPace,
     ) {
         let (now, actor) = (batch.now, self.engine.actor());
         let later = UnixMs(now.0 + RETRY_MS);
@@ -123,7 +134,7 @@ impl Executor {
                 }
                 return;
             }
-            self.begin_expiry_round(batch, pause_at).await;
+            self.begin_expiry_round(batch, pace).await;
             let coordinates = self.update_expiry_role(batch, vnode, announced);
             let is_log_failing =
                 self.engine.log.as_ref().is_some_and(|log| log.write_error().is_some());
@@ -203,15 +214,20 @@ impl Executor {
     }
 
     /// Restarts the batch after it has been sent, pausing first if that is due.
-    async fn begin_expiry_round(&self, batch: &mut Batch, pause_at: &mut Instant) {
+    async fn begin_expiry_round(&self, batch: &mut Batch, pace: &mut SweepPace) {
         let now = Instant::now();
-        if now >= *pause_at && self.cluster.peers().next().is_some() {
+        if now >= pace.pause_at && self.cluster.peers().next().is_some() {
             batch.grace_guard.leave();
             sleep(PAUSE_MIN).await;
-            while self.replication.is_any_lagging(UNACKED_MAX) && now.elapsed() < PAUSE_MAX {
+            let is_behind = now > pace.started_at + SWEEP_MAX;
+            while !is_behind
+                && self.replication.is_any_lagging(UNACKED_MAX)
+                && now.elapsed() < PAUSE_MAX
+            {
                 sleep(PAUSE_MIN).await;
             }
-            *pause_at = Instant::now() + now.elapsed().min(WORK_MAX);
+            let work = if is_behind { WORK_MAX } else { now.elapsed().min(WORK_MAX) };
+            pace.pause_at = Instant::now() + work;
         }
         self.begin(batch);
     }
