@@ -6,60 +6,89 @@
 //!   author                                       replica
 //!   reads a vnode's clock, T
 //!   its writes up to T are in the streams
-//!   no exchange is pending ── report: T ──────►  the stream has caught up, and no exchange
-//!                                                is pending: it has all those writes
+//!   no exchange is pending ──── sent: T ──────►  the stream has caught up, and no exchange
+//!                          ◄─── received: T ───  is pending: it has all those writes
+//!   a write quorum has them ─── replicated: T ►  T is the author's watermark, on both
 //! ```
 //!
-//! No third node takes part, so each side of a partition makes progress.
+//! The write quorum is needed because a vnode can move away from fewer replicas without them. What
+//! they store then becomes hints, which convey tombstones but no watermark.
 //!
 //! Invariant: only a running actor reports, and only on its own writes. So a write that just an
 //! unreachable member has, even by an author that has lost it since, is never taken as removed.
 
 use std::collections::BTreeMap;
 
+use smallvec::SmallVec;
+
 use crate::base::id::{Actor, NodeId, VnodeId};
 use crate::base::time::{Dot, Hlc};
 use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::causality::watermark::Watermark;
 
-/// An author's statement that it has sent all its writes up to a timestamp, for some vnodes.
+/// The state of one vnode between a report's sender and its receiver.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+struct VnodeProgress {
+    /// The sender has sent all its writes up to here, and its later ones have greater timestamps.
+    sent: Hlc,
+    /// A write quorum has the sender's writes up to here.
+    replicated: Hlc,
+    /// The sender has the receiver's writes up to here.
+    received: Hlc,
+}
+
+/// The vnodes whose progress has changed since the last report on a link.
 ///
-/// Layout: `actor u32 │ { vnode u16 · hlc u64 } …`
+/// Layout: `actor u32 │ { vnode u16 · sent u64 · replicated u64 · received u64 } …`
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ProgressReport {
-    /// The author.
-    pub actor: Actor,
-    /// The author's later writes to each vnode have greater timestamps.
-    pub clocks: Vec<(VnodeId, Hlc)>,
+    actor: Actor,
+    vnodes: Vec<(VnodeId, VnodeProgress)>,
 }
 
 impl ProgressReport {
     /// Appends the encoded report.
     pub fn encode(&self, out: &mut impl WireWrite) {
         out.put_u32(self.actor.0);
-        for (vnode, hlc) in &self.clocks {
+        for (vnode, VnodeProgress { sent, replicated, received }) in &self.vnodes {
             out.put_u16(vnode.0);
-            out.put_u64(hlc.0);
+            [sent, replicated, received].into_iter().for_each(|hlc| out.put_u64(hlc.0));
         }
     }
 
     /// Decodes a report from all of `bytes`.
     pub fn decode(bytes: &[u8]) -> Result<ProgressReport, WireError> {
-        let mut cursor = Cursor::new(bytes);
-        let (actor, mut clocks) = (Actor(cursor.u32()?), Vec::new());
-        while !cursor.is_empty() {
-            clocks.push((VnodeId(cursor.u16()?), Hlc(cursor.u64()?)));
+        let mut at = Cursor::new(bytes);
+        let (actor, mut vnodes) = (Actor(at.u32()?), Vec::new());
+        while !at.is_empty() {
+            let vnode = VnodeId(at.u16()?);
+            let [sent, replicated, received] = [at.u64()?, at.u64()?, at.u64()?].map(Hlc);
+            vnodes.push((vnode, VnodeProgress { sent, replicated, received }));
         }
-        Ok(ProgressReport { actor, clocks })
+        Ok(ProgressReport { actor, vnodes })
     }
+}
+
+/// What this node may report of a vnode.
+#[derive(Clone, Debug)]
+pub struct OwnProgress {
+    /// The vnode.
+    pub vnode: VnodeId,
+    /// Its writes up to here are in the streams; zero if it cannot tell.
+    pub sent: Hlc,
+    /// The replicas that the streams alone keep up to date.
+    pub in_step: SmallVec<[NodeId; 4]>,
+    /// How many other replicas form a write quorum with this one.
+    pub others_needed: usize,
 }
 
 /// The reports on the current link to a peer.
 #[derive(Clone, Debug, Default)]
 struct LinkReports {
-    sent: BTreeMap<VnodeId, Hlc>,
+    outgoing: BTreeMap<VnodeId, VnodeProgress>,
+    confirmed: BTreeMap<VnodeId, VnodeProgress>,
     /// Received, but some of the writes may still be missing.
-    unconfirmed: BTreeMap<VnodeId, Dot>,
+    unconfirmed: BTreeMap<VnodeId, (Actor, VnodeProgress)>,
 }
 
 /// How far this replica has the writes of each author, by vnode.
@@ -78,36 +107,44 @@ impl AuthorProgress {
     /// This node may have lost data of `vnode`, or starts a new copy of it.
     pub fn reset_vnode(&mut self, vnode: VnodeId) {
         self.known.retain(|(other, _), _| *other != vnode);
-        self.links.values_mut().for_each(|link| _ = link.unconfirmed.remove(&vnode));
+        for link in self.links.values_mut() {
+            link.confirmed.remove(&vnode);
+            link.unconfirmed.remove(&vnode);
+        }
     }
 
-    /// Records this node's own progress.
-    pub fn on_own_report(&mut self, own: &ProgressReport) {
-        self.known.extend(own.clocks.iter().map(|&(vnode, hlc)| ((vnode, own.actor), hlc)));
-    }
-
-    /// What is new to `peer` in this node's report, of the vnodes for which it `is_in_step`.
-    pub fn report_for(
+    /// Records the progress of this node's `actor`. Returns the reports to send.
+    pub fn on_own_progress(
         &mut self,
-        peer: NodeId,
-        own: &ProgressReport,
-        is_in_step: impl Fn(VnodeId) -> bool,
-    ) -> Option<ProgressReport> {
-        let sent = &mut self.links.entry(peer).or_default().sent;
-        let is_due = |&(vnode, hlc): &(VnodeId, Hlc)| {
-            hlc > sent.get(&vnode).copied().unwrap_or_default() && is_in_step(vnode)
-        };
-        let clocks: Vec<_> = own.clocks.iter().copied().filter(is_due).collect();
-        sent.extend(clocks.iter().copied());
-        (!clocks.is_empty()).then_some(ProgressReport { actor: own.actor, clocks })
+        actor: Actor,
+        vnodes: impl IntoIterator<Item = OwnProgress>,
+    ) -> BTreeMap<NodeId, ProgressReport> {
+        let mut reports = BTreeMap::new();
+        for OwnProgress { vnode, sent, in_step, others_needed } in vnodes {
+            let received_by = |peer| Some(self.links.get(peer)?.confirmed.get(&vnode)?.received);
+            let mut copies: SmallVec<[Hlc; 5]> =
+                in_step.iter().filter_map(received_by).chain([sent]).collect();
+            copies.sort_unstable_by(|a, b| b.cmp(a));
+            let known = self.known.entry((vnode, actor)).or_default();
+            *known = copies.get(others_needed).map_or(*known, |&hlc| hlc.min(sent).max(*known));
+            for peer in in_step {
+                let link = self.links.entry(peer).or_default();
+                let received = link.confirmed.get(&vnode).map_or(Hlc::ZERO, |theirs| theirs.sent);
+                let progress = VnodeProgress { sent, replicated: sent.min(*known), received };
+                if link.outgoing.insert(vnode, progress).unwrap_or_default() != progress {
+                    let empty = ProgressReport { actor, vnodes: Vec::new() };
+                    reports.entry(peer).or_insert(empty).vnodes.push((vnode, progress));
+                }
+            }
+        }
+        reports
     }
 
     /// Handles a report from `peer`.
     pub fn on_report(&mut self, peer: NodeId, report: &ProgressReport) {
         if report.actor.node() == peer {
-            let dots =
-                report.clocks.iter().map(|&(vnode, hlc)| (vnode, Dot::new(hlc, report.actor)));
-            self.links.entry(peer).or_default().unconfirmed.extend(dots);
+            let all = report.vnodes.iter().map(|&(vnode, theirs)| (vnode, (report.actor, theirs)));
+            self.links.entry(peer).or_default().unconfirmed.extend(all);
         }
     }
 
@@ -115,10 +152,12 @@ impl AuthorProgress {
     /// must have been merged.
     pub fn confirm(&mut self, is_in_step: impl Fn(VnodeId, NodeId) -> bool) {
         for (&peer, link) in &mut self.links {
-            link.unconfirmed.retain(|&vnode, dot| {
+            link.unconfirmed.retain(|&vnode, &mut (actor, theirs)| {
                 let is_confirmed = is_in_step(vnode, peer);
                 if is_confirmed {
-                    self.known.insert((vnode, dot.actor), dot.hlc);
+                    let known = self.known.entry((vnode, actor)).or_default();
+                    *known = theirs.replicated.max(*known);
+                    link.confirmed.insert(vnode, theirs);
                 }
                 !is_confirmed
             });
@@ -139,10 +178,29 @@ mod tests {
 
     const PEER: NodeId = NodeId(2);
     const AUTHOR: Actor = Actor::new(PEER, Boot(1));
+    const ME: Actor = Actor::new(NodeId(1), Boot(1));
     const V: VnodeId = VnodeId(3);
 
     fn report(hlc: u64) -> ProgressReport {
-        ProgressReport { actor: AUTHOR, clocks: vec![(V, Hlc(hlc))] }
+        let progress = VnodeProgress { sent: Hlc(hlc + 1), replicated: Hlc(hlc), received: Hlc(4) };
+        ProgressReport { actor: AUTHOR, vnodes: vec![(V, progress)] }
+    }
+
+    /// Returns how many peers get a report.
+    fn send_up_to_seven(progress: &mut AuthorProgress, others_needed: usize) -> usize {
+        let own = OwnProgress { vnode: V, sent: Hlc(7), in_step: [PEER][..].into(), others_needed };
+        progress.on_own_progress(ME, [own]).len()
+    }
+
+    #[test]
+    fn own_watermark_is_what_a_write_quorum_has() {
+        let mut progress = AuthorProgress::default();
+        progress.on_report(PEER, &report(5));
+        progress.confirm(|_, _| true);
+        for (others_needed, expected) in [(2, 0), (1, 4), (0, 7)] {
+            send_up_to_seven(&mut progress, others_needed);
+            assert_eq!(progress.watermark(V).of(ME), Hlc(expected));
+        }
     }
 
     #[test]
@@ -163,12 +221,10 @@ mod tests {
 
     #[test]
     fn unchanged_clock_is_reported_once_per_link() {
-        let (mut progress, to) = (AuthorProgress::default(), NodeId(1));
-        assert_eq!(progress.report_for(to, &report(5), |_| false), None);
+        let mut progress = AuthorProgress::default();
         for _ in 0..2 {
-            assert_eq!(progress.report_for(to, &report(5), |_| true), Some(report(5)));
-            assert_eq!(progress.report_for(to, &report(5), |_| true), None);
-            progress.on_link_up(to);
+            assert_eq!([0; 2].map(|_| send_up_to_seven(&mut progress, 1)), [1, 0]);
+            progress.on_link_up(PEER);
         }
     }
 
@@ -176,7 +232,8 @@ mod tests {
     fn report_has_a_fixed_encoding() {
         let mut bytes = Vec::new();
         report(5).encode(&mut bytes);
-        assert_eq!(bytes, [1, 0, 2, 0, 3, 0, 5, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(bytes[..6], [1, 0, 2, 0, 3, 0]);
+        assert_eq!(bytes[6..], [6u64, 5, 4].map(u64::to_le_bytes).concat());
         assert_eq!(ProgressReport::decode(&bytes), Ok(report(5)));
         assert!(ProgressReport::decode(&bytes[..13]).is_err());
     }

@@ -511,7 +511,8 @@ pub static SETTINGS: &[SettingDescriptor] = &[
         print: |of| of.exchange_rate.to_string(), ..REPAIR },
     SettingDescriptor { name: "hints-max", value: "SIZE", default: Value("256mb"),
         help: "Maximum size of the hints that this node holds for unreachable nodes (hinted \
-             handoff). Beyond it, writes that need a sloppy quorum are rejected",
+             handoff), within an eighth of maxmemory and of maxdisk. Beyond it, writes that need \
+             a sloppy quorum are rejected",
         read: |to, text| set(&mut to.hints_max, size(text, 0..=SIZE_MAX)),
         print: |of| of.hints_max.to_string(), ..REPAIR },
     SettingDescriptor { name: "remove-lost-after", value: "SECONDS", default: Value("0"),

@@ -3,7 +3,6 @@
 
 use std::rc::Rc;
 
-use crate::anti_entropy::author_progress::ProgressReport;
 use crate::anti_entropy::pending_sync::SyncSeq;
 use crate::base::id::VnodeId;
 use crate::base::time::Hlc;
@@ -11,7 +10,7 @@ use crate::causality::watermark::Watermark;
 use crate::value::entry::Entry;
 use crate::value::record::{self, Record, encode_full_state};
 
-use super::coordinate::id_of;
+use super::coordinate::index_of;
 use super::frame::{Frame, KeyRecord};
 use super::mutants::Mutant;
 use super::node::SimNode;
@@ -34,19 +33,15 @@ impl Simulation {
         if !peers.iter().any(|peer| peer.incoming.has_pending()) {
             progress.confirm(is_in_step);
         }
-        let vnodes = (0..VNODES)
-            .map(VnodeId)
-            .filter(|&one| is_unverified || pending_sync.has_own_writes(one));
-        let own =
-            ProgressReport { actor, clocks: vnodes.map(|one| (one, store.hlc(one))).collect() };
-        progress.on_own_report(&own);
-        let report_for = |peer| {
-            let to = id_of(peer);
-            Some((peer, progress.report_for(to, &own, |vnode| is_in_step(vnode, to))?))
-        };
-        let others = (0..self.plan.nodes).filter(|&peer| peer != at);
-        for (peer, report) in others.filter_map(report_for).collect::<Vec<_>>() {
-            self.send(at, peer, Frame::Progress(report));
+        let own = (0..VNODES).map(VnodeId).map(|vnode| {
+            let mut own = pending_sync.own_progress(vnode, store.hlc(vnode));
+            if is_unverified {
+                (own.sent, own.others_needed) = (store.hlc(vnode), 0);
+            }
+            own
+        });
+        for (peer, report) in progress.on_own_progress(actor, own) {
+            self.send(at, index_of(peer), Frame::Progress(report));
         }
     }
 

@@ -85,7 +85,7 @@ pub(super) enum Mutant {
     LocalWatermark,
     /// An author's progress counts although its stream has a gap.
     ProgressDespiteGap,
-    /// An author reports its progress although its disk may be an older copy.
+    /// An author raises its watermark alone, although its disk may be an older copy.
     ProgressOfOlderDisk,
     /// The reply to a check does not convey purged removals.
     CheckWithoutWatermark,

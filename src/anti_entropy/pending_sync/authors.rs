@@ -1,17 +1,45 @@
 //! The conditions for [author watermarks](crate::anti_entropy::author_progress): when an author may
 //! report, when a replica may accept that, and when it has learned what a peer has purged.
 
+use crate::anti_entropy::author_progress::OwnProgress;
 use crate::anti_entropy::recovery::LossExtent;
 use crate::base::id::{NodeId, VnodeId};
+use crate::base::time::Hlc;
 use crate::causality::watermark::Watermark;
 
-use super::{PendingSync, StreamState, SyncSeq};
+use super::{PeerSync, PendingSync, StreamState, SyncSeq};
 
 impl PendingSync {
+    /// What this node may report of `vnode`, whose writes up to `sent` are in the streams.
+    pub fn own_progress(&self, vnode: VnodeId, sent: Hlc) -> OwnProgress {
+        let others = self.other_replicas.get(&vnode).into_iter().flatten().copied();
+        OwnProgress {
+            vnode,
+            sent: if self.has_own_writes(vnode) { sent } else { Hlc::ZERO },
+            in_step: others.filter(|&peer| self.is_in_step(vnode, peer)).collect(),
+            others_needed: self.others_in_write_quorum(vnode),
+        }
+    }
+
+    /// Whether the linked peers suffice for this node's own watermark to rise in any vnode.
+    pub fn can_raise_own_watermark(&self) -> bool {
+        let is_linked = |peer: &&NodeId| self.peers.get(peer).is_some_and(PeerSync::is_linked);
+        self.other_replicas.iter().any(|(&vnode, others)| {
+            self.has_own_writes(vnode)
+                && others.iter().filter(is_linked).count() >= self.others_in_write_quorum(vnode)
+        })
+    }
+
+    /// How many replicas besides this one must have a write, so that every new copy includes it.
+    fn others_in_write_quorum(&self, vnode: VnodeId) -> usize {
+        let replicas = self.other_replicas.get(&vnode).map_or(0, |others| others.len()) + 1;
+        replicas.saturating_sub(self.quorums.for_vnode(vnode).covering_count(replicas))
+    }
+
     /// Whether this node has every write that its actor has made to `vnode`. A lost tail always
     /// brings a new actor; a damaged or replaced directory may not, and only a peer can detect the
     /// latter.
-    pub fn has_own_writes(&self, vnode: VnodeId) -> bool {
+    fn has_own_writes(&self, vnode: VnodeId) -> bool {
         self.is_directory_verified
             && self.is_serving(vnode)
             && self.recovery.loss(vnode) != Some(LossExtent::Anything)

@@ -12,8 +12,8 @@ use tracing::{error, warn};
 
 use crate::anti_entropy::author_progress::ProgressReport;
 use crate::anti_entropy::pending_sync::PendingSync;
-use crate::base::id::{MemberIndex, VnodeId};
-use crate::base::time::UnixMs;
+use crate::base::id::{Actor, MemberIndex, VnodeId};
+use crate::base::time::{Hlc, UnixMs};
 use crate::causality::watermark::Watermark;
 use crate::node::cluster::capabilities::Capability;
 use crate::node::common::clock;
@@ -39,35 +39,34 @@ impl RepairService {
             }
             is_support_recorded = is_support_recorded || self.record_author_watermark_support();
             self.confirm_progress();
-            if let Some((own, _)) = pending.take_if(|(_, token)| grace_periods.has_elapsed(token)) {
-                self.report_progress(own);
+            if let Some((actor, clocks, _)) =
+                pending.take_if(|(_, _, token)| grace_periods.has_elapsed(token))
+            {
+                self.report_progress(actor, clocks);
             }
             if pending.is_none() {
                 let clock_of = |vnode| (vnode, self.engine.store.hlc(vnode));
                 let actor = self.engine.actor();
                 let clocks = self.cluster.replica_vnodes().map(clock_of).collect();
-                let own = ProgressReport { actor, clocks };
-                pending = grace_periods.start_grace_period().map(|token| (own, token));
+                pending = grace_periods.start_grace_period().map(|token| (actor, clocks, token));
             }
         }
     }
 
-    /// Reports the clocks in `own`, up to which all writes are in the streams by now.
-    fn report_progress(&self, mut own: ProgressReport) {
-        let (mut progress, unsettled) = (self.gc.progress.lock(), &self.cluster.unsettled);
-        unsettled.read(|pending| own.clocks.retain(|&(vnode, _)| pending.has_own_writes(vnode)));
-        if own.actor != self.engine.actor() || self.engine.is_ignoring_changes() {
+    /// Reports `clocks`, up to which all writes of `actor` are in the streams by now.
+    fn report_progress(&self, actor: Actor, clocks: Vec<(VnodeId, Hlc)>) {
+        // Locked first: a new link must start with a whole report.
+        let mut progress = self.gc.progress.lock();
+        let own: Vec<_> = self.cluster.unsettled.read(|pending| {
+            clocks.into_iter().map(|(vnode, sent)| pending.own_progress(vnode, sent)).collect()
+        });
+        if actor != self.engine.actor() || self.engine.is_ignoring_changes() {
             return;
         }
-        progress.on_own_report(&own);
-        for peer in self.cluster.peers() {
-            let node = self.cluster.routes.node(peer);
-            let news = |pending: &PendingSync| {
-                progress.report_for(node, &own, |vnode| pending.is_in_step(vnode, node))
-            };
-            if let Some(link) = self.replication.outbox(peer)
+        for (node, report) in progress.on_own_progress(actor, own) {
+            if let Some(peer) = self.cluster.routes.index(node)
+                && let Some(link) = self.replication.outbox(peer)
                 && self.replication.supports(peer, Capability::AuthorWatermarks)
-                && let Some(report) = unsettled.read(news)
             {
                 let mut body = Vec::new();
                 report.encode(&mut body);
@@ -129,9 +128,8 @@ impl RepairService {
 
     /// Whether this node can purge the tombstones of its own writes while a member is away.
     pub(in crate::node) fn can_purge_without_all_members(&self) -> bool {
-        let vnodes: Vec<VnodeId> = self.cluster.replica_vnodes().collect();
-        let reports = |pending: &PendingSync| vnodes.iter().any(|&one| pending.has_own_writes(one));
-        self.cluster.unsettled.read(reports) && self.all_support_author_watermarks()
+        self.cluster.unsettled.read(PendingSync::can_raise_own_watermark)
+            && self.all_support_author_watermarks()
     }
 
     /// Whether tombstones of `vnode` wait for a common watermark that does not rise.
