@@ -90,3 +90,29 @@ impl PendingSync {
         is_conclusive
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::anti_entropy::recovery::{Recovery, RecoveryQuorums};
+    use crate::base::id::Actor;
+    use crate::base::time::Dot;
+
+    #[test]
+    fn full_exchange_is_conclusive_once_it_begins_with_the_first_watermark_seen() {
+        let (vnode, peer) = (VnodeId(0), NodeId(2));
+        let (quorums, recovery) = (RecoveryQuorums { w: 2, r: 1 }, Recovery::new(None, [].into()));
+        let mut pending =
+            PendingSync::new([peer], [(vnode, [peer].into())].into(), quorums, recovery);
+        let exchange = |pending: &mut PendingSync, hlcs: [u64; 2]| {
+            let [own, theirs] =
+                hlcs.map(|hlc| Watermark::new(Hlc::ZERO, [Dot::new(Hlc(hlc), Actor(1))]));
+            pending.record_purged_removals((vnode, peer), pending.seq(), &own, &theirs)
+        };
+        assert!(!exchange(&mut pending, [0, 5]));
+        assert!(!exchange(&mut pending, [4, 7]));
+        pending.on_gap(peer, 0);
+        assert!(!exchange(&mut pending, [6, 9]), "it has missed more since");
+        assert!(exchange(&mut pending, [9, 12]));
+    }
+}

@@ -10,7 +10,8 @@ use proptest::prelude::*;
 use crate::anti_entropy::merkle::MerkleTree;
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::id::{Actor, Boot, NodeId, VnodeId};
-use crate::base::time::{Hlc, UnixMs};
+use crate::base::time::{Dot, Hlc, UnixMs};
+use crate::causality::watermark::Watermark;
 use crate::ring::database::Database;
 use crate::value::mutation::{Amount, Edit, Expire, Mutation};
 use crate::value::record;
@@ -403,4 +404,38 @@ fn vnodes_stagger_table_growth() {
     let buckets = (0..64).map(|vnode| store.table_to_read(VnodeId(vnode)).table().buckets());
     let grown = buckets.filter(|&buckets| buckets > 4_096).count();
     assert!((16..48).contains(&grown), "{grown} of 64 have grown");
+}
+
+#[test]
+fn author_watermark_purges_only_the_tombstones_that_it_covers() {
+    let [here, away] = [1, 2].map(|node| Actor::new(NodeId(node), Boot(1)));
+    let (store, now) = (Store::new(4, HashSeed(7)), UnixMs(1_000));
+    let apply = |key: &[u8], mutation: &Mutation<'_>, actor| {
+        let mut bytes = BytesMut::new();
+        store.write(VNODE, now, |keys| keys.apply(key, mutation, actor, &mut bytes)).expect("room");
+        bytes
+    };
+    let purge = |actor| {
+        let watermark = Watermark::new(Hlc::ZERO, [Dot::new(store.hlc(VNODE), actor)]);
+        store.write(VNODE, now, |keys| {
+            keys.raise_watermark(watermark);
+            keys.purge_tombstones().0
+        })
+    };
+    let put = Mutation::Put { value: b"v".into(), expire: Expire::Clear };
+    apply(b"theirs", &put, away);
+    let stale = apply(b"ours", &put, here);
+    for _ in 0..3 {
+        for key in [&b"ours"[..], b"theirs"] {
+            apply(key, &put, here);
+            apply(key, &Mutation::Delete, here);
+        }
+        assert_eq!((purge(here), store.gc_backlog(VNODE)), (1, 1));
+    }
+    let (key, record) = record::decode(&stale).expect("a record");
+    let sender = store.watermark(VNODE);
+    let merged =
+        store.write(VNODE, now, |keys| keys.merge_with_watermark(key, &record, &stale, &sender));
+    assert_eq!(merged, MergeOutcome::Done);
+    assert_eq!((purge(away), store.counts(VNODE).key_count), (1, 0));
 }
