@@ -18,6 +18,7 @@
 //! `Same` or `Ahead` has everything we have.
 
 use crate::base::hash::Digest;
+use crate::base::time::Hlc;
 use crate::base::wire::{Cursor, WireError, WireWrite};
 
 use super::context::CausalContext;
@@ -29,6 +30,9 @@ pub struct EntrySummary {
     pub digest: Digest,
     /// Which writes are known.
     pub context: CausalContext,
+    /// The timestamp of the oldest live version. A replica sends it only if it may have purged a
+    /// delete that the receiver has missed.
+    pub oldest_version: Option<Hlc>,
 }
 
 /// What a read observed of an entry.
@@ -58,7 +62,11 @@ pub enum ReplicaRelation {
 impl EntrySummary {
     /// The summary of an unknown key.
     pub fn absent() -> EntrySummary {
-        EntrySummary { digest: Digest::NONE, context: CausalContext::new() }
+        EntrySummary {
+            digest: Digest::NONE,
+            context: CausalContext::new(),
+            oldest_version: Some(Hlc(u64::MAX)),
+        }
     }
 
     /// How the replica with this summary relates to the one with `ours`.
@@ -72,10 +80,17 @@ impl EntrySummary {
         }
     }
 
-    /// Appends the wire encoding: `digest u128 │ context`.
+    /// Whether `ours` may have data from before a delete that this replica has purged. Its context
+    /// would not show that delete, but all its versions would be newer.
+    pub fn may_have_purged(&self, ours: &EntrySummary) -> bool {
+        self.oldest_version > ours.oldest_version
+    }
+
+    /// Appends the wire encoding: `digest u128 │ context │ [ oldest version u64 ]`.
     pub fn encode(&self, out: &mut impl WireWrite) {
         out.put_u128(self.digest.0);
         self.context.encode(out);
+        self.oldest_version.into_iter().for_each(|hlc| out.put_u64(hlc.0));
     }
 
     /// Decodes a summary from all of `bytes`.
@@ -86,8 +101,9 @@ impl EntrySummary {
         let mut cursor = Cursor::new(bytes);
         let digest = Digest(cursor.u128()?);
         let context = CausalContext::decode(&mut cursor)?;
+        let oldest_version = if cursor.is_empty() { None } else { Some(Hlc(cursor.u64()?)) };
         cursor.end()?;
-        Ok(EntrySummary { digest, context })
+        Ok(EntrySummary { digest, context, oldest_version })
     }
 }
 
@@ -95,7 +111,7 @@ impl EntrySummary {
 mod tests {
     use super::*;
     use crate::base::id::Actor;
-    use crate::base::time::{Dot, Hlc};
+    use crate::base::time::Dot;
 
     /// A summary with actor 1's writes up to `one`, actor 2's up to `two`, and single dots of actor
     /// 2.
@@ -109,7 +125,7 @@ mod tests {
         for &hlc in single {
             context.insert(Dot::new(Hlc(hlc), Actor(2)), hlc as u32);
         }
-        EntrySummary { digest: Digest(digest), context }
+        EntrySummary { digest: Digest(digest), context, oldest_version: None }
     }
 
     #[test]
@@ -145,5 +161,8 @@ mod tests {
         }
         bytes.push(0);
         assert!(EntrySummary::decode(&bytes).is_err());
+        bytes.clear();
+        EntrySummary::absent().encode(&mut bytes);
+        assert_eq!(EntrySummary::decode(&bytes), Ok(EntrySummary::absent()));
     }
 }

@@ -18,7 +18,8 @@
 //!
 //! A replica that knows less may also have garbage-collected a removal that all replicas know. This
 //! node received that removal earlier, so the case arises only if something arrived here since the
-//! snapshot.
+//! snapshot. Under author watermarks it may also have purged a delete that this node has missed;
+//! this node then has an older version than any there, and fetches the entry.
 //!
 //! Invariant: a replica is reported to have nothing beyond the operation's state only if that state
 //! covers its summary, and to store the state only if its summary covers the state.
@@ -67,11 +68,19 @@ pub enum CheckReply {
 }
 
 /// Answers a check for `digest` on a replica whose own entry is described by `seen`. With `all`, a
-/// differing entry is sent whole.
-pub fn answer_check(seen: ObservedEntry, digest: Digest, all: bool) -> CheckReply {
+/// differing entry is sent whole. `has_purged`: whether the replica has author watermarks.
+pub fn answer_check(
+    seen: ObservedEntry,
+    digest: Digest,
+    all: bool,
+    has_purged: bool,
+) -> CheckReply {
     match seen.summary {
         _ if seen.digest == digest => CheckReply::Same,
-        Some(known) if !all => CheckReply::Summary(known),
+        Some(mut known) if !all => {
+            known.oldest_version = known.oldest_version.filter(|_| has_purged);
+            CheckReply::Summary(known)
+        }
         _ => CheckReply::FullEntry,
     }
 }
@@ -84,7 +93,11 @@ pub fn on_check(
     here: &EntrySummary,
     retries: u8,
 ) -> CheckVerdict {
-    match theirs.relation_to(seen) {
+    let relation_to = |ours| match theirs.relation_to(ours) {
+        ReplicaRelation::Behind if theirs.may_have_purged(ours) => ReplicaRelation::DigestMismatch,
+        relation => relation,
+    };
+    match relation_to(seen) {
         ReplicaRelation::Same => return CheckVerdict::Same,
         ReplicaRelation::Behind if here.relation_to(seen) == ReplicaRelation::Same => {
             return CheckVerdict::Behind;
@@ -92,7 +105,7 @@ pub fn on_check(
         ReplicaRelation::Behind => return CheckVerdict::Reread,
         ReplicaRelation::Ahead | ReplicaRelation::Concurrent | ReplicaRelation::DigestMismatch => {}
     }
-    match theirs.relation_to(here) {
+    match relation_to(here) {
         ReplicaRelation::Same | ReplicaRelation::Behind => CheckVerdict::Reread,
         ReplicaRelation::Ahead | ReplicaRelation::Concurrent if retries < RETRIES_MAX => {
             CheckVerdict::Retry
@@ -167,6 +180,16 @@ mod tests {
             let verdict = on_check(&theirs, &known(3, 0), &known(3, 0), 0);
             assert_eq!(verdict, CheckVerdict::Behind, "nothing was removed since");
         }
+    }
+
+    #[test]
+    fn version_older_than_any_of_a_purging_replica_needs_full_entry() {
+        let since =
+            |hlc: Option<u64>, known| EntrySummary { oldest_version: hlc.map(Hlc), ..known };
+        let ours = since(Some(1), known(3, 1));
+        let verdict = |hlc| on_check(&since(hlc, known(3, 0)), &ours, &ours, 0);
+        assert_eq!(verdict(Some(2)), CheckVerdict::FetchFull);
+        assert_eq!([verdict(Some(1)), verdict(None)], [CheckVerdict::Behind; 2]);
     }
 
     #[test]

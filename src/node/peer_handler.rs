@@ -711,11 +711,9 @@ impl Node {
         });
         let has_purged =
             seen.digest != digest && self.repair.watermark_for(peer, vnode).has_authors();
-        // A summary does not show the removals that were purged while the peer was away.
-        let all =
-            flags & CHECK_FULL_RECORD != 0 || has_purged && !self.replication.has_caught_up(peer);
+        let all = flags & CHECK_FULL_RECORD != 0;
         // A write between the two reads only makes the result newer than required.
-        let verdict = match context_check::answer_check(seen, digest, all) {
+        let verdict = match context_check::answer_check(seen, digest, all, has_purged) {
             context_check::CheckReply::Same => CheckResponse::Same,
             context_check::CheckReply::Summary(known) => {
                 self.metrics.checks_known.bump();

@@ -151,21 +151,19 @@ impl Simulation {
         digest: Digest,
         all: bool,
     ) {
-        let (node, vnode) = (&self.nodes[at], self.placement.keys[key].1);
-        let stream = &node.peers[peer].stream;
-        let is_behind = stream.has_gap() || !stream.is_caught_up();
-        let all = all || is_behind && node.store.watermark(vnode).has_authors();
-        let verdict = match context_check::answer_check(self.snapshot(at, key), digest, all) {
-            _ if !self.nodes[at].reachability(at).is_quorum_eligible() => {
-                CheckResponse::NotEligible
-            }
-            context_check::CheckReply::Same => CheckResponse::Same,
-            context_check::CheckReply::Summary(known) => CheckResponse::Summary(known),
-            context_check::CheckReply::FullEntry => {
-                self.send_purged_removals(at, peer, key);
-                CheckResponse::Differs(self.full_record(at, key))
-            }
-        };
+        let has_purged = self.nodes[at].store.watermark(self.placement.keys[key].1).has_authors();
+        let verdict =
+            match context_check::answer_check(self.snapshot(at, key), digest, all, has_purged) {
+                _ if !self.nodes[at].reachability(at).is_quorum_eligible() => {
+                    CheckResponse::NotEligible
+                }
+                context_check::CheckReply::Same => CheckResponse::Same,
+                context_check::CheckReply::Summary(known) => CheckResponse::Summary(known),
+                context_check::CheckReply::FullEntry => {
+                    self.send_purged_removals(at, peer, key);
+                    CheckResponse::Differs(self.full_record(at, key))
+                }
+            };
         self.send(at, peer, Frame::CheckReply { id, verdict });
     }
 

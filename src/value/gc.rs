@@ -11,7 +11,7 @@
 //! the sender.
 
 use crate::base::id::Actor;
-use crate::base::time::Dot;
+use crate::base::time::{Dot, Hlc};
 
 use crate::causality::context::CausalContext;
 use crate::causality::watermark::Watermark;
@@ -59,6 +59,14 @@ impl Entry {
             || self.meta.len() > 1
             || marks > 1 && self.collections.is_empty()
             || self.context.has_out_of_order_writes() && !self.has_large_collection()
+    }
+
+    /// The timestamp of the oldest live metadata or string value; zero for elements without
+    /// metadata, and the maximum for a tombstone.
+    pub fn oldest_version(&self) -> Hlc {
+        let values = self.string.siblings().iter().map(|value| value.dot.hlc);
+        let oldest = self.meta.iter().map(|meta| meta.dot.hlc).chain(values).min();
+        oldest.unwrap_or(if self.collections.is_empty() { Hlc(u64::MAX) } else { Hlc::ZERO })
     }
 
     /// Whether the entry has neither live data nor a causal context.

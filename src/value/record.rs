@@ -140,7 +140,7 @@ impl Record<'_> {
             Record::FullState(entry) => entry.context().clone(),
             _ => return EntrySummary::absent(),
         };
-        EntrySummary { digest: self.state_digest(seed, key_hash), context }
+        EntrySummary { digest: self.state_digest(seed, key_hash), context, oldest_version: None }
     }
 
     /// For a range delta, the record and its encoding with the ranges resolved against `entry`: see

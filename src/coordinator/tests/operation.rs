@@ -32,7 +32,7 @@ fn small(digests: &[u128]) -> KeySnapshots {
 /// The summary after `writes` writes by one coordinator.
 fn summary(writes: u64) -> EntrySummary {
     let context = CausalContext::up_to(Dot::new(Hlc(writes), Actor(1)), 1);
-    EntrySummary { digest: Digest(writes.into()), context }
+    EntrySummary { digest: Digest(writes.into()), context, oldest_version: None }
 }
 
 fn large(writes: u64) -> KeySnapshots {

@@ -210,19 +210,15 @@ impl<'a> VnodeRead<'a> {
             Encoding::Large(entry) => entry.size() > CHECK_RECORD_SIZE_MAX,
             Encoding::ColdPlain(_) | Encoding::ColdEntry(_) => false,
         };
-        let known = if is_long { context_of(block) } else { None };
-        ObservedEntry {
-            digest,
-            summary: known.map(|context| Box::new(EntrySummary { digest, context })),
-        }
+        let summary = if is_long { summary_of(block, digest) } else { None };
+        ObservedEntry { digest, summary: summary.map(Box::new) }
     }
 
     /// The state digest and causal context of `key`; `None` if the context is only on disk.
     pub fn causal_summary(&self, key: &[u8]) -> Option<EntrySummary> {
         let hash = self.seed.hash_key(key);
         let Some(block) = self.find(hash, key) else { return Some(EntrySummary::absent()) };
-        let context = context_of(block)?;
-        Some(EntrySummary { digest: state_digest(self.seed, hash, block), context })
+        summary_of(block, state_digest(self.seed, hash, block))
     }
 
     /// Whether the full state of `key` fits in one record.
@@ -331,6 +327,16 @@ pub(super) fn context_of(block: &Block) -> Option<CausalContext> {
         Encoding::Large(entry) => Some(entry.context().clone()),
         Encoding::ColdEntry(_) => None,
     }
+}
+
+/// The summary of a block whose state digest is `digest`; `None` if its context is only on disk.
+fn summary_of(block: &Block, digest: Digest) -> Option<EntrySummary> {
+    let oldest = match block.encoding() {
+        Encoding::Entry(bytes) => decoded(bytes).oldest_version(),
+        Encoding::Large(entry) => entry.oldest_version(),
+        _ => last_written(block),
+    };
+    Some(EntrySummary { digest, context: context_of(block)?, oldest_version: Some(oldest) })
 }
 
 /// The highest timestamp of any write that a block knows of.
