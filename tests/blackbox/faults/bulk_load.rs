@@ -22,11 +22,14 @@ use super::{PREFIX, WITHIN, check, eventually, liveness, workload};
 /// A tombstone keeps its key, so with long keys a few thousand would fill the memory.
 const KEY_SIZE: usize = 2_000;
 
-/// Cache keys that each node's client writes per second, and at most in one pipeline.
+/// Cache keys that each node's client writes per second, if the cluster keeps up.
 const KEYS_PER_SECOND: f64 = 160.0;
-const PIPELINE_MAX: usize = 80;
 
 const PAUSE: Duration = Duration::from_millis(100);
+
+/// A step that takes longer, beyond its round trips, halves the pipeline. An overloaded cluster would
+/// not be a healthy one.
+const STEP_MAX: Duration = Duration::from_millis(300);
 
 const COLLECTIONS: [Kind; 4] = [Kind::Hash, Kind::Set, Kind::SortedSet, Kind::List];
 
@@ -108,15 +111,16 @@ impl BulkLoad {
         mut rng: Rng,
         is_over: &AtomicBool,
     ) {
-        let (mut connection, mut last_step) = (None, Instant::now());
+        let (mut connection, mut last_step, mut depth) = (None, Instant::now(), 1);
+        let step_max = STEP_MAX + 8 * self.conditions.round_trip;
         while !is_over.load(Ordering::SeqCst) {
             sleep(PAUSE);
             let due = (last_step.elapsed().as_secs_f64() * KEYS_PER_SECOND) as usize;
+            depth = if last_step.elapsed() > step_max { depth / 2 + 1 } else { due.min(depth + 4) };
             last_step = Instant::now();
             connection = connection.or_else(|| workload::connect(address, uses_w1)).and_then(
                 |mut client| {
-                    let mut step =
-                        self.write_cache(&mut client, node, due.min(PIPELINE_MAX), &mut rng);
+                    let mut step = self.write_cache(&mut client, node, depth, &mut rng);
                     if self.conditions.has_large_collections && rng.u8(..3) == 0 {
                         step =
                             step.and_then(|()| self.change_collection(&mut client, node, &mut rng));

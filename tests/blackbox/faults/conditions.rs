@@ -51,6 +51,6 @@ impl Conditions {
             Limits::Memory(policy) => memory(policy),
             Limits::MemoryAndDisk(policy) => format!("{} --maxdisk {MAXDISK}", memory(policy)),
         };
-        format!("--threads 2 --segment-size 1mb --stream-backlog-size 2mb {limits}")
+        format!("--threads 2 --segment-size 1mb --stream-backlog-size 8mb {limits}")
     }
 }

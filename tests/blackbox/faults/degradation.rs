@@ -31,6 +31,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) struct Degradation {
     fault: Fault,
     member: usize,
+    since: Instant,
     /// The other members.
     pub(super) healthy: Vec<usize>,
 }
@@ -57,7 +58,7 @@ impl Degradation {
             }
             _ => nodes.volume(member).fill(),
         }
-        let degradation = Degradation { fault, member, healthy };
+        let degradation = Degradation { fault, member, since: Instant::now(), healthy };
         degradation.hold(nodes, observer, false)?;
         Ok(degradation)
     }
@@ -95,7 +96,7 @@ impl Degradation {
             }
             liveness::check_writes(nodes, &self.healthy)?;
             liveness::check_limits(nodes, &self.healthy, liveness::resume_within())?;
-            let lone_requests = observer.lone_requests(nodes, self.member, start);
+            let lone_requests = observer.lone_requests(nodes, self.member, self.since);
             let lacking = if load.key_bytes(&self.healthy) < goal {
                 "the majority took too few writes"
             } else if must_reach_limits && !liveness::has_reached_limits(nodes, &self.healthy) {
