@@ -138,8 +138,12 @@ impl SandboxBuilder {
                 real.raw_set(name, self.read_only_proxy(&library)?)?;
             }
         }
-        real.raw_set("redis", self.read_only_proxy(&redis)?)?;
-        self.make_strict(&real)?;
+        let redis = self.read_only_proxy(&redis)?;
+        real.raw_set("redis", &redis)?;
+        // Valkey's name for it is inherited, so that `pairs(_G)` lists the same as in Redis.
+        let aliases = lua.create_table_from([("server", redis)])?;
+        self.make_strict(&aliases)?;
+        real.set_metatable(Some(lua.create_table_from([("__index", aliases)])?))?;
         Ok((real, proxy))
     }
 }
