@@ -58,6 +58,7 @@ pub(super) fn import_command() -> Command {
                 .conflicts_with_all(["follow", "verify"]),
         )
         .arg(flag("skip-unsupported", "Leave out what Kvorum cannot hold, such as module data"))
+        .arg(flag("allow-stale", "Only warn if the source's primary cannot confirm its last write"))
         .arg(flag("follow", "Keep applying the source's writes until Ctrl-C or SIGTERM"))
         .arg(flag("verify", "Only compare both sides; with --follow, do so after the cut-over"))
         .arg(
@@ -93,6 +94,7 @@ pub(super) fn run_import(flags: &ArgMatches) -> ExitCode {
     };
     let display = Box::new(ConsoleProgress::new());
     let mut report = TransferReport::new(display, flags.get_flag("skip-unsupported"));
+    report.allows_stale = flags.get_flag("allow-stale");
     let outcome = match &live {
         Some(live) if flags.get_flag("follow") || flags.get_flag("verify") => {
             follow_and_verify(live, flags, &mut report)

@@ -207,9 +207,19 @@ pub trait Requester {
     fn info_field(&mut self, section: &str, field: &str) -> io::Result<Option<String>> {
         let reply = self.call(&[b"INFO", section.as_bytes()])?;
         let text = String::from_utf8_lossy(reply.as_bytes().unwrap_or_default());
-        let value = text.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
-        Ok(value.map(str::to_owned))
+        Ok(info_value(&text, field).map(str::to_owned))
     }
+}
+
+/// A field in the text of INFO.
+pub(super) fn info_value<'a>(text: &'a str, field: &str) -> Option<&'a str> {
+    text.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))
+}
+
+/// A field of a map, which RESP2 sends as an array of names and values.
+pub(super) fn map_field<'a>(map: &'a RespValue, name: &str) -> Option<&'a RespValue> {
+    let mut pairs = map.as_items()?.chunks_exact(2);
+    pairs.find(|pair| pair[0].as_bytes() == Some(name.as_bytes())).map(|pair| &pair[1])
 }
 
 /// Turns an error reply into an error.
@@ -230,6 +240,13 @@ pub(super) fn is_temporary(error: &[u8]) -> bool {
 /// Whether an error reply leaves open if a write was applied.
 pub(super) fn is_uncertain(error: &[u8]) -> bool {
     error.starts_with(b"UNCERTAIN ")
+}
+
+/// The error that has rejected a whole transaction.
+pub(super) struct TransactionRejection {
+    pub(super) text: Bytes,
+    /// The index of the request that caused it, if that is known.
+    pub(super) request: Option<usize>,
 }
 
 /// A connection to Redis or to a node.
@@ -308,16 +325,18 @@ impl RespConnection {
     pub(super) fn receive_transaction(
         &mut self,
         count: usize,
-    ) -> io::Result<Result<Vec<RespValue>, Bytes>> {
+    ) -> io::Result<Result<Vec<RespValue>, TransactionRejection>> {
         let mut rejection = None;
-        for _ in 0..=count {
+        for nth in 0..=count {
             if let RespValue::Error(text) = self.receive()? {
-                rejection.get_or_insert(text);
+                rejection.get_or_insert(TransactionRejection { text, request: nth.checked_sub(1) });
             }
         }
         match self.receive()? {
-            RespValue::Array(replies) => Ok(Ok(replies)),
-            RespValue::Error(text) => Ok(Err(rejection.unwrap_or(text))),
+            RespValue::Array(replies) if replies.len() == count => Ok(Ok(replies)),
+            RespValue::Error(text) => {
+                Ok(Err(rejection.unwrap_or(TransactionRejection { text, request: None })))
+            }
             _ => Err(io::Error::other("unexpected reply to EXEC")),
         }
     }

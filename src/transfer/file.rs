@@ -17,6 +17,7 @@ use super::loader::KeyLoader;
 use super::progress_marker::remove_markers;
 use super::replay::{Replayer, StreamPosition, is_barrier};
 use super::report::TransferReport;
+use super::scope_map::ScopeMap;
 use super::source::SlotRanges;
 use super::target::TargetCluster;
 
@@ -116,7 +117,8 @@ impl FileImport<'_> {
             ));
         }
         let (stream, start) = (format!("{:016x}", fastrand::u64(..)), StreamPosition::default());
-        let replayer = Replayer::new(target, stream, SlotRanges::all(), start)?;
+        let scopes = ScopeMap::discover(target)?.into();
+        let replayer = Replayer::new(target, scopes, stream, SlotRanges::all(), start);
         self.replay = Some((replayer, HeldDeadlines::default()));
         Ok(())
     }

@@ -8,11 +8,13 @@
 //! If the source cannot continue its stream, or the cluster may have lost or repeated a write, the
 //! cluster is flushed and everything is copied again.
 //!
-//! Invariant: a cluster is flushed only if it is empty or carries this move's owner mark.
+//! Invariants: a cluster is flushed only if it is empty or carries this move's owner mark. The
+//! cut-over needs every primary's confirmation of its last write and of its slots.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader};
 use std::path::Path;
+use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 use std::thread;
@@ -22,16 +24,20 @@ use crate::base::size::format_bytes;
 
 use super::about;
 use super::command_stream::CommandReader;
-use super::connection::Requester;
 use super::deadline::HeldDeadlines;
 use super::loader::KeyLoader;
-use super::progress_marker::{MAIN_MARKER, remove_markers};
-use super::receiver::{ReceiverEvent, ReceiverStatus, StreamReceiver};
-use super::replay::{Replayer, StreamPosition, is_barrier};
+use super::progress_marker::remove_markers;
+use super::receiver::{PSYNC_FORBIDDEN, ReceiverEvent, ReceiverStatus, StreamReceiver};
+use super::replay::{Replayer, SCOPES_CHANGED, StreamPosition, is_barrier};
 use super::report::{TransferReport, counted};
+use super::scope_map::{MAIN_MARKER, ScopeMap};
 use super::source::{LiveSource, Shard};
+use super::source_check::{
+    SLOTS_MOVED, SlotOwners, final_stream_end, primary_stream_end, read_completely, slots_moved,
+};
+use super::source_info::SourceInfo;
 use super::spool::{FollowCheckpoint, FollowPhase, SegmentReader, ShardCheckpoint, SpoolDir};
-use super::target::{DIVERGED, TargetCluster, diverged};
+use super::target::{DIVERGED, OUTAGE_MAX, RetryTimer, TargetCluster, diverged};
 use super::verify::Comparison;
 
 const BUFFER_SIZE: usize = 256 << 10;
@@ -62,12 +68,6 @@ impl CutOver {
     fn is_requested(&self) -> bool {
         self.is_requested.load(Ordering::SeqCst)
     }
-}
-
-/// How one copy ended.
-enum CopyEnd {
-    CutOver,
-    PsyncForbidden(String),
 }
 
 struct Follower<'a> {
@@ -117,7 +117,7 @@ pub fn follow(
 }
 
 fn begin_move(source: &LiveSource, target: &TargetCluster) -> io::Result<FollowCheckpoint> {
-    let shards = empty_shards(source.shards()?);
+    let shards = empty_shards(SlotOwners::read(source)?.shards);
     if !target.is_empty()? {
         return Err(io::Error::other(
             "--follow needs an empty cluster; run FLUSHALL first, or give the --spool of the move \
@@ -126,7 +126,16 @@ fn begin_move(source: &LiveSource, target: &TargetCluster) -> io::Result<FollowC
     }
     let (source, owner) = (source.address().to_string(), format!("{:016x}", fastrand::u64(..)));
     let (phase, held) = (FollowPhase::Loading, HeldDeadlines::default());
-    Ok(FollowCheckpoint { source, owner, copy: 1, phase, held, shards })
+    Ok(FollowCheckpoint {
+        source,
+        owner,
+        copy: 1,
+        phase,
+        held,
+        scopes: None,
+        has_gaps: false,
+        shards,
+    })
 }
 
 fn empty_shards(shards: Vec<Shard>) -> Vec<ShardCheckpoint> {
@@ -152,26 +161,56 @@ pub(super) fn warn_of_failed_member(
 
 impl<'a> Follower<'a> {
     fn run(&mut self) -> io::Result<()> {
+        if self.checkpoint.has_gaps {
+            const GAPS: &str = "an earlier run has left out data";
+            if self.report.skips_unsupported() || self.checkpoint.phase == FollowPhase::Finishing {
+                self.report.remark(format!("warning: {GAPS}; --verify names the keys"));
+            } else {
+                // The spool is all that is left of a source that is down.
+                self.source.cluster_primaries()?;
+                self.report.notice(&format!("{GAPS}; copying everything again"));
+                self.begin_new_copy()?;
+            }
+        }
         while self.checkpoint.phase != FollowPhase::Finishing {
             match self.run_copy() {
-                Ok(CopyEnd::CutOver) => {}
-                Ok(CopyEnd::PsyncForbidden(why)) => self.follow_by_scan(&why)?,
+                Ok(()) => {}
+                Err(why) if why.kind() == PSYNC_FORBIDDEN => self.follow_by_scan(&why)?,
                 Err(why) if why.kind() == DIVERGED => {
                     self.report.notice(&format!("{why}; copying everything again"));
                     self.begin_new_copy()?;
                     continue;
                 }
-                Err(why) => return Err(why),
+                Err(why) => return self.stop(why),
             }
             self.checkpoint.phase = FollowPhase::Finishing;
+            self.checkpoint.has_gaps |= self.report.is_stale;
             self.save()?;
         }
-        self.report.notice("Kvorum has all writes of the source: move the clients now");
+        self.report.notice(match self.checkpoint.has_gaps {
+            true => "Kvorum has all writes that could be copied: move the clients now",
+            false => "Kvorum has all writes of the source: move the clients now",
+        });
         remove_markers(self.target)?;
         self.checkpoint.held.release_all(self.target, self.report)
     }
 
-    fn save(&self) -> io::Result<()> {
+    /// Fails with `why`, and leaves a checkpoint from which a restart misses nothing.
+    fn stop(&mut self, why: io::Error) -> io::Result<()> {
+        self.save()?;
+        // A resharding may be the cause of another error.
+        let why = self.check_slots(false).err().unwrap_or(why);
+        if why.kind() == SLOTS_MOVED {
+            self.begin_new_copy()?;
+        }
+        Err(why)
+    }
+
+    fn save(&mut self) -> io::Result<()> {
+        // Until a snapshot is loaded, a restart reads all of it again.
+        let is_loaded = self.checkpoint.phase != FollowPhase::Loading;
+        self.checkpoint.has_gaps =
+            is_loaded && (self.checkpoint.has_gaps || self.report.has_unsupported());
         self.spool.write_checkpoint(&self.checkpoint)
     }
 
@@ -180,6 +219,7 @@ impl<'a> Follower<'a> {
             (shard.replication_id, shard.position) = (None, StreamPosition::default());
         }
         self.checkpoint.copy += 1;
+        self.checkpoint.scopes = None;
         (self.checkpoint.phase, self.is_resumed) = (FollowPhase::Loading, false);
         self.report.reset_counts();
         self.save()?;
@@ -187,7 +227,15 @@ impl<'a> Follower<'a> {
     }
 
     /// Runs the receivers for as long as this copy lasts.
-    fn run_copy(&mut self) -> io::Result<CopyEnd> {
+    fn run_copy(&mut self) -> io::Result<()> {
+        if self.checkpoint.shards.iter().all(|shard| shard.replication_id.is_none()) {
+            match SlotOwners::read(self.source) {
+                Ok(owners) => self.checkpoint.shards = empty_shards(owners.shards),
+                Err(why) if why.kind() == SLOTS_MOVED => return Err(why),
+                // The receivers wait for a source that is down.
+                Err(_) => {}
+            }
+        }
         let statuses: Vec<_> =
             self.checkpoint.shards.iter().map(|_| ReceiverStatus::default()).collect();
         let ((sender, events), mut receivers) = (channel(), Vec::new());
@@ -219,8 +267,8 @@ impl<'a> Follower<'a> {
         })
     }
 
-    /// Handles the receivers' events. Returns the reason if PSYNC is forbidden.
-    fn handle_events(&mut self, events: &Receiver<ReceiverEvent>) -> io::Result<Option<String>> {
+    /// Handles the receivers' events.
+    fn handle_events(&mut self, events: &Receiver<ReceiverEvent>) -> io::Result<()> {
         for event in events.try_iter() {
             match event {
                 ReceiverEvent::Snapshot { shard, id, offset } => {
@@ -233,25 +281,22 @@ impl<'a> Follower<'a> {
                     self.save()?;
                 }
                 ReceiverEvent::Notice(line) => self.report.notice(&line),
-                ReceiverEvent::Forbidden(why) => return Ok(Some(why)),
                 ReceiverEvent::Failed(why) => return Err(why),
             }
         }
-        Ok(None)
+        Ok(())
     }
 
     fn load_and_replay(
         &mut self,
         statuses: &[ReceiverStatus],
         events: &Receiver<ReceiverEvent>,
-    ) -> io::Result<CopyEnd> {
+    ) -> io::Result<()> {
         let mut checked_at = Instant::now();
         while self.checkpoint.shards.iter().any(|shard| shard.replication_id.is_none()) {
-            if let Some(why) = self.handle_events(events)? {
-                return Ok(CopyEnd::PsyncForbidden(why));
-            }
+            self.handle_events(events)?;
             if checked_at.elapsed() >= CHECK_INTERVAL {
-                self.check_slots()?;
+                self.check_slots(false)?;
                 checked_at = Instant::now();
             }
             let size = statuses.iter().map(|status| status.snapshot_size.load(Ordering::Relaxed));
@@ -259,6 +304,7 @@ impl<'a> Follower<'a> {
                 .show_status(|_| format!("receiving the snapshot: {}", format_bytes(size.sum())));
             thread::park_timeout(IDLE_WAIT);
         }
+        self.warn_of_source();
         if self.checkpoint.phase == FollowPhase::Loading {
             self.load_snapshots()?;
         } else {
@@ -266,6 +312,28 @@ impl<'a> Follower<'a> {
             self.report.notice("resuming the move");
         }
         self.replay(statuses, events)
+    }
+
+    /// Says early what the operator should know before pausing the writers.
+    fn warn_of_source(&mut self) {
+        let infos = self.checkpoint.shards.iter().filter_map(|shard| {
+            SourceInfo::read(&mut self.source.connect_to_primary(&shard.slots).ok()?).ok()
+        });
+        let infos: Vec<SourceInfo> = infos.collect();
+        if infos.iter().any(SourceInfo::has_replica_minimum) {
+            self.report.notice(
+                "warning: the source counts the importer for min-replicas-to-write and WAIT, but \
+                 cannot fail over to it",
+            );
+        }
+        for replica in infos.iter().filter(|info| info.is_replica) {
+            self.report.notice(&match primary_stream_end(self.source, replica) {
+                Ok((primary, _)) => {
+                    format!("the source is a replica; its writers are at {primary}")
+                }
+                Err(why) => format!("warning: this replica cannot confirm a cut-over now: {why}"),
+            });
+        }
     }
 
     /// Fails unless the cluster is this move's to change.
@@ -316,6 +384,7 @@ impl<'a> Follower<'a> {
         let mut loader =
             KeyLoader::new(self.target, self.report).holding(&mut self.checkpoint.held);
         for (path, shard) in paths.iter().zip(&mut self.checkpoint.shards) {
+            loader.slots = shard.slots.clone();
             let file = loader.report.counting(File::open(path)?);
             let info = loader.load_rdb(BufReader::with_capacity(BUFFER_SIZE, file));
             shard.position.database =
@@ -331,15 +400,20 @@ impl<'a> Follower<'a> {
         &mut self,
         statuses: &[ReceiverStatus],
         events: &Receiver<ReceiverEvent>,
-    ) -> io::Result<CopyEnd> {
-        let mut shards = Vec::new();
+    ) -> io::Result<()> {
+        let (scopes, mut shards) = (Rc::new(ScopeMap::discover(Some(self.target))?), Vec::new());
+        if *self.checkpoint.scopes.get_or_insert(scopes.digest()) != scopes.digest() {
+            return Err(diverged(SCOPES_CHANGED));
+        }
+        self.save()?;
         for (nth, ShardCheckpoint { slots, position, .. }) in
             self.checkpoint.shards.iter().enumerate()
         {
             let commands =
                 CommandReader::new(self.spool.read_from(nth, position.offset)?, position.offset);
             let stream = format!("{}.{nth}", self.checkpoint.copy);
-            let mut replayer = Replayer::new(Some(self.target), stream, slots.clone(), *position)?;
+            let mut replayer =
+                Replayer::new(Some(self.target), scopes.clone(), stream, slots.clone(), *position);
             replayer.has_failed_attempt = self.is_resumed;
             shards.push(ShardReplay { commands, replayer });
         }
@@ -347,9 +421,7 @@ impl<'a> Follower<'a> {
         let (mut saved_at, mut check_at) = (Instant::now(), Instant::now() + CHECK_INTERVAL);
         let (mut final_offsets, mut was_in_sync) = (None::<Vec<u64>>, false);
         loop {
-            if let Some(why) = self.handle_events(events)? {
-                return Ok(CopyEnd::PsyncForbidden(why));
-            }
+            self.handle_events(events)?;
             let (mut is_idle, mut lag) = (true, 0);
             for (nth, shard) in shards.iter_mut().enumerate() {
                 is_idle &= !self.apply_batch(nth, shard)?;
@@ -372,7 +444,9 @@ impl<'a> Follower<'a> {
                 )
             });
             if final_offsets.is_none() && self.cut_over.is_requested() {
-                final_offsets = Some(self.final_offsets(statuses));
+                final_offsets = Some(self.final_offsets(statuses, events)?);
+                // More may have arrived meanwhile.
+                continue;
             }
             let applied = self.checkpoint.shards.iter().map(|shard| shard.position.offset);
             let is_done = final_offsets.as_ref().is_some_and(|ends| {
@@ -382,7 +456,7 @@ impl<'a> Follower<'a> {
             });
             if is_done || Instant::now() >= check_at {
                 let started_at = Instant::now();
-                self.check_slots()?;
+                self.check_slots(is_done)?;
                 shards.iter().try_for_each(|shard| shard.replayer.check_for_duplicates())?;
                 // With a marker in each slot, the check takes a while.
                 check_at = Instant::now() + CHECK_INTERVAL.max(started_at.elapsed() * 20);
@@ -390,7 +464,7 @@ impl<'a> Follower<'a> {
             if is_done {
                 let has_failed = shards.iter().any(|shard| shard.replayer.has_failed_attempt);
                 warn_of_failed_member(self.target, has_failed, self.report)?;
-                return Ok(CopyEnd::CutOver);
+                return Ok(());
             }
             if saved_at.elapsed() >= CHECKPOINT_INTERVAL {
                 self.save()?;
@@ -432,41 +506,51 @@ impl<'a> Follower<'a> {
         Ok(replayer.position().offset > before)
     }
 
-    /// The offset that each primary has reached, or `u64::MAX` for one that does not answer.
-    fn final_offsets(&mut self, statuses: &[ReceiverStatus]) -> Vec<u64> {
-        let offset_of = |(shard, status): (&ShardCheckpoint, &ReceiverStatus)| {
-            let connection = self.source.connect_to_primary(&shard.slots);
-            let field =
-                connection.and_then(|mut it| it.info_field("replication", "master_repl_offset"));
-            field.ok().flatten().and_then(|offset| offset.parse().ok()).unwrap_or_else(|| {
-                let received = status.received.load(Ordering::Relaxed);
-                self.report.remark(format!(
-                    "warning: a primary did not answer at the cut-over; its writes after offset \
-                     {received}, if there are any, are missing"
-                ));
-                u64::MAX
-            })
-        };
-        self.checkpoint.shards.iter().zip(statuses).map(offset_of).collect()
+    /// Waits until each primary's last write is spooled. Returns their offsets, with `u64::MAX`
+    /// where one is unknown and the operator accepts that.
+    fn final_offsets(
+        &mut self,
+        statuses: &[ReceiverStatus],
+        events: &Receiver<ReceiverEvent>,
+    ) -> io::Result<Vec<u64>> {
+        let mut offsets = Vec::new();
+        for (nth, status) in statuses.iter().enumerate() {
+            let primary = self.source.connect_to_primary(&self.checkpoint.shards[nth].slots);
+            let mut end = primary.and_then(|primary| final_stream_end(self.source, primary));
+            let timer = RetryTimer::new(OUTAGE_MAX);
+            while let Ok(goal) = &end {
+                self.handle_events(events)?;
+                // An offset in another stream, as after a restart of the source, says nothing.
+                if self.checkpoint.shards[nth].replication_id.as_ref() == Some(&goal.id)
+                    && status.received.load(Ordering::Relaxed) >= goal.offset
+                {
+                    break;
+                }
+                end = timer.wait(io::Error::other("the source does not send them")).and(end);
+            }
+            offsets.push(match end {
+                Ok(end) => end.offset,
+                Err(why) => self.report.accept_stale(why).map(|()| u64::MAX)?,
+            });
+        }
+        Ok(offsets)
     }
 
-    /// Fails if slots have moved: the DEL and the RESTORE of a key that migrates arrive in
-    /// different streams, in any order.
-    fn check_slots(&mut self) -> io::Result<()> {
-        let Ok(now) = self.source.shards() else { return Ok(()) };
-        if now.iter().map(|it| &it.slots).eq(self.checkpoint.shards.iter().map(|it| &it.slots)) {
-            return Ok(());
+    /// Fails if slots are moving or have moved. Only the last check needs an answer.
+    fn check_slots(&mut self, is_last: bool) -> io::Result<()> {
+        let known = self.checkpoint.shards.iter().map(|shard| &shard.slots);
+        match SlotOwners::read(self.source) {
+            Ok(now) if now.shards.iter().map(|shard| &shard.slots).ne(known) => {
+                Err(slots_moved("their owners have changed"))
+            }
+            Err(why) if why.kind() == SLOTS_MOVED => Err(why),
+            Err(why) if is_last && self.source.is_known_cluster() => self.report.accept_stale(why),
+            _ => Ok(()),
         }
-        self.checkpoint.shards = empty_shards(now);
-        self.begin_new_copy()?;
-        Err(io::Error::other(
-            "slots have moved in the source; once the resharding is over, the same command copies \
-             everything again",
-        ))
     }
 
     /// Compares both sides again and again, and copies the keys that differ.
-    fn follow_by_scan(&mut self, why: &str) -> io::Result<()> {
+    fn follow_by_scan(&mut self, why: &io::Error) -> io::Result<()> {
         self.report.notice(&format!(
             "the source does not allow PSYNC ({why}); copying by SCAN and DUMP, pass after pass"
         ));
@@ -476,7 +560,10 @@ impl<'a> Follower<'a> {
         self.claim_cluster()?;
         for pass in 1.. {
             let (is_last, started_at) = (self.cut_over.is_requested(), Instant::now());
-            let copied = match self.copy_differences() {
+            let copied = read_completely(self.source, self.report, |shards, report| {
+                copy_differences(self.source, shards, self.target, report)
+            });
+            let copied = match copied {
                 Ok(copied) => copied,
                 Err(why) if self.report.must_stop() || pass == 1 => return Err(why),
                 Err(why) => {
@@ -500,23 +587,28 @@ impl<'a> Follower<'a> {
         }
         Ok(())
     }
+}
 
-    /// Makes one pass. Returns the number of keys that differed.
-    fn copy_differences(&mut self) -> io::Result<u64> {
-        let mut comparison = Comparison::open(self.source, self.target, false)?;
-        self.report.reset_unsupported();
-        let (mut loader, mut count) = (KeyLoader::new(self.target, self.report), 0);
-        if let Some(texts) = comparison.differing_libraries()? {
-            self.target.call_until_answered(&[b"FUNCTION", b"FLUSH"])?;
-            texts.iter().try_for_each(|text| loader.load_library(text))?;
-        }
-        comparison.compare_all(|_, differences| {
-            count += differences.len() as u64;
-            differences.iter().try_for_each(|one| match &one.dumped {
-                Some(dumped) => loader.load_dumped(one.database, &one.key, dumped),
-                None => loader.delete(one.database, &one.key),
-            })
-        })?;
-        loader.finish().map(|()| count)
+/// Makes one pass over a source without PSYNC. Returns the number of keys that differed.
+fn copy_differences(
+    source: &LiveSource,
+    shards: &[Shard],
+    target: &TargetCluster,
+    report: &mut TransferReport,
+) -> io::Result<u64> {
+    let mut comparison = Comparison::open(source, shards, target, false)?;
+    report.reset_unsupported();
+    let (mut loader, mut count) = (KeyLoader::new(target, report), 0);
+    if let Some(texts) = comparison.differing_libraries(loader.report)? {
+        target.call_until_answered(&[b"FUNCTION", b"FLUSH"])?;
+        texts.iter().try_for_each(|text| loader.load_library(text))?;
     }
+    comparison.compare_all(|_, differences| {
+        count += differences.len() as u64;
+        differences.iter().try_for_each(|one| match &one.dumped {
+            Some(dumped) => loader.load_dumped(one.database, &one.key, dumped),
+            None => loader.delete(one.database, &one.key),
+        })
+    })?;
+    loader.finish().map(|()| count)
 }

@@ -1,7 +1,7 @@
 //! Reads all keys of a Redis or a Kvorum with SCAN and DUMP.
 
 use std::borrow::Cow;
-use std::io;
+use std::io::{self, ErrorKind};
 
 use bytes::Bytes;
 
@@ -11,6 +11,7 @@ use crate::rdb::{Dialect, payload};
 use crate::resp::value::RespValue;
 
 use super::connection::{Requester, is_temporary, successful};
+use super::report::TransferReport;
 use super::target::{OUTAGE_MAX, RetryTimer};
 use super::{about, now_ms, printable};
 
@@ -160,6 +161,10 @@ pub(super) fn dump_keys(
 pub(super) fn libraries(server: &mut dyn Requester) -> io::Result<Vec<Vec<u8>>> {
     let dump = match ask_patiently(server, &[&[b"FUNCTION", b"DUMP"]])?.remove(0) {
         RespValue::Error(text) if text.starts_with(b"ERR unknown command") => return Ok(Vec::new()),
+        RespValue::Error(text) if text.starts_with(b"NOPERM") => {
+            let text = format!("FUNCTION DUMP: {}", printable(&text));
+            return Err(io::Error::new(ErrorKind::PermissionDenied, text));
+        }
         reply => successful(reply).map_err(|why| about("FUNCTION DUMP", why))?,
     };
     let body = dump.as_bytes().and_then(payload::checked_body);
@@ -167,4 +172,18 @@ pub(super) fn libraries(server: &mut dyn Requester) -> io::Result<Vec<Vec<u8>>> 
     let mut texts = texts.ok_or_else(|| io::Error::other("unexpected reply to FUNCTION DUMP"))?;
     texts.sort();
     Ok(texts)
+}
+
+/// The same for a source; `None`, with a warning, if its user may not read them.
+pub(super) fn source_libraries(
+    server: &mut dyn Requester,
+    report: &mut TransferReport,
+) -> io::Result<Option<Vec<Vec<u8>>>> {
+    match libraries(server) {
+        Err(why) if why.kind() == ErrorKind::PermissionDenied => {
+            report.remark(format!("warning: function libraries, if any, were left out ({why})"));
+            Ok(None)
+        }
+        texts => texts.map(Some),
+    }
 }

@@ -22,6 +22,7 @@ use super::connection::{
 use super::deadline::{HeldDeadlines, hold};
 use super::key_scan::DumpedKey;
 use super::report::TransferReport;
+use super::source::SlotRanges;
 use super::target::{TargetCluster, diverged, key_misfit};
 use super::{about, describe_key, now_ms, parse_number, printable};
 
@@ -47,6 +48,8 @@ pub(super) struct KeyLoader<'a> {
     pub(super) report: &'a mut TransferReport,
     /// Set if commands will be replayed on top of the keys.
     held: Option<&'a mut HeldDeadlines>,
+    /// The slots of the primary that the keys come from.
+    pub(super) slots: SlotRanges,
     now_ms: u64,
 }
 
@@ -71,7 +74,14 @@ impl<'a> KeyLoader<'a> {
         target: Option<&'a TargetCluster>,
         report: &'a mut TransferReport,
     ) -> KeyLoader<'a> {
-        KeyLoader { target, writer: None, report, held: None, now_ms: now_ms() }
+        KeyLoader {
+            target,
+            writer: None,
+            report,
+            held: None,
+            slots: SlotRanges::all(),
+            now_ms: now_ms(),
+        }
     }
 
     /// Makes it [hold](super::deadline) the deadlines, and keep the keys that have expired.
@@ -168,6 +178,11 @@ impl<'a> KeyLoader<'a> {
         }
         if let Some(why) = key_misfit(self.target, key.database, &key.name) {
             self.add_unsupported(&key, &why);
+            return Ok(());
+        }
+        // It must not replace the key that clients see at the slot's owner.
+        if !self.slots.has_key(&key.name) {
+            self.add_unsupported(&key, "a migration has left it at a primary without its slot");
             return Ok(());
         }
         let mut value = ValueInProgress::default();
@@ -389,7 +404,7 @@ impl<'a> PieceAppender<'a> {
             self.connection.send_transaction(&self.requests);
             let error = match self.connection.receive_transaction(self.count) {
                 Ok(Ok(replies)) => break replies,
-                Ok(Err(error)) => error,
+                Ok(Err(rejection)) => rejection.text,
                 Err(why) => return Err(diverged(format!("{key}: {why}"))),
             };
             let text = format!("{key}: {}", printable(&error));

@@ -7,6 +7,7 @@
 //! ```
 
 mod bulk_writer;
+mod command_split;
 mod command_stream;
 pub mod connection;
 mod deadline;
@@ -21,8 +22,11 @@ mod psync;
 mod receiver;
 mod replay;
 pub mod report;
+mod scope_map;
 mod socket;
 pub mod source;
+mod source_check;
+mod source_info;
 mod spool;
 pub mod target;
 pub mod verify;

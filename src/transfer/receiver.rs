@@ -21,6 +21,9 @@ use super::target::diverged;
 const ACK_INTERVAL: Duration = Duration::from_millis(100);
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 
+/// The kind of the error for a source that does not allow PSYNC. No socket or file returns it here.
+pub(super) const PSYNC_FORBIDDEN: ErrorKind = ErrorKind::ArgumentListTooLong;
+
 /// What a receiver reports.
 pub(super) enum ReceiverEvent {
     /// A shard's snapshot is on disk. It stands for this offset of the stream with this id.
@@ -35,8 +38,6 @@ pub(super) enum ReceiverEvent {
         id: String,
     },
     Notice(String),
-    /// The source does not allow PSYNC, for this reason.
-    Forbidden(String),
     /// The receiver has ended.
     Failed(io::Error),
 }
@@ -156,7 +157,10 @@ impl StreamReceiver<'_> {
         let from = self.stream.as_ref().map(|(id, writer)| (id.as_str(), writer.end()));
         match (request_sync(&mut connection, from)?, &mut self.stream) {
             (SyncAnswer::Forbidden(why), _) => {
-                return Err(LinkError::Final(ReceiverEvent::Forbidden(why)));
+                return Err(LinkError::Final(ReceiverEvent::Failed(io::Error::new(
+                    PSYNC_FORBIDDEN,
+                    why,
+                ))));
             }
             (SyncAnswer::Full { id, offset }, None) => {
                 self.save_snapshot(&mut connection, id, offset)?

@@ -1,31 +1,34 @@
 //! Applies a command stream exactly once, in transactions that carry a
 //! [progress marker](super::progress_marker).
 //!
-//! Invariants: a batch is sent only after the one before it is applied. Between transactions the
-//! connection is in database 0.
+//! Invariants: a batch is sent only after the one before it is applied. A command that reads
+//! [another scope](super::command_split) is a batch of its own, so until its marker is written,
+//! every attempt reads the same values. Between transactions the connection is in database 0.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::ops::Range;
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use crate::command::spec::ExecKind;
 use crate::command::spec::parse::is_keyword;
 use crate::command::table::resolve;
 use crate::resp::value::RespValue;
-use crate::ring::slot::slot_of;
 
 use super::bulk_writer::BulkWriter;
+use super::command_split::{CommandPart, ScratchCopy, split_command};
 use super::command_stream::StreamedCommand;
 use super::connection::{RespConnection, is_temporary, is_uncertain, put_request, successful};
 use super::deadline::HeldDeadlines;
 use super::key_scan::for_each_page;
-use super::progress_marker::{MarkerScope, is_marker, marker_key, read_markers};
+use super::progress_marker::{parse_marker, read_markers};
 use super::report::TransferReport;
+use super::scope_map::{MarkerScope, ScopeMap};
 use super::source::SlotRanges;
-use super::target::{DIVERGED, RetryTimer, TargetCluster, diverged, is_spread, key_misfit};
+use super::source_check::slots_moved;
+use super::target::{DIVERGED, RetryTimer, TargetCluster, diverged, key_misfit};
 use super::{about, describe_key, now_ms, parse_number, printable};
 
 const BATCH_COMMANDS_MIN: usize = 16;
@@ -43,6 +46,14 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(15);
 const IGNORED: &[&str] =
     &["ping", "replconf", "multi", "exec", "publish", "spublish", "xcfgset", "xidmprecord"];
 
+/// What an atomic slot migration of Redis or Valkey adds to a stream.
+const MIGRATION_COMMANDS: &[&str] = &["cluster", "trimslots"];
+
+const LOST_COMMANDS: &str = "the cluster lacks commands that it had acknowledged";
+
+/// Why the markers no longer say what is applied.
+pub(super) const SCOPES_CHANGED: &str = "the cluster's keyspaces or layout have changed";
+
 /// A point in a stream from which it can be replayed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct StreamPosition {
@@ -54,8 +65,39 @@ pub(super) struct StreamPosition {
 
 struct QueuedCommand {
     database: u64,
-    args: Vec<Bytes>,
+    part: CommandPart,
     offsets: Range<u64>,
+}
+
+impl QueuedCommand {
+    /// Names the command and its key as the source did.
+    fn describe(&self) -> String {
+        let original = |arg: &Bytes| {
+            let copy = self.part.copies.iter().find(|copy| copy.scratch == arg);
+            copy.map_or(arg, |copy| &copy.original).clone()
+        };
+        describe_command(self.database, &self.part.args.iter().map(original).collect::<Vec<_>>())
+    }
+}
+
+/// The encoded requests of a transaction.
+#[derive(Default)]
+struct TransactionBody {
+    requests: Vec<u8>,
+    /// For each request, the index of the command that it serves.
+    origins: Vec<Option<usize>>,
+    database: u64,
+}
+
+impl TransactionBody {
+    fn push(&mut self, database: u64, args: &[Bytes], origin: Option<usize>) {
+        if std::mem::replace(&mut self.database, database) != database {
+            put_request(&mut self.requests, &["SELECT", &database.to_string()]);
+            self.origins.push(None);
+        }
+        put_request(&mut self.requests, args);
+        self.origins.push(origin);
+    }
 }
 
 /// One connection's part in applying the stream.
@@ -72,13 +114,19 @@ enum BatchError {
     Fatal(io::Error),
 }
 
+impl From<io::Error> for BatchError {
+    fn from(why: io::Error) -> BatchError {
+        if why.kind() == DIVERGED { BatchError::Fatal(why) } else { BatchError::Temporary(why) }
+    }
+}
+
 pub(super) struct Replayer<'t> {
     /// `None` in a dry run.
     target: Option<&'t TargetCluster>,
     stream: String,
-    /// The slots that a flush in this stream clears.
+    /// The slots of the primary whose stream it is.
     slots: SlotRanges,
-    is_spread: bool,
+    scopes: Rc<ScopeMap>,
     /// Behind the last command that was pushed.
     position: StreamPosition,
     batch: BTreeMap<MarkerScope, Vec<QueuedCommand>>,
@@ -102,16 +150,16 @@ impl<'t> Replayer<'t> {
     /// `stream` names the stream in the markers.
     pub(super) fn new(
         target: Option<&'t TargetCluster>,
+        scopes: Rc<ScopeMap>,
         stream: String,
         slots: SlotRanges,
         position: StreamPosition,
-    ) -> io::Result<Replayer<'t>> {
-        let is_spread = target.map_or(Ok(false), |target| is_spread(&mut target.connect()?))?;
-        Ok(Replayer {
+    ) -> Replayer<'t> {
+        Replayer {
             target,
             stream,
             slots,
-            is_spread,
+            scopes,
             position,
             batch: BTreeMap::new(),
             batch_commands: 0,
@@ -120,7 +168,7 @@ impl<'t> Replayer<'t> {
             applied: position.last_marker.into_iter().collect(),
             attempt: None,
             has_failed_attempt: false,
-        })
+        }
     }
 
     /// Where to resume. It holds only directly after a [`flush`](Self::flush).
@@ -161,88 +209,96 @@ impl<'t> Replayer<'t> {
                      directory and run FLUSHALL on Kvorum",
                 ));
             }
+            (name, _) if MIGRATION_COMMANDS.contains(&name) && !self.slots.is_all() => {
+                return Err(slots_moved("a primary has replicated a migration"));
+            }
             _ => held.hold_in(&name, &mut args, now_ms()),
         }
-        let parts = match self.split(database, args) {
+        let parts = match self.split(database, &args)? {
             Ok(parts) => parts,
             Err(why) => {
-                report.add_unsupported(why);
+                report.add_unsupported(format!("{}: {why}", describe_command(database, &args)));
                 return Ok(());
             }
         };
         report.commands += 1;
-        for (scope, args) in parts {
+        for part in parts {
             self.batch_commands += 1;
-            self.batch_size += args.iter().map(Bytes::len).sum::<usize>();
-            let queued = QueuedCommand { database, args, offsets: offsets.clone() };
-            self.batch.entry(scope).or_default().push(queued);
+            self.batch_size += part.args.iter().map(Bytes::len).sum::<usize>();
+            let is_alone = !part.copies.is_empty();
+            if is_alone {
+                self.apply_queued(report)?;
+            }
+            let queue = self.batch.entry(part.scope).or_default();
+            queue.push(QueuedCommand { database, part, offsets: offsets.clone() });
+            if is_alone {
+                self.apply_queued(report)?;
+            }
         }
         Ok(())
     }
 
-    /// The command, or its parts, each with its scope. The error says why it cannot be applied.
-    fn split(
-        &self,
-        database: u64,
-        args: Vec<Bytes>,
-    ) -> Result<Vec<(MarkerScope, Vec<Bytes>)>, String> {
+    /// The parts of a command, or why Kvorum cannot take it. Fails if slots have moved.
+    fn split(&self, database: u64, args: &[Bytes]) -> io::Result<Result<Vec<CommandPart>, String>> {
         let words: Vec<&[u8]> = args.iter().map(|arg| &arg[..]).collect();
-        let reject = |why: &str| format!("{}: {why}", describe_command(database, &args));
-        let spec = resolve(&words).map_err(|_| reject("unknown command, or unknown arguments"))?;
-        let keys: Vec<&[u8]> =
-            spec.key_positions(&words).into_iter().flatten().map(|at| words[at]).collect();
+        let Ok(spec) = resolve(&words) else {
+            return Ok(Err("unknown command, or unknown arguments".into()));
+        };
+        let keys: Vec<usize> = spec.key_positions(&words).into_iter().flatten().collect();
         // A file must not reach SHUTDOWN, CONFIG or other commands that Redis never logs.
         if keys.is_empty() && spec.name != "eval" {
-            return Err(reject("it writes no key"));
+            return Ok(Err("it writes no key".into()));
         }
-        if let Some(why) = keys.iter().find_map(|key| key_misfit(self.target, database, key)) {
-            return Err(reject(&why));
+        for key in keys.iter().map(|&at| words[at]) {
+            // The key is in two streams then, which have no common order.
+            if !self.slots.has_key(key) {
+                let key = describe_key(database, key);
+                return Err(slots_moved(format_args!("{key} is at another primary")));
+            }
+            if let Some(why) = key_misfit(self.target, database, key) {
+                return Ok(Err(why));
+            }
         }
-        let scope_of = |key: &[u8]| self.is_spread.then(|| slot_of(key).0);
-        let scope = scope_of(keys.first().unwrap_or(&&b""[..]));
-        if keys.iter().all(|key| scope_of(key) == scope) {
-            return Ok(vec![(scope, args)]);
-        }
-        let ExecKind::PerKey { stride, .. } = spec.run else {
-            return Err(reject("its keys are in several slots, which needs the layout `together`"));
-        };
-        let part = |part: &[Bytes]| (scope_of(&part[0]), [&args[..1], part].concat());
-        Ok(args[1..].chunks(stride).map(part).collect())
+        let parts = split_command(&self.scopes, spec, args, &keys);
+        Ok(parts.ok_or_else(|| "its keys are in several slots or keyspaces".into()))
     }
 
-    /// Applies the batch.
+    /// Applies the batch, and adapts the size of the next.
     pub(super) fn flush(&mut self, report: &mut TransferReport) -> io::Result<()> {
-        if let Some(target) = self.target {
-            report.check_supported()?;
-            let (timer, mut is_announced) = (target.retry_timer(), false);
-            let started_at = Instant::now();
-            while !self.batch.is_empty() {
-                match self.try_batch(target, report) {
-                    Ok(()) => {}
-                    Err(BatchError::Fatal(why)) => return Err(why),
-                    Err(BatchError::Temporary(why)) => {
-                        if !std::mem::replace(&mut is_announced, true) {
-                            report.notice(&format!(
-                                "Kvorum did not confirm a batch ({why}); retrying"
-                            ));
-                        }
-                        (self.attempt, self.has_failed_attempt) = (None, true);
-                        target.prefer_next_member();
-                        timer.wait(why)?;
-                    }
-                }
-            }
-            report.check_supported()?;
-            let limit = match started_at.elapsed() {
-                time if time > BATCH_TIME_MAX => self.batch_commands_max / 2,
-                time if time < BATCH_TIME_MAX / 2 && self.is_full() => self.batch_commands_max * 2,
-                _ => self.batch_commands_max,
-            };
-            self.batch_commands_max = limit.clamp(BATCH_COMMANDS_MIN, BATCH_COMMANDS_MAX);
-        }
-        self.batch.clear();
+        let started_at = Instant::now();
+        self.apply_queued(report)?;
+        let limit = match started_at.elapsed() {
+            time if time > BATCH_TIME_MAX => self.batch_commands_max / 2,
+            time if time < BATCH_TIME_MAX / 2 && self.is_full() => self.batch_commands_max * 2,
+            _ => self.batch_commands_max,
+        };
+        self.batch_commands_max = limit.clamp(BATCH_COMMANDS_MIN, BATCH_COMMANDS_MAX);
         (self.batch_commands, self.batch_size) = (0, 0);
         Ok(())
+    }
+
+    fn apply_queued(&mut self, report: &mut TransferReport) -> io::Result<()> {
+        let Some(target) = self.target else {
+            self.batch.clear();
+            return Ok(());
+        };
+        report.check_supported()?;
+        let (timer, mut is_announced) = (target.retry_timer(), false);
+        while !self.batch.is_empty() {
+            match self.try_batch(target, report) {
+                Ok(()) => {}
+                Err(BatchError::Fatal(why)) => return Err(why),
+                Err(BatchError::Temporary(why)) => {
+                    if !std::mem::replace(&mut is_announced, true) {
+                        report.notice(&format!("Kvorum did not confirm a batch ({why}); retrying"));
+                    }
+                    (self.attempt, self.has_failed_attempt) = (None, true);
+                    target.prefer_next_member();
+                    timer.wait(why)?;
+                }
+            }
+        }
+        report.check_supported()
     }
 
     /// Fails if the markers show that a batch took effect twice.
@@ -250,7 +306,7 @@ impl<'t> Replayer<'t> {
         let Some(target) = self.target.filter(|_| self.has_failed_attempt) else { return Ok(()) };
         let timer = target.retry_timer();
         loop {
-            match read_markers(&mut target.connect()?, &self.stream, self.is_spread) {
+            match read_markers(&mut target.connect()?, &self.stream, &self.scopes) {
                 Err(why) if why.kind() != DIVERGED => timer.wait(why)?,
                 outcome => return outcome.map(drop),
             }
@@ -267,20 +323,15 @@ impl<'t> Replayer<'t> {
         Ok(ReplayAttempt { connection, marker_field, first_offsets: HashMap::new() })
     }
 
-    fn learn_applied(&mut self, connection: &mut RespConnection) -> Result<(), BatchError> {
+    fn learn_applied(&mut self, connection: &mut RespConnection) -> io::Result<()> {
         let timer = RetryTimer::new(CATCH_UP_MAX);
         loop {
-            let found = match read_markers(connection, &self.stream, self.is_spread) {
-                Ok(found) => found,
-                Err(why) if why.kind() == DIVERGED => return Err(BatchError::Fatal(why)),
-                Err(why) => return Err(BatchError::Temporary(why)),
-            };
+            let found = read_markers(connection, &self.stream, &self.scopes)?;
             if self.applied.iter().all(|(scope, end)| found.get(scope) >= Some(end)) {
                 self.applied = found;
                 return Ok(());
             }
-            let lost = diverged("the cluster lacks commands that it had acknowledged");
-            timer.wait(lost).map_err(BatchError::Fatal)?;
+            timer.wait(diverged(LOST_COMMANDS))?;
         }
     }
 
@@ -296,39 +347,107 @@ impl<'t> Replayer<'t> {
             commands.retain(|command| end < Some(command.offsets.end));
             !commands.is_empty()
         });
-        let sent: Vec<_> =
-            self.batch.iter().map(|(it, all)| (*it, attempt.send(*it, all))).collect();
-        let mut rejection = None;
+        let mut sent = Vec::new();
+        for (&scope, commands) in &self.batch {
+            let body = self.build_transaction(&mut attempt, scope, commands, report)?;
+            attempt.connection.send_transaction(&body.requests);
+            sent.push((scope, body.origins));
+        }
+        // Every reply is read, since only this attempt can learn of a command that has failed.
+        let mut failure = None;
         for (scope, origins) in sent {
-            let outcome = attempt.connection.receive_transaction(origins.len());
-            let replies = match outcome.map_err(BatchError::Temporary)? {
+            let replies = match attempt.connection.receive_transaction(origins.len())? {
                 Ok(replies) => replies,
-                Err(text) if is_temporary(&text) || is_uncertain(&text) => {
-                    rejection = Some(io::Error::other(printable(&text)));
+                Err(rejection) => {
+                    let index = rejection.request.and_then(|nth| origins[nth]).unwrap_or(0);
+                    let command = &self.batch[&scope][index];
+                    failure.get_or_insert_with(|| self.explain(command, &rejection.text));
                     continue;
                 }
-                Err(text) => return Err(BatchError::Fatal(explain_rejection(&text))),
             };
             let commands = self.batch.remove(&scope).unwrap_or_default();
             for (reply, origin) in replies.into_iter().zip(origins) {
-                match (successful(reply), origin.map(|index| &commands[index])) {
-                    (Ok(_), _) => {}
-                    (Err(why), Some(QueuedCommand { database, args, .. })) => {
-                        report.add_unsupported(format!(
-                            "{}: {why}",
-                            describe_command(*database, args)
-                        ));
-                    }
-                    (Err(why), None) => {
-                        return Err(BatchError::Fatal(about("progress marker", why)));
-                    }
+                let Err(why) = successful(reply) else { continue };
+                let command = commands[origin.unwrap_or(0)].describe();
+                if origin.is_none() {
+                    return Err(diverged(format!("the progress marker of {command}: {why}")).into());
                 }
+                report.add_unsupported(format!("{command}: {why}"));
             }
             self.position.last_marker = commands.last().map(|last| (scope, last.offsets.end));
             self.applied.extend(self.position.last_marker);
         }
         self.attempt = Some(attempt);
-        rejection.map_or(Ok(()), |why| Err(BatchError::Temporary(why)))
+        failure.map_or(Ok(()), Err)
+    }
+
+    /// The transaction that applies `commands` and advances the marker of their scope.
+    fn build_transaction(
+        &self,
+        attempt: &mut ReplayAttempt,
+        scope: MarkerScope,
+        commands: &[QueuedCommand],
+        report: &mut TransferReport,
+    ) -> Result<TransactionBody, BatchError> {
+        let mut body = TransactionBody::default();
+        for (index, command) in commands.iter().enumerate() {
+            let mut push = |args: &[Bytes]| body.push(command.database, args, Some(index));
+            for copy in &command.part.copies {
+                let replies = self.read_original(&mut attempt.connection, command, copy)?;
+                match replies.into_iter().map(successful).collect::<io::Result<Vec<_>>>() {
+                    Ok(replies) => copy.write_request(&replies).iter().for_each(|args| push(args)),
+                    Err(why) => report.add_unsupported(format!("{}: {why}", command.describe())),
+                }
+            }
+            push(&command.part.args);
+            for copy in &command.part.copies {
+                push(&["UNLINK".into(), copy.scratch.clone()]);
+            }
+        }
+        let first = *attempt.first_offsets.entry(scope).or_insert(commands[0].offsets.start);
+        let range = format!("{first}-{}", commands[commands.len() - 1].offsets.end);
+        let (key, field) = (self.scopes.marker_key(scope), attempt.marker_field.clone());
+        body.push(0, &["HSET".into(), key, field.into(), range.into()], None);
+        Ok(body)
+    }
+
+    /// Reads a key of another scope. The marker that is read with it proves that the key is as it
+    /// was just before `command`, whichever replica answers.
+    fn read_original(
+        &self,
+        connection: &mut RespConnection,
+        command: &QueuedCommand,
+        copy: &ScratchCopy,
+    ) -> Result<Vec<RespValue>, BatchError> {
+        let (scope, mut body) = (self.scopes.scope_of(&copy.original), TransactionBody::default());
+        copy.read_requests().iter().for_each(|args| body.push(command.database, args, Some(0)));
+        body.push(0, &["HGETALL".into(), self.scopes.marker_key(scope)], None);
+        connection.send_transaction(&body.requests);
+        let replies = connection.receive_transaction(body.origins.len())?;
+        let mut replies = replies.map_err(|rejection| self.explain(command, &rejection.text))?;
+        let end = parse_marker(replies.pop().expect("one for each request"), &self.stream)?;
+        if end > Some(command.offsets.start) {
+            return Err(BatchError::Fatal(diverged(LOST_COMMANDS)));
+        }
+        if end < self.applied.get(&scope).copied() {
+            return Err(BatchError::Temporary(io::Error::other(LOST_COMMANDS)));
+        }
+        Ok(replies.into_iter().zip(body.origins).filter_map(|(it, of)| of.and(Some(it))).collect())
+    }
+
+    /// The error for a transaction with `command` that the cluster has rejected as a whole.
+    fn explain(&self, command: &QueuedCommand, reply: &[u8]) -> BatchError {
+        let why = about(
+            format_args!("the batch with {}", command.describe()),
+            io::Error::other(printable(reply)),
+        );
+        if is_temporary(reply) || is_uncertain(reply) {
+            return BatchError::Temporary(why);
+        }
+        BatchError::Fatal(match ScopeMap::discover(self.target) {
+            Ok(now) if now.digest() != self.scopes.digest() => diverged(SCOPES_CHANGED),
+            _ => why,
+        })
     }
 
     /// Forgets the markers, which a flush is about to remove.
@@ -353,7 +472,7 @@ impl<'t> Replayer<'t> {
             if key_misfit(self.target, only_database.unwrap_or(0), b"").is_some() {
                 return Ok(());
             }
-            if self.slots != SlotRanges::all() {
+            if !self.slots.is_all() {
                 return self.clear_slots(target, only_database);
             }
             self.forget_markers();
@@ -381,48 +500,13 @@ impl<'t> Replayer<'t> {
                 let is_cleared = |key: &&Bytes| {
                     only_database.is_none_or(|only| only == database)
                         && self.slots.has_key(key)
-                        && !is_marker(database, key)
+                        && !self.scopes.is_marker(database, key)
                 };
                 let mut cleared = keys.iter().filter(is_cleared);
                 cleared.try_for_each(|key| writer.write(database, &[b"UNLINK", key], true))
             })?;
         }
         writer.drain()
-    }
-}
-
-/// The error for a batch that the cluster has rejected as a whole.
-fn explain_rejection(reply: &[u8]) -> io::Error {
-    let advice = match reply.starts_with(b"CROSSSLOT ") {
-        true => {
-            "; a move cannot replay writes to a keyspace with its own N, layout or level linear"
-        }
-        false => "",
-    };
-    io::Error::other(format!("{}{advice}", printable(reply)))
-}
-
-impl ReplayAttempt {
-    /// Queues a transaction. Returns the index in `commands` of each of its requests.
-    fn send(&mut self, scope: MarkerScope, commands: &[QueuedCommand]) -> Vec<Option<usize>> {
-        let (mut requests, mut origins, mut selected) = (Vec::new(), Vec::new(), 0);
-        let mut push = |database: u64, args: &[Bytes], origin| {
-            if std::mem::replace(&mut selected, database) != database {
-                put_request(&mut requests, &["SELECT", &database.to_string()]);
-                origins.push(None);
-            }
-            put_request(&mut requests, args);
-            origins.push(origin);
-        };
-        for (index, command) in commands.iter().enumerate() {
-            push(command.database, &command.args, Some(index));
-        }
-        let first = *self.first_offsets.entry(scope).or_insert(commands[0].offsets.start);
-        let range = format!("{first}-{}", commands[commands.len() - 1].offsets.end);
-        let field = self.marker_field.clone();
-        push(0, &["HSET".into(), marker_key(scope), field.into(), range.into()], None);
-        self.connection.send_transaction(&requests);
-        origins
     }
 }
 

@@ -41,6 +41,9 @@ impl<R: Read> Read for CountingReader<R> {
 pub struct TransferReport {
     display: Box<dyn ProgressDisplay>,
     skips_unsupported: bool,
+    /// Whether a source that may lack writes is only a warning.
+    pub allows_stale: bool,
+    pub(super) is_stale: bool,
     started_at: Instant,
     shown_at: Instant,
     /// The current step: its start, and its bytes or keys that are done and in all.
@@ -64,6 +67,8 @@ impl TransferReport {
         TransferReport {
             display,
             skips_unsupported,
+            allows_stale: false,
+            is_stale: false,
             started_at: now,
             shown_at: now,
             step_started_at: now,
@@ -136,7 +141,7 @@ impl TransferReport {
 
     /// Whether something unsupported was found that may not be skipped.
     pub(super) fn must_stop(&self) -> bool {
-        self.unsupported > 0 && !self.skips_unsupported
+        self.has_unsupported() && !self.skips_unsupported
     }
 
     /// Fails with the names if the transfer [must stop](Self::must_stop).
@@ -147,6 +152,23 @@ impl TransferReport {
         let list = self.unsupported_list();
         let text = format!("Kvorum cannot take:{list}\n--skip-unsupported leaves these out");
         Err(io::Error::other(text))
+    }
+
+    /// Records why the source's last writes may be missing. Fails unless that is allowed.
+    pub(super) fn accept_stale(&mut self, why: io::Error) -> io::Result<()> {
+        let text = format!("the last writes may be missing: {why}");
+        if !self.allows_stale {
+            let advice =
+                "run the same command when that is resolved; --allow-stale accepts the loss";
+            return Err(io::Error::other(format!("{text}\n{advice}")));
+        }
+        self.is_stale = true;
+        self.remark(format!("warning: {text}"));
+        Ok(())
+    }
+
+    pub(super) fn has_unsupported(&self) -> bool {
+        self.unsupported > 0
     }
 
     fn unsupported_list(&self) -> String {
@@ -201,10 +223,15 @@ impl TransferReport {
         for (name, count) in rows.filter(|(_, count)| *count > 0) {
             text += &format!("\n{:>13}  {name}", format_thousands(count));
         }
-        if self.unsupported > 0 {
+        if self.has_unsupported() {
             text +=
                 &format!("\nskipped, because Kvorum cannot take it:{}", self.unsupported_list());
         }
+        self.with_remarks(text)
+    }
+
+    /// `text`, followed by a line for each remark.
+    pub(super) fn with_remarks(&self, mut text: String) -> String {
         text.extend(self.remarks.iter().flat_map(|line| ["\n", line]));
         text
     }

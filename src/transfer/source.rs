@@ -13,6 +13,7 @@ use super::about;
 use super::connection::{
     Credentials, Requester, RespConnection, ServerAddress, TLS_REQUIRED, tls_required,
 };
+use super::source_info::SourceInfo;
 
 /// Sorted ranges of hash slots, with both ends included.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -23,7 +24,14 @@ impl SlotRanges {
         SlotRanges(vec![(0, SLOTS - 1)])
     }
 
+    pub(super) fn is_all(&self) -> bool {
+        self.0 == [(0, SLOTS - 1)]
+    }
+
     pub(super) fn has_key(&self, key: &[u8]) -> bool {
+        if self.is_all() {
+            return true;
+        }
         let slot = slot_of(key).0;
         self.0.iter().any(|&(first, last)| (first..=last).contains(&slot))
     }
@@ -41,7 +49,11 @@ pub(super) struct ClusterNode {
     pub(super) id: String,
     pub(super) is_failed: bool,
     pub(super) is_myself: bool,
+    is_primary: bool,
+    pub(super) epoch: u64,
     pub(super) shard: Shard,
+    /// A slot that it is importing or migrating.
+    pub(super) open_slot: Option<u16>,
 }
 
 /// Runs CLUSTER NODES on a connection to `asked`.
@@ -64,14 +76,25 @@ fn parse_node(line: &str, asked: &ServerAddress) -> Option<ClusterNode> {
             ServerAddress { host: host.trim_matches(['[', ']']).into(), port: port.parse().ok()? }
         }
     };
-    // A slot that is being migrated is listed again in brackets, which do not parse.
+    // An open slot is listed as `[SLOT->-ID]` or `[SLOT-<-ID]`, which does not parse as a range.
+    let open_slot = words
+        .iter()
+        .skip(8)
+        .find_map(|word| word.strip_prefix('[')?.split_once('-')?.0.parse().ok());
     let ranges = words.iter().skip(8).filter_map(|range| {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
         Some((first.parse().ok()?, last.parse().ok()?))
     });
     let shard = Shard { address, slots: SlotRanges(ranges.collect()) };
-    let (is_failed, is_myself) = (has_flag("fail") || has_flag("fail?"), has_flag("myself"));
-    Some(ClusterNode { id: words[0].to_owned(), is_failed, is_myself, shard })
+    Some(ClusterNode {
+        id: words[0].to_owned(),
+        is_failed: has_flag("fail") || has_flag("fail?") || has_flag("noaddr"),
+        is_myself: has_flag("myself"),
+        is_primary: has_flag("master"),
+        epoch: words.get(6)?.parse().ok()?,
+        shard,
+        open_slot,
+    })
 }
 
 /// The server that a `redis://` URL names. It is not `Debug`, because it holds a password.
@@ -127,6 +150,11 @@ impl LiveSource {
         &self.address
     }
 
+    /// Whether it has answered as a Redis Cluster.
+    pub(super) fn is_known_cluster(&self) -> bool {
+        !self.other_nodes.lock().is_empty()
+    }
+
     /// Connects to one of its servers, and authenticates.
     pub(super) fn connect(&self, address: &ServerAddress) -> io::Result<RespConnection> {
         let connect = || {
@@ -156,35 +184,42 @@ impl LiveSource {
         connect().map_err(|why| about(format_args!("source {address}"), with_advice(why)))
     }
 
-    /// Its current primaries, in the order of their slots.
-    pub(super) fn shards(&self) -> io::Result<Vec<Shard>> {
+    /// The primaries of its Redis Cluster in the order of their slots, also those without any.
+    /// Empty if it is a single server.
+    pub(super) fn cluster_primaries(&self) -> io::Result<Vec<ClusterNode>> {
         let others = self.other_nodes.lock().clone();
-        let first = self.shards_known_to(&self.address);
-        first.or_else(|why| others.iter().find_map(|one| self.shards_known_to(one).ok()).ok_or(why))
+        let first = self.primaries_known_to(&self.address);
+        first
+            .or_else(|why| others.iter().find_map(|it| self.primaries_known_to(it).ok()).ok_or(why))
     }
 
-    fn shards_known_to(&self, address: &ServerAddress) -> io::Result<Vec<Shard>> {
+    fn primaries_known_to(&self, address: &ServerAddress) -> io::Result<Vec<ClusterNode>> {
         let mut connection = self.connect(address)?;
-        let is_cluster =
-            connection.info_field("cluster", "cluster_enabled")?.as_deref() == Some("1");
-        // A node of Kvorum answers for its whole cluster.
-        if !is_cluster || connection.info_field("cluster", "cluster_layout")?.is_some() {
-            return Ok(vec![Shard { address: address.clone(), slots: SlotRanges::all() }]);
+        if *address == self.address && !SourceInfo::read(&mut connection)?.is_cluster {
+            return Ok(Vec::new());
         }
-        let nodes = cluster_nodes(&mut connection, address)?;
+        let mut nodes = cluster_nodes(&mut connection, address)?;
         *self.other_nodes.lock() = nodes.iter().map(|node| node.shard.address.clone()).collect();
-        let shards = nodes.into_iter().map(|node| node.shard);
-        let mut shards: Vec<Shard> = shards.filter(|shard| !shard.slots.0.is_empty()).collect();
-        shards.sort_by(|one, other| one.slots.cmp(&other.slots));
-        if shards.is_empty() {
+        nodes.retain(|node| node.is_primary);
+        nodes.sort_by(|one, other| one.shard.slots.cmp(&other.shard.slots));
+        if nodes.iter().all(|node| node.shard.slots.0.is_empty()) {
             return Err(io::Error::other(format!("the cluster of {address} has no slots")));
         }
-        Ok(shards)
+        Ok(nodes)
+    }
+
+    /// The servers that own slots, given its [primaries](Self::cluster_primaries).
+    pub(super) fn shards_of(&self, primaries: Vec<ClusterNode>) -> Vec<Shard> {
+        if primaries.is_empty() {
+            return vec![Shard { address: self.address.clone(), slots: SlotRanges::all() }];
+        }
+        primaries.into_iter().map(|node| node.shard).filter(|it| !it.slots.0.is_empty()).collect()
     }
 
     /// Connects to the current primary of these slots.
     pub(super) fn connect_to_primary(&self, slots: &SlotRanges) -> io::Result<RespConnection> {
-        let shard = self.shards()?.into_iter().find(|shard| shard.slots == *slots);
+        let shards = self.shards_of(self.cluster_primaries()?);
+        let shard = shards.into_iter().find(|shard| shard.slots == *slots);
         self.connect(&shard.ok_or_else(|| io::Error::other("the slots have moved"))?.address)
     }
 }
@@ -232,11 +267,12 @@ mod tests {
     }
 
     #[test]
-    fn cluster_nodes_line_gives_owned_slots_only() {
+    fn cluster_nodes_line_tells_owned_slots_from_open_ones() {
         let asked = ServerAddress { host: "seed".into(), port: 1 };
         let line = "id 10.0.0.2:7001@17001,name master,fail? - 0 0 2 connected 0-9 12 [13-<-x]";
         let node = parse_node(line, &asked).unwrap();
         assert_eq!(node.shard.address.to_string(), "10.0.0.2:7001");
+        assert_eq!((node.open_slot, node.epoch), (Some(13), 2));
         assert_eq!((node.shard.slots.0, node.is_failed), (vec![(0, 9), (12, 12)], true));
     }
 }

@@ -22,6 +22,7 @@ use crate::base::limits::SLOTS;
 use super::about;
 use super::deadline::HeldDeadlines;
 use super::replay::StreamPosition;
+use super::scope_map::MarkerScope;
 use super::source::SlotRanges;
 
 const STATE_FILE: &str = "state.json";
@@ -58,6 +59,10 @@ pub(super) struct FollowCheckpoint {
     pub(super) copy: u64,
     pub(super) phase: FollowPhase,
     pub(super) held: HeldDeadlines,
+    /// The digest of the scopes in which this copy has markers.
+    pub(super) scopes: Option<u64>,
+    /// Whether this copy has left out any of the source's data.
+    pub(super) has_gaps: bool,
     pub(super) shards: Vec<ShardCheckpoint>,
 }
 
@@ -71,7 +76,7 @@ impl FollowCheckpoint {
                 "id": id,
                 "offset": offset,
                 "db": database,
-                "marker": last_marker,
+                "marker": last_marker.map(|(scope, end)| (scope.slot, end, scope.ring)),
             })
         });
         json!({
@@ -81,6 +86,8 @@ impl FollowCheckpoint {
             "copy": self.copy,
             "phase": self.phase as u8,
             "held": [self.held.has_keys, self.held.has_fields],
+            "scopes": self.scopes,
+            "gaps": self.has_gaps,
             "shards": shards.collect::<Vec<_>>(),
         })
     }
@@ -91,8 +98,10 @@ impl FollowCheckpoint {
         let slot = |slot: &Value| u16::try_from(slot.as_u64()?).ok().filter(|slot| *slot < SLOTS);
         let shard = |shard: &Value| {
             let ranges = shard["slots"].as_array()?.iter().map(|it| slot(&it[0]).zip(slot(&it[1])));
-            let last_marker =
-                shard["marker"][1].as_u64().map(|end| (slot(&shard["marker"][0]), end));
+            let marker = &shard["marker"];
+            let ring = marker[2].as_u64().unwrap_or(0).try_into().ok()?;
+            let scope = MarkerScope { ring, slot: slot(&marker[0]) };
+            let last_marker = marker[1].as_u64().map(|end| (scope, end));
             let (offset, database) =
                 (shard["offset"].as_i64()?.try_into().ok()?, shard["db"].as_u64()?);
             Some(ShardCheckpoint {
@@ -109,6 +118,8 @@ impl FollowCheckpoint {
             copy: all["copy"].as_u64()?,
             phase: phases.into_iter().find(|phase| all["phase"] == *phase as u8)?,
             held: HeldDeadlines { has_keys, has_fields },
+            scopes: all["scopes"].as_u64(),
+            has_gaps: all["gaps"] == true,
             shards: all["shards"].as_array()?.iter().map(shard).collect::<Option<_>>()?,
         })
     }
@@ -302,11 +313,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn checkpoint_keeps_its_format() {
+    fn checkpoint_without_the_later_fields_is_read() {
         let text = r#"{"copy":2,"format":1,"held":[true,false],"owner":"o","phase":1,"shards":[{"db":3,"id":"i","marker":[null,8],"offset":9,"slots":[[0,16383]]}],"source":"h:1"}"#;
         let checkpoint = FollowCheckpoint::parse(text.as_bytes()).unwrap();
-        let position = StreamPosition { offset: 9, database: 3, last_marker: Some((None, 8)) };
+        let position = StreamPosition {
+            offset: 9,
+            database: 3,
+            last_marker: Some((MarkerScope::default(), 8)),
+        };
         assert_eq!(checkpoint.shards[0].position, position);
+        assert_eq!((checkpoint.scopes, checkpoint.has_gaps), (None, false));
+    }
+
+    #[test]
+    fn checkpoint_keeps_its_format() {
+        let text = r#"{"copy":2,"format":1,"gaps":true,"held":[true,false],"owner":"o","phase":1,"scopes":7,"shards":[{"db":3,"id":"i","marker":[5,8,1],"offset":9,"slots":[[0,16383]]}],"source":"h:1"}"#;
+        let checkpoint = FollowCheckpoint::parse(text.as_bytes()).unwrap();
         assert_eq!(checkpoint.to_json().to_string(), text);
     }
 

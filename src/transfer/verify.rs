@@ -19,10 +19,13 @@ use crate::resp::value::RespValue;
 
 use super::connection::{Requester, RespConnection, successful};
 use super::deadline::release;
-use super::key_scan::{DumpedKey, PAGE_KEYS_MAX, ask_each, dump_keys, for_each_page, libraries};
-use super::progress_marker::is_marker;
+use super::key_scan::{
+    DumpedKey, PAGE_KEYS_MAX, ask_each, dump_keys, for_each_page, libraries, source_libraries,
+};
 use super::report::{TransferReport, counted};
+use super::scope_map::ScopeMap;
 use super::source::{LiveSource, Shard};
+use super::source_check::read_completely;
 use super::target::{TargetCluster, key_misfit};
 use super::{about, describe_key, now_ms};
 
@@ -146,25 +149,32 @@ pub(super) struct Comparison<'a> {
     target: &'a TargetCluster,
     shards: Vec<(Shard, RespConnection)>,
     node: RespConnection,
+    scopes: ScopeMap,
     skips_unsupported: bool,
 }
 
 impl<'a> Comparison<'a> {
     pub(super) fn open(
         source: &'a LiveSource,
+        shards: &[Shard],
         target: &'a TargetCluster,
         skips_unsupported: bool,
     ) -> io::Result<Comparison<'a>> {
-        let connect = |shard: Shard| source.connect(&shard.address).map(|link| (shard, link));
-        let shards = source.shards()?.into_iter().map(connect).collect::<io::Result<_>>()?;
-        Ok(Comparison { source, target, shards, node: target.connect()?, skips_unsupported })
+        let connect = |it: &Shard| source.connect(&it.address).map(|link| (it.clone(), link));
+        let shards = shards.iter().map(connect).collect::<io::Result<_>>()?;
+        let (node, scopes) = (target.connect()?, ScopeMap::discover(Some(target))?);
+        Ok(Comparison { source, target, shards, node, scopes, skips_unsupported })
     }
 
     /// The source's function libraries, if the cluster has others.
-    pub(super) fn differing_libraries(&mut self) -> io::Result<Option<Vec<Vec<u8>>>> {
+    pub(super) fn differing_libraries(
+        &mut self,
+        report: &mut TransferReport,
+    ) -> io::Result<Option<Vec<Vec<u8>>>> {
         let mut texts = Vec::new();
         for (_, connection) in &mut self.shards {
-            texts.extend(libraries(connection)?);
+            let Some(own) = source_libraries(connection, report)? else { return Ok(None) };
+            texts.extend(own);
         }
         texts.sort();
         texts.dedup();
@@ -203,7 +213,7 @@ impl<'a> Comparison<'a> {
 
     fn compare(&mut self, database: u64, keys: &[Bytes]) -> io::Result<Vec<KeyDifference>> {
         let keys: Vec<Bytes> =
-            keys.iter().filter(|key| !is_marker(database, key)).cloned().collect();
+            keys.iter().filter(|key| !self.scopes.is_marker(database, key)).cloned().collect();
         let mut originals = std::collections::HashMap::new();
         for (shard, connection) in &mut self.shards {
             let own = keys_of(shard, connection, database, &keys)?;
@@ -258,7 +268,16 @@ pub fn verify(
     target: &TargetCluster,
     report: &mut TransferReport,
 ) -> io::Result<String> {
-    let mut comparison = Comparison::open(source, target, report.skips_unsupported())?;
+    read_completely(source, report, |shards, report| {
+        let comparison = Comparison::open(source, shards, target, report.skips_unsupported())?;
+        list_differences(comparison, report)
+    })
+}
+
+fn list_differences(
+    mut comparison: Comparison<'_>,
+    report: &mut TransferReport,
+) -> io::Result<String> {
     let (mut suspects, mut compared, mut overflow) = (Vec::new(), 0, 0);
     comparison.compare_all(|count, differences| {
         for difference in differences {
@@ -284,13 +303,13 @@ pub fn verify(
         format!("\n  {}: {}", describe_key(one.database, &one.key), one.reason)
     };
     let mut list: String = suspects.iter().take(LISTED_MAX).map(line).collect();
-    let do_libraries_differ = comparison.differing_libraries()?.is_some();
+    let do_libraries_differ = comparison.differing_libraries(report)?.is_some();
     if do_libraries_differ {
         list += "\n  the function libraries differ";
     }
     let compared = format!("compared {}", counted(compared, "key"));
     if list.is_empty() {
-        return Ok(format!("{compared}: no difference"));
+        return Ok(report.with_remarks(format!("{compared}: no difference")));
     }
     let differing = suspects.len() as u64 + overflow + u64::from(do_libraries_differ);
     Err(io::Error::other(format!("{compared}: {} found{list}", counted(differing, "difference"))))

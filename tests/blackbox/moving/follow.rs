@@ -1,100 +1,15 @@
 //! `kvorum import --follow` under load, with crashes on the way.
 
-use std::fs::{self, File};
-use std::process::Child;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
-use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
-use tempfile::TempDir;
-
+use super::importer::{Importer, TIMEOUT};
 use super::{assert_equal, fail, fill, run_all};
 use crate::support::client::Value;
-use crate::support::cluster::{Cluster, Options, program};
+use crate::support::cluster::{Cluster, Options};
 use crate::support::divergence::await_equal;
 use crate::support::poll;
 use crate::support::redis::Redis;
-
-const TIMEOUT: Duration = Duration::from_secs(90);
-
-/// The importer's process, with a directory for its spool and its output.
-struct Importer {
-    process: Child,
-    dir: TempDir,
-    args: Vec<String>,
-}
-
-impl Importer {
-    fn start(source: &Redis, cluster: &Cluster) -> Importer {
-        let port = cluster.address(1).port().to_string();
-        let args =
-            ["import", &source.url(), "--follow", "--port", &port].map(String::from).to_vec();
-        let dir = tempfile::tempdir().unwrap();
-        let importer = Importer { process: Importer::spawn(&dir, &args), dir, args };
-        importer.await_output("in sync");
-        importer
-    }
-
-    fn spawn(dir: &TempDir, args: &[String]) -> Child {
-        let output = File::options().create(true).append(true).open(dir.path().join("output"));
-        let (output, mut command) = (output.unwrap(), program());
-        command.args(args).current_dir(dir).stdout(output.try_clone().unwrap()).stderr(output);
-        command.spawn().unwrap()
-    }
-
-    fn output(&self) -> String {
-        fs::read_to_string(self.dir.path().join("output")).unwrap()
-    }
-
-    fn await_output(&self, text: &str) {
-        poll::until(text, TIMEOUT, || {
-            Some(self.output()).filter(|all| !all.contains(text)).map_or(Ok(()), Err)
-        });
-    }
-
-    fn kill(&mut self) {
-        self.process.kill().and_then(|()| self.process.wait()).unwrap();
-    }
-
-    fn resume(&mut self) {
-        fs::remove_file(self.dir.path().join("output")).unwrap();
-        self.process = Importer::spawn(&self.dir, &self.args);
-    }
-
-    /// Waits until the cluster has applied all that `source` has done so far.
-    fn await_applied(&self, source: &Redis, cluster: &Cluster, node: usize, key: &str) {
-        let count = Value::bulk(match source.run(&format!("INCR {key}")) {
-            Value::Integer(count) => count.to_string(),
-            other => panic!("{other:?}"),
-        });
-        poll::until("a write is applied", TIMEOUT, || {
-            match cluster.client(node).call(&["GET", key]) {
-                Ok(found) if found == count => Ok(()),
-                other => Err(format!("{other:?}\n{}", self.output())),
-            }
-        });
-    }
-
-    /// Returns its output.
-    fn cut_over(mut self) -> String {
-        self.await_output("in sync");
-        kill_process(Pid::from_child(&self.process), Signal::TERM).unwrap();
-        let status = poll::until("the importer exits", TIMEOUT, || {
-            self.process.try_wait().unwrap().ok_or_else(|| self.output())
-        });
-        assert!(status.success(), "{}", self.output());
-        assert!(!self.dir.path().join("kvorum-import").exists());
-        self.output()
-    }
-}
-
-impl Drop for Importer {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
-}
 
 /// Runs `work` while a client writes to `source` with commands that must not be repeated. `work`
 /// gets a function that allows more writes, and returns in their midst. So the load is bounded, and
@@ -240,17 +155,8 @@ fn everything_is_copied_again_if_the_stream_cannot_go_on_or_a_batch_came_twice()
 
 #[test]
 fn redis_cluster_is_followed_and_a_flush_clears_only_its_own_shard() {
-    let [low, high] = [(); 2].map(|()| Redis::start("cluster-enabled yes"));
+    let [low, high] = Redis::cluster(["0 8191", "8192 16383"]);
     let cluster = Cluster::start(1, 1, 1, 1);
-    low.run("CLUSTER ADDSLOTSRANGE 0 8191");
-    high.run("CLUSTER ADDSLOTSRANGE 8192 16383");
-    low.run(&format!("CLUSTER MEET 127.0.0.1 {} {}", high.port, high.bus_port));
-    for node in [&low, &high] {
-        poll::until("the cluster forms", TIMEOUT, || {
-            let info = node.run("CLUSTER INFO").text();
-            if info.contains("cluster_state:ok") { Ok(()) } else { Err(info) }
-        });
-    }
     low.run("SET {b}early 1");
     high.run("SET {a}early 1");
     let importer = Importer::start(&low, &cluster);

@@ -3,7 +3,10 @@
 mod export;
 mod files;
 mod follow;
+mod importer;
+mod keyspaces;
 mod payloads;
+mod sources;
 mod startup;
 mod tls;
 

@@ -34,6 +34,21 @@ impl Redis {
         Redis::launch(dir, "sanitize-dump-payload yes")
     }
 
+    /// Starts a Redis Cluster. Each primary has a range `FIRST LAST` of slots, or none.
+    pub(crate) fn cluster(slots: [&str; 2]) -> [Redis; 2] {
+        let nodes = [0, 1].map(|nth| {
+            let node = Redis::start("cluster-enabled yes");
+            node.run(&format!("CLUSTER SET-CONFIG-EPOCH {}", nth + 1));
+            if !slots[nth].is_empty() {
+                node.run(&format!("CLUSTER ADDSLOTSRANGE {}", slots[nth]));
+            }
+            node
+        });
+        nodes[0].run(&format!("CLUSTER MEET 127.0.0.1 {} {}", nodes[1].port, nodes[1].bus_port));
+        nodes.iter().for_each(|node| node.await_reply("CLUSTER INFO", "cluster_state:ok"));
+        nodes
+    }
+
     fn launch(dir: TempDir, settings: &str) -> Redis {
         let [port, bus_port] = free_ports(2)[..] else { unreachable!() };
         let config = format!(
@@ -64,6 +79,14 @@ impl Redis {
         let reply = self.client().run(words).expect("a reply");
         assert_eq!(reply.error_code(), None, "{words}: {reply:?}");
         reply
+    }
+
+    /// Waits until the reply to a command contains `text`.
+    pub(crate) fn await_reply(&self, words: &str, text: &str) {
+        poll::until(text, Duration::from_secs(60), || {
+            let reply = self.run(words).text();
+            if reply.contains(text) { Ok(()) } else { Err(reply) }
+        });
     }
 
     pub(crate) fn url(&self) -> String {
