@@ -252,9 +252,6 @@ impl Executor {
             let outgoing = std::mem::take(batch.to(peer));
             if outgoing.reps > 0 {
                 self.replication.break_stream(peer);
-            } else if !outgoing.frames.is_empty() {
-                // Requests on both nodes wait for these frames, some without a deadline.
-                self.replication.close_link(peer);
             }
         }
         batch.grace_guard.leave();
