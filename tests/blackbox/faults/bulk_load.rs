@@ -6,7 +6,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{Scope, sleep};
+use std::thread::{self, Scope, sleep};
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
@@ -55,25 +55,26 @@ impl BulkLoad {
         let Some(conditions) = nodes.conditions() else { return Ok(None) };
         let load =
             BulkLoad { conditions, ledger: Ledger::for_whole_run(), key_bytes: Mutex::default() };
-        let (node, mut rng) = (nodes.ids()[0], Rng::with_seed(0));
-        for kind in COLLECTIONS.into_iter().filter(|_| conditions.has_large_collections) {
-            eventually("the collections are filled", WITHIN, || {
-                let missing = BATCHES - load.batches_in(kind).len();
-                let added = load.add(
-                    &mut nodes.connect(node)?,
-                    node,
-                    kind,
-                    &vec![BATCH_LEN; missing],
-                    &mut rng,
-                );
-                if load.batches_in(kind).len() == BATCHES {
-                    Ok(())
-                } else {
-                    Err(format!("{kind:?}: {added:?}"))
-                }
+        if conditions.has_large_collections {
+            let load = &load;
+            thread::scope(|scope| {
+                let fills = COLLECTIONS.map(|kind| scope.spawn(move || load.fill(nodes, kind)));
+                fills.into_iter().try_for_each(|fill| fill.join().expect("no client panics"))
             })?;
         }
         Ok(Some(load))
+    }
+
+    /// Adds a few batches at a time, because more would time out on a slow machine.
+    fn fill(&self, nodes: &Nodes, kind: Kind) -> Result<(), String> {
+        let (node, mut rng) = (nodes.ids()[0], Rng::with_seed(0));
+        eventually("the collections are filled", WITHIN, || {
+            let added = self.add(&mut nodes.connect(node)?, node, kind, &[BATCH_LEN; 4], &mut rng);
+            match self.batches_in(kind).len() {
+                BATCHES.. => Ok(()),
+                count => Err(format!("{kind:?} has {count} batches: {added:?}")),
+            }
+        })
     }
 
     /// Runs a client at each node until `is_over`.
