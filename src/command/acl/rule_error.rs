@@ -13,6 +13,7 @@ pub(crate) enum RuleError {
     NoSuchPassword,
     InvalidHash,
     UnmatchedParenthesis,
+    DatabaseRights,
 }
 
 impl fmt::Display for RuleError {
@@ -40,6 +41,9 @@ impl fmt::Display for RuleError {
                  hexadecimal characters"
             }
             RuleError::UnmatchedParenthesis => "Unmatched parenthesis in acl selector",
+            RuleError::DatabaseRights => {
+                "Rights per database are not supported; restrict the user by key patterns instead"
+            }
         })
     }
 }

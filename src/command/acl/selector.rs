@@ -71,6 +71,8 @@ impl Selector {
             }
             // Valkey writes it into its files.
             _ if is(&["alldbs"]) => {}
+            _ if is(&["resetdbs"]) => return Err(RuleError::DatabaseRights),
+            [b'd' | b'D', b'b' | b'B', b'=', ..] => return Err(RuleError::DatabaseRights),
             [b'~' | b'%', ..] if self.has_all_keys => return Err(RuleError::AfterAllKeys),
             [b'~' | b'%', ..] => self.add_key_pattern(rule)?,
             [b'&', ..] if self.has_all_channels => return Err(RuleError::AfterAllChannels),
