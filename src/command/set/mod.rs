@@ -100,18 +100,19 @@ pub fn smove(call: &mut CommandContext<'_, '_>) {
         let is_member = source.collection(ValueKind::Set)?.contains(member);
         let target = call.views.view(to);
         let is_new = !elements(target.as_ref(), ValueKind::Set)?.contains(member);
-        let events = if is_new { SADD } else { NO_EVENTS };
         if is_member && from != to {
             call.mutations.push((
                 from,
                 Mutation::edit(ValueKind::Set, [Edit::remove(member)]),
                 SREM,
             ));
-            call.mutations.push((
-                to,
-                Mutation::edit(ValueKind::Set, [Edit::member(member)]),
-                events,
-            ));
+            if is_new {
+                call.mutations.push((
+                    to,
+                    Mutation::edit(ValueKind::Set, [Edit::member(member)]),
+                    SADD,
+                ));
+            }
         }
         call.reply.integer(i64::from(is_member));
         Ok(())
