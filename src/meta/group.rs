@@ -40,7 +40,7 @@ use super::log_payload::LogPayload;
 use super::message::{MetaMessage, MetaRequest, MetaResponse};
 use super::migration::{MigrationReport, MigrationReports, next_step};
 use super::persistent_state::PersistentState;
-use super::users::UserDocument;
+use super::users::{UserDelta, UserDocument};
 use super::vnode_transfer::VnodeTransfers;
 use super::voters::{VoterCandidates, VoterPlanner, select_voters};
 
@@ -95,6 +95,9 @@ pub struct MetaGroup {
     is_provisional: bool,
     /// The newest users known to be committed, from any source.
     users: Arc<UserDocument>,
+    /// The version of the users in the last applied entry. Every member has it before it applies
+    /// the next entry, so only this version can be the base of a delta.
+    logged_users_version: Option<u64>,
     /// The epoch that this member routes by.
     applied_epoch: Epoch,
     /// The newest topology on this member's disk, from any source.
@@ -163,6 +166,7 @@ impl MetaGroup {
         Some(MetaGroup {
             me,
             users: Arc::new(payload.users.unwrap_or_default()),
+            logged_users_version: None,
             is_provisional: persisted.log.last() == LogId::default(),
             raft: Raft::new(me, persisted.hard_state, persisted.log, timing, seed, now),
             // Upper bound on how long a candidate waits for votes.
@@ -632,9 +636,12 @@ impl MetaGroup {
         let proposed = if is_ours { self.proposal.take() } else { None };
         let mut is_new = false;
         if let EntryPayload::Command(bytes) = &entry.payload {
+            let payload = LogPayload::decode(bytes).unwrap_or_default();
+            self.logged_users_version = payload.users_version().or(self.logged_users_version);
             is_new = self.on_committed(bytes, out);
         }
-        if is_new || index.0 > self.raft.log().snapshot().last.index.0 + ENTRIES_MAX {
+        let is_new_document = is_new && !LogPayload::is_delta(entry.payload.command());
+        if is_new_document || index.0 > self.raft.log().snapshot().last.index.0 + ENTRIES_MAX {
             // The entry is on disk, so persist the snapshot with the next one. An extra write would
             // delay clients.
             let state = LogPayload::encode(Some(&self.document), &self.users);
@@ -649,9 +656,15 @@ impl MetaGroup {
 
     /// Handles a committed entry or snapshot. Returns whether anything in it is new.
     fn on_committed(&mut self, bytes: &[u8], out: &mut Ready) -> bool {
-        let LogPayload { topology, users } = LogPayload::decode(bytes).unwrap_or_default();
+        let LogPayload { topology, users, delta } = LogPayload::decode(bytes).unwrap_or_default();
+        let users = users.or_else(|| self.users_after(&delta?));
         users.is_some_and(|users| self.on_users(&Arc::new(users)))
             | topology.is_some_and(|document| self.on_document(document, out))
+    }
+
+    /// The result of `delta`, if that is the successor of the newest users.
+    fn users_after(&self, delta: &UserDelta) -> Option<UserDocument> {
+        delta.apply(&self.users).filter(|next| next.version == self.users.version + 1)
     }
 
     /// Only a newer epoch is accepted: of two versions with the same base, the first wins.
@@ -742,6 +755,16 @@ impl MetaGroup {
             MetaRequest::SetUsers(users) if users.version == self.users.version + 1 => {
                 return self.propose(LogPayload::encode(None, users), Some(requester), now, out);
             }
+            MetaRequest::ChangeUsers(delta) => match self.users_after(delta) {
+                Some(users) => {
+                    let payload = match self.logged_users_version == Some(self.users.version) {
+                        true => LogPayload::encode_delta(delta),
+                        false => LogPayload::encode(None, &users),
+                    };
+                    return self.propose(payload, Some(requester), now, out);
+                }
+                None => Err(USERS_CHANGED.to_owned()),
+            },
             MetaRequest::SetUsers(_) => Err(USERS_CHANGED.to_owned()),
         };
         match next {

@@ -8,7 +8,7 @@
 //!          │                       │ 3 create: prefix s, contract   or   4 drop: prefix s
 //!          │                       │ 5, 6 create in a spread, together keyspace ring: as 3
 //!          │                       │ 7 set a policy: prefix s, policy u8
-//!          │                       │ 8 set the users: user document s
+//!          │                       │ 8 set the users: user document s   or   9: user delta s
 //!          │ 4 response: number u64 │ 0, epoch v   or   1, reason s
 //!          │ 7 recovery: amnesia u8 │ term v │ last: term v, index v │ epoch v
 //!          │ 8 log copy: the log, as on disk      (5 and 6: obsolete, from older builds)
@@ -34,7 +34,7 @@ use super::change_plan::TopologyOp;
 use super::contract_change::ContractReport;
 use super::migration::MigrationReport;
 use super::persistent_state::{log, put_log};
-use super::users::UserDocument;
+use super::users::{UserDelta, UserDocument};
 
 /// Maximum number of operations in one change: each member may be named twice.
 const OPS_MAX: u64 = 256;
@@ -58,6 +58,8 @@ pub enum MetaRequest {
     SetPolicy(Vec<u8>, Option<EvictionPolicy>),
     /// Commits this document, if it is the successor of the newest one.
     SetUsers(UserDocument),
+    /// The same, given as the difference from the newest one.
+    ChangeUsers(UserDelta),
 }
 
 /// The epoch at which a request took effect, or the reason why it failed.
@@ -114,6 +116,10 @@ impl MetaRequest {
                 out.put_bytes(prefix);
                 out.put_u8(encode_policy(*policy));
             }
+            MetaRequest::ChangeUsers(delta) => {
+                out.put_u8(9);
+                out.put_bytes(&delta.to_bytes());
+            }
             MetaRequest::SetUsers(users) => {
                 out.put_u8(8);
                 out.put_bytes(&users.to_bytes());
@@ -147,6 +153,7 @@ impl MetaRequest {
             )),
             7 => Ok(MetaRequest::SetPolicy(at.bytes()?.to_vec(), decode_policy(at.u8()?)?)),
             8 => Ok(MetaRequest::SetUsers(UserDocument::decode(at.bytes()?)?)),
+            9 => Ok(MetaRequest::ChangeUsers(UserDelta::decode(at.bytes()?)?)),
             _ => Err(WireError::Malformed("metadata request")),
         }
     }

@@ -1,15 +1,20 @@
-//! The persistent state of a metadata group member: one file that is replaced as a whole.
+//! The persistent state of a metadata group member: one file that is replaced as a whole. Only
+//! entries with user deltas are appended to it.
 //!
 //! ```text
 //!  "KVMETA" │ format u16 = 1 │ size u32 │ crc32 u32 │ size bytes:
 //!    amnesia u8 │ term v │ voted u8, node u16 if 1 │ snapshot │ entries v × entry
+//!  { a frame of `base::journal`: further entries } …
 //! ```
 
 use crate::base::id::NodeId;
+use crate::base::journal::{decode_frames, encode_frame};
 use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::raft::log::{RaftLog, Term};
 use crate::raft::message::{decode_entry, decode_snapshot, put_entry, put_snapshot};
 use crate::raft::state_machine::HardState;
+
+use super::log_payload::LogPayload;
 
 const MAGIC: &[u8] = b"KVMETA";
 
@@ -70,6 +75,25 @@ impl PersistentState {
         out
     }
 
+    /// The frame that turns the file of `stored` into this state, if only user deltas were added.
+    pub(crate) fn frame_since(&self, stored: &PersistentState) -> Option<Vec<u8>> {
+        let head = |state: &PersistentState| {
+            (state.has_amnesia, state.hard_state, state.log.snapshot().last)
+        };
+        let last = stored.log.last();
+        if head(self) != head(stored) || self.log.term_at(last.index) != Some(last.term) {
+            return None;
+        }
+        let (entries, mut body) = (self.log.entries_after(last.index, usize::MAX), Vec::new());
+        for entry in &entries {
+            if !LogPayload::is_delta(entry.payload.command()) {
+                return None;
+            }
+            put_entry(&mut body, entry);
+        }
+        (!body.is_empty()).then(|| encode_frame(&body))
+    }
+
     /// Decodes the file.
     ///
     /// # Errors
@@ -81,7 +105,6 @@ impl PersistentState {
         }
         let (size, crc) = (head.u32()? as usize, head.u32()?);
         let body = head.take(size)?;
-        head.end()?;
         if crc32fast::hash(body) != crc {
             return Err(WireError::Malformed("checksum"));
         }
@@ -90,8 +113,14 @@ impl PersistentState {
         let has_amnesia = at.u8()? != 0;
         let term = Term(at.varint()?);
         let voted_for = if at.u8()? == 0 { None } else { Some(NodeId(at.u16()?)) };
-        let log = log(at)?;
+        let mut log = log(at)?;
         cursor.end()?;
+        for body in decode_frames(head.rest())? {
+            let mut at = Cursor::new(body);
+            while !at.is_empty() {
+                log.append([decode_entry(&mut at)?]);
+            }
+        }
         Ok(PersistentState { has_amnesia, hard_state: HardState { term, voted_for }, log })
     }
 }

@@ -260,6 +260,12 @@ impl Node {
         if let Some(replication) = self.replication.running() {
             replication.shutdown().await;
         }
+        let node_state = self.engine.node_state.clone();
+        if let Ok(Err(why)) =
+            tokio::task::spawn_blocking(move || node_state.compact_journals()).await
+        {
+            tracing::warn!(%why, "cannot rewrite the metadata files; an older release may refuse them");
+        }
     }
 
     async fn tick_loop(self: &Arc<Node>) {

@@ -115,17 +115,19 @@ impl AuditLog {
         if !self.is_open() {
             return;
         }
-        let describe = |(name, user): (&Vec<u8>, &StoredUser)| {
+        let describe = |name: &[u8], user: &StoredUser| {
             let (hashes, rules): (Vec<_>, Vec<_>) =
                 user.rules.iter().partition(|rule| rule.starts_with(b"#"));
             let rules: Vec<String> = rules.into_iter().map(|rule| escaped(rule)).collect();
             json!({ "user": escaped(name), "rules": rules, "passwords": hashes.len() })
         };
-        let is_changed =
-            |(name, user): &(&Vec<u8>, &StoredUser)| before.users.get(*name) != Some(user);
-        let changed: Vec<Value> = after.users.iter().filter(is_changed).map(describe).collect();
-        let removed = before.users.keys().filter(|name| !after.users.contains_key(*name));
-        let removed: Vec<String> = removed.map(|name| escaped(name)).collect();
+        let (mut changed, mut removed) = (Vec::new(), Vec::new());
+        for (name, user) in after.users().changes_since(before.users()) {
+            match user {
+                Some(user) => changed.push(describe(&name, &user)),
+                None => removed.push(escaped(&name)),
+            }
+        }
         let fields = json!({ "version": after.version, "changed": changed, "removed": removed });
         self.write("users_changed", fields);
     }

@@ -34,9 +34,23 @@ pub(crate) fn document_of<'a>(users: impl IntoIterator<Item = &'a User>) -> User
 
 /// Whether two documents have the same names and rules.
 pub(crate) fn has_same_users(one: &UserDocument, other: &UserDocument) -> bool {
-    let rules = |user: &StoredUser| user.rules.clone();
-    one.users.keys().eq(other.users.keys())
-        && one.users.values().map(rules).eq(other.users.values().map(rules))
+    one.users().len() == other.users().len()
+        && one.users().sorted().all(|(name, user)| has_rules(other, name, user))
+}
+
+fn has_rules(document: &UserDocument, name: &[u8], user: &StoredUser) -> bool {
+    document.users().get(name).is_some_and(|stored| stored.rules == user.rules)
+}
+
+/// Sets and deletes the users that differ between `before` and `after`.
+fn put_differences(document: &mut UserDocument, before: &UserDocument, after: &UserDocument) {
+    for (name, user) in after.users().changes_since(before.users()) {
+        match user {
+            Some(user) if has_rules(before, &name, &user) => {}
+            Some(user) => put(document, &name, user.rules.clone()),
+            None => document.set(&name, None),
+        }
+    }
 }
 
 /// Whether an ACL file gives `default` passwords that `requirepass` would silently replace.
@@ -48,11 +62,11 @@ pub(crate) fn contradicts_password(file: &UserDocument, password: Option<Passwor
 
 fn put(document: &mut UserDocument, name: &[u8], rules: Vec<Vec<u8>>) {
     if name == DEFAULT_USER && rules == User::unrestricted().rules() {
-        document.users.remove(name);
+        document.set(name, None);
         return;
     }
-    let created = document.users.get(name).map_or(document.version, |user| user.created);
-    document.users.insert(name.to_vec(), StoredUser { created, rules });
+    let created = document.users().get(name).map_or(document.version, |user| user.created);
+    document.set(name, Some(StoredUser { created, rules }.into()));
 }
 
 impl UserChange {
@@ -65,10 +79,10 @@ impl UserChange {
         base: &UserDocument,
         password: Option<PasswordHash>,
     ) -> Result<UserDocument, Vec<u8>> {
-        let mut next = UserDocument { version: base.version + 1, users: base.users.clone() };
+        let mut next = base.with_version(base.version + 1);
         match self {
             UserChange::Set { name, rules, options } => {
-                let user = match base.users.get(name) {
+                let user = match base.users().get(name) {
                     _ if name == DEFAULT_USER => change_default(base, rules, *options, password)?,
                     stored => stored
                         .map_or_else(|| User::new(name, *options), |one| parse_stored(name, one))
@@ -77,23 +91,11 @@ impl UserChange {
                 };
                 put(&mut next, name, user.rules());
             }
-            UserChange::Delete(names) => next.users.retain(|name, _| !names.contains(name)),
-            UserChange::Replace(file) => {
-                next.users.retain(|name, _| file.users.contains_key(name));
-                file.users.iter().for_each(|(name, user)| put(&mut next, name, user.rules.clone()));
-            }
-            UserChange::Edit { before, after } => {
-                next.users.retain(|name, _| {
-                    after.users.contains_key(name) || !before.users.contains_key(name)
-                });
-                for (name, user) in &after.users {
-                    if before.users.get(name).is_none_or(|earlier| earlier.rules != user.rules) {
-                        put(&mut next, name, user.rules.clone());
-                    }
-                }
-            }
+            UserChange::Delete(names) => names.iter().for_each(|name| next.set(name, None)),
+            UserChange::Replace(file) => put_differences(&mut next, base, file),
+            UserChange::Edit { before, after } => put_differences(&mut next, before, after),
         }
-        if next.to_bytes().len() > USERS_SIZE_MAX {
+        if next.is_oversized() {
             let limit = USERS_SIZE_MAX >> 20;
             return Err(format!("ERR the users would exceed {limit} MiB, nothing was done").into());
         }

@@ -1,11 +1,11 @@
 //! The users in force on a node, parsed and ready for checks. A table never changes: a new one
 //! replaces it.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tracing::error;
 
+use crate::base::shared_map::SharedMap;
 use crate::command::acl::selector::RuleOptions;
 use crate::command::acl::user::{Credentials, DEFAULT_USER, PasswordHash, User};
 use crate::meta::users::{StoredUser, UserDocument};
@@ -16,7 +16,7 @@ pub(crate) struct UserTable {
     pub(super) generation: u64,
     document: Arc<UserDocument>,
     /// Always has `default`.
-    users: BTreeMap<Vec<u8>, Arc<User>>,
+    users: SharedMap<User>,
     /// Whether the node has compared its users with its peers' since it started. Until then they
     /// may include a deleted one.
     is_current: bool,
@@ -24,7 +24,8 @@ pub(crate) struct UserTable {
 
 impl Default for UserTable {
     fn default() -> UserTable {
-        let users = [(DEFAULT_USER.to_vec(), Arc::new(User::unrestricted()))].into();
+        let mut users = SharedMap::default();
+        users.set(DEFAULT_USER, Some(Arc::new(User::unrestricted())));
         UserTable { generation: 0, document: Arc::default(), users, is_current: false }
     }
 }
@@ -41,7 +42,7 @@ pub(super) fn parse_stored(name: &[u8], stored: &StoredUser) -> User {
 
 /// The user `default` of `document`, before `requirepass` is applied.
 pub(super) fn stored_default(document: &UserDocument) -> User {
-    let stored = document.users.get(DEFAULT_USER);
+    let stored = document.users().get(DEFAULT_USER);
     stored.map_or_else(User::unrestricted, |stored| parse_stored(DEFAULT_USER, stored))
 }
 
@@ -62,14 +63,12 @@ impl UserTable {
         password: Option<PasswordHash>,
         is_current: bool,
     ) -> UserTable {
-        let parse = |(name, stored): (&Vec<u8>, &StoredUser)| {
-            let known =
-                self.users.get(name).filter(|_| self.document.users.get(name) == Some(stored));
-            (name.clone(), known.cloned().unwrap_or_else(|| Arc::new(parse_stored(name, stored))))
-        };
-        let mut users: BTreeMap<_, _> = document.users.iter().map(parse).collect();
+        let mut users = self.users.clone();
+        for (name, stored) in document.users().changes_since(self.document.users()) {
+            users.set(&name, stored.map(|stored| Arc::new(parse_stored(&name, &stored))));
+        }
         let default = with_password(stored_default(&document), password);
-        users.insert(DEFAULT_USER.to_vec(), Arc::new(default));
+        users.set(DEFAULT_USER, Some(Arc::new(default)));
         UserTable { generation: self.generation + 1, document, users, is_current }
     }
 
@@ -78,17 +77,22 @@ impl UserTable {
     }
 
     pub(crate) fn default_user(&self) -> &Arc<User> {
-        &self.users[DEFAULT_USER]
+        self.find(DEFAULT_USER).expect("every table has it")
     }
 
     /// All users, by name.
     pub(crate) fn all(&self) -> impl ExactSizeIterator<Item = &Arc<User>> {
-        self.users.values()
+        self.users.sorted().map(|(_, user)| user)
+    }
+
+    /// The number of users.
+    pub(crate) fn count(&self) -> usize {
+        self.users.len()
     }
 
     /// Whether there are other users than an unchanged `default`.
     pub(crate) fn has_users(&self) -> bool {
-        !self.document.users.is_empty()
+        self.count() > 1 || !self.is_default_local()
     }
 
     pub(crate) fn is_current(&self) -> bool {
@@ -97,13 +101,13 @@ impl UserTable {
 
     /// The user `name` of `earlier`, unless it has been deleted since, even if it was made again.
     pub(crate) fn find_same(&self, name: &[u8], earlier: &UserTable) -> Option<&Arc<User>> {
-        let created = |table: &UserTable| table.document.users.get(name).map(|user| user.created);
+        let created = |table: &UserTable| table.document.users().get(name).map(|user| user.created);
         self.find(name).filter(|_| name == DEFAULT_USER || created(self) == created(earlier))
     }
 
     /// Whether `default` depends on this node's settings alone, and so cannot be out of date.
     pub(crate) fn is_default_local(&self) -> bool {
-        !self.document.users.contains_key(DEFAULT_USER)
+        self.document.users().get(DEFAULT_USER).is_none()
     }
 
     /// Whether a login as `name` can be decided now.

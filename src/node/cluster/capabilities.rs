@@ -31,6 +31,8 @@ pub(in crate::node) enum Capability {
     Reports = 12,
     /// [Author watermarks](crate::causality::watermark).
     AuthorWatermarks = 13,
+    /// Changes of the users as deltas.
+    UserDeltas = 15,
 }
 
 /// A set of up to 64 capabilities. Bits that this release does not know have no effect.
@@ -51,6 +53,7 @@ impl Capabilities {
         Capability::Linear,
         Capability::PartialValues,
         Capability::Users,
+        Capability::UserDeltas,
         Capability::Reports,
         Capability::AuthorWatermarks,
     ]);

@@ -376,6 +376,7 @@ impl Node {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut waiting, mut unreachable) =
             (HashMap::<u64, oneshot::Sender<MetaResponse>>::new(), UnreachableMembers::default());
+        let mut stored = None;
         let mut number = fastrand::u64(..u64::MAX / 2);
         loop {
             let mut out = Ready::default();
@@ -426,12 +427,12 @@ impl Node {
                 _ = ticks.tick() => self.tick_meta_group(&mut group, &mut unreachable, &mut out),
             }
             if out.must_persist {
-                let (node_state, bytes) =
-                    (self.engine.node_state.clone(), group.persistent_state().to_bytes());
+                let (node_state, next) = (self.engine.node_state.clone(), group.persistent_state());
+                let before = stored.replace(next.clone());
                 // This runs several times a second during rebalancing; `block_in_place` would move
                 // client tasks to another thread each time.
                 let state = tokio::task::spawn_blocking(move || {
-                    node_state.persist_raft_state_of(start, &bytes)
+                    node_state.persist_raft_state_of(start, &next, before.as_ref())
                 })
                 .await;
                 if let Err(why) = state.unwrap_or_else(|why| Err(io::Error::other(why))) {

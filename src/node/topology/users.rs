@@ -118,12 +118,15 @@ impl Node {
         // A peer may have sent newer users already.
         let mut persisted =
             self.engine.node_state.users(UserFile::Users).unwrap_or_default().into();
-        let mut is_failing = false;
+        let (mut is_failing, mut written) = (false, None);
         loop {
             let document = self.access.document();
             if document != persisted {
-                match self.store_users(UserFile::Users, document.clone()).await {
-                    Ok(()) => (persisted, is_failing) = (document.clone(), false),
+                match self.store_users(UserFile::Users, document.clone(), written.take()).await {
+                    Ok(()) => {
+                        (persisted, is_failing) = (document.clone(), false);
+                        written = Some(document.clone());
+                    }
                     Err(why) if !std::mem::replace(&mut is_failing, true) => {
                         warn!(%why, "cannot persist the users; they are in force, retrying");
                     }
@@ -151,9 +154,15 @@ impl Node {
         wanted.for_each(|(peer, _)| self.send_meta_message(peer, message));
     }
 
-    async fn store_users(&self, file: UserFile, users: Arc<UserDocument>) -> io::Result<()> {
+    async fn store_users(
+        &self,
+        file: UserFile,
+        users: Arc<UserDocument>,
+        stored: Option<Arc<UserDocument>>,
+    ) -> io::Result<()> {
         let node_state = self.engine.node_state.clone();
-        tokio::task::spawn_blocking(move || node_state.store_users(file, &users)).await?
+        tokio::task::spawn_blocking(move || node_state.store_users(file, &users, stored.as_deref()))
+            .await?
     }
 
     /// Checks that a peer would enforce the cluster's users.
@@ -267,7 +276,7 @@ impl Node {
     }
 
     async fn record_file(&self, users: UserDocument) {
-        if let Err(why) = self.store_users(UserFile::Source, Arc::new(users)).await {
+        if let Err(why) = self.store_users(UserFile::Source, Arc::new(users), None).await {
             warn!(%why, "cannot record the ACL file's content; the next start may apply it again");
         }
     }
@@ -286,12 +295,12 @@ impl Node {
                 return Ok(0);
             }
             let next = change.apply(&base, self.access.password())?;
-            match self.propose_users(&next).await {
+            match self.propose_users(&base, &next).await {
                 Ok(()) => {
-                    let (version, count) = (next.version, next.users.len());
+                    let (version, count) = (next.version, next.users().len());
                     self.access.on_document(&Arc::new(next));
                     wait_until(SPREAD_WAIT_MAX, || self.is_enforced_by_linked(version)).await;
-                    return Ok(base.users.len().saturating_sub(count));
+                    return Ok(base.users().len().saturating_sub(count));
                 }
                 Err(why) if Instant::now() >= deadline => return Err(with_error_code(&why).into()),
                 // The ACL file's change is bound to one version, so it cannot be applied twice.
@@ -303,12 +312,17 @@ impl Node {
         }
     }
 
-    async fn propose_users(&self, users: &UserDocument) -> Result<(), String> {
+    async fn propose_users(&self, base: &UserDocument, users: &UserDocument) -> Result<(), String> {
         if let Some(node) = self.member_without_users() {
             let why = format!("{node} runs an older release or has not been reached yet");
             return Err(format!("TRYAGAIN users cannot be changed while {why}, nothing was done"));
         }
-        self.propose(MetaRequest::SetUsers(users.clone())).await.map(drop)
+        let has_deltas = self.replication.member_without(Capability::UserDeltas).is_none();
+        let request = match users.delta_since(base).filter(|_| has_deltas) {
+            Some(delta) => MetaRequest::ChangeUsers(delta),
+            None => MetaRequest::SetUsers(users.clone()),
+        };
+        self.propose(request).await.map(drop)
     }
 
     fn is_enforced_by_linked(&self, version: u64) -> bool {

@@ -293,7 +293,7 @@ fn write_cluster(server: &Server, text: &mut InfoWriter) {
     // Cluster clients are supported in either layout.
     text.field("cluster_enabled", 1);
     text.field("cluster_layout", server.node.cluster.layout().name());
-    text.field("acl_users", server.node.access.table().all().len());
+    text.field("acl_users", server.node.access.table().count());
     text.field("acl_version", server.node.access.document().version);
     // Lets an autoscaler query any one node.
     for (what, fullest) in ["memory", "disk"].into_iter().zip(server.node.highest_usage()) {

@@ -39,6 +39,7 @@ use rustix::fs::{FlockOperation, flock};
 use crate::base::hash::HashSeed;
 use crate::base::id::{Actor, Boot, NodeId, VnodeId};
 use crate::membership::incarnation::{Incarnation, IncarnationTable, StartHistory};
+use crate::meta::persistent_state::PersistentState;
 use crate::ring::topology::{Epoch, Topology};
 
 use super::log::LogLayout;
@@ -85,8 +86,8 @@ pub(crate) struct NodeState {
     dir: PathBuf,
     state_file: Mutex<NodeStateFile>,
     peer_incarnations: Mutex<IncarnationTable>,
-    /// Orders writes of the file `group` with [`NodeState::check_incarnation`]. Taken before
-    /// `state_file`.
+    /// Orders writes of the file `group` with [`NodeState::check_incarnation`], and those of
+    /// `users` too with [`NodeState::compact_journals`]. Taken before `state_file`.
     raft_writes: Mutex<()>,
     layout: LogLayout,
     seed: HashSeed,
@@ -310,17 +311,43 @@ impl NodeState {
     }
 
     /// As [`NodeState::persist_raft_state`], for state that was loaded in the incarnation `start`.
+    /// `stored` is the state that the caller wrote last, if it has written any.
     /// Returns `false`, and writes nothing, if [`NodeState::check_incarnation`] has begun another
     /// one since.
     ///
     /// # Errors
     /// The directory cannot be written. The previous state stays.
-    pub(crate) fn persist_raft_state_of(&self, start: u32, bytes: &[u8]) -> io::Result<bool> {
+    pub(crate) fn persist_raft_state_of(
+        &self,
+        start: u32,
+        state: &PersistentState,
+        stored: Option<&PersistentState>,
+    ) -> io::Result<bool> {
         let _writes = self.raft_writes.lock();
         if self.incarnation().start != start {
             return Ok(false);
         }
-        self.persist_raft_state(bytes).map(|()| true)
+        match stored.and_then(|stored| state.frame_since(stored)) {
+            Some(frame) => append(&self.dir, GROUP, &frame)?,
+            None => self.persist_raft_state(&state.to_bytes())?,
+        }
+        Ok(true)
+    }
+
+    /// Rewrites the files that have [appended frames](crate::base::journal) without them, so that
+    /// an older release can open the directory.
+    ///
+    /// # Errors
+    /// A file cannot be read or written. It stays as it is.
+    pub(crate) fn compact_journals(&self) -> io::Result<()> {
+        let _writes = self.raft_writes.lock();
+        if let Some(bytes) = self.raft_state()? {
+            let whole = PersistentState::decode(&bytes).map_err(io::Error::other)?.to_bytes();
+            if whole != bytes {
+                self.persist_raft_state(&whole)?;
+            }
+        }
+        user_files::compact(&self.dir)
     }
 
     /// A copy of the state file's content.
@@ -552,6 +579,15 @@ fn replace_private(dir: &Path, name: &str, text: impl AsRef<[u8]>) -> io::Result
     let created = OpenOptions::new().append(true).create(true).mode(0o600).open(&fresh);
     created.map_err(|error| with_path(&fresh, &error))?;
     replace(dir, name, text)
+}
+
+/// Appends a frame to a file, durably.
+fn append(dir: &Path, name: &str, frame: &[u8]) -> io::Result<()> {
+    let path = dir.join(name);
+    let mut file =
+        OpenOptions::new().append(true).open(&path).map_err(|error| with_path(&path, &error))?;
+    file.write_all(frame)?;
+    file.sync_data()
 }
 
 /// A random nonce that identifies one start. Never 0, which means none.

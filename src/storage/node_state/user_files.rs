@@ -3,17 +3,23 @@
 //!
 //! ```text
 //!  "kvorum-users 1\n" │ crc32 of the document u32 │ the document (`meta::users`)
+//!  { a frame of `base::journal`: a user delta } …
 //! ```
 
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use crate::meta::users::UserDocument;
+use crate::base::journal::{decode_frames, encode_frame};
+use crate::base::wire::Cursor;
+use crate::meta::users::{UserDelta, UserDocument};
 
-use super::{NodeState, replace_private, with_path};
+use super::{NodeState, append, replace_private, with_path};
 
 const HEAD: &[u8] = b"kvorum-users 1\n";
+
+/// The file is replaced once in this many versions, which bounds the number of its frames.
+const VERSIONS_PER_FILE: u64 = 256;
 
 /// One of the two files.
 #[derive(Clone, Copy, Debug)]
@@ -42,9 +48,7 @@ impl UserFile {
     }
 
     fn write(self, dir: &Path, users: &UserDocument) -> io::Result<()> {
-        let document = users.to_bytes();
-        let crc = crc32fast::hash(&document).to_le_bytes();
-        replace_private(dir, self.name(), [HEAD, &crc, &document].concat())
+        replace_private(dir, self.name(), encode(users))
     }
 }
 
@@ -57,12 +61,24 @@ impl NodeState {
         Ok(file.read(&self.dir)?.unwrap_or_default())
     }
 
-    /// Replaces `file`, atomically and durably. Calls for one file must not overlap.
+    /// Updates `file`, atomically and durably. `stored` is what the caller's last call wrote, if
+    /// that succeeded.
     ///
     /// # Errors
-    /// The directory cannot be written. The old file stays.
-    pub(crate) fn store_users(&self, file: UserFile, users: &UserDocument) -> io::Result<()> {
-        file.write(&self.dir, users)
+    /// The directory cannot be written.
+    pub(crate) fn store_users(
+        &self,
+        file: UserFile,
+        users: &UserDocument,
+        stored: Option<&UserDocument>,
+    ) -> io::Result<()> {
+        let _writes = self.raft_writes.lock();
+        let stored = stored
+            .filter(|old| old.version / VERSIONS_PER_FILE == users.version / VERSIONS_PER_FILE);
+        match stored.and_then(|stored| users.delta_since(stored)) {
+            Some(delta) => append(&self.dir, file.name(), &encode_frame(&delta.to_bytes())),
+            None => file.write(&self.dir, users),
+        }
     }
 }
 
@@ -76,10 +92,30 @@ pub(in crate::storage) fn copy(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Rewrites the file `users` if it has frames.
+pub(super) fn compact(dir: &Path) -> io::Result<()> {
+    let file = UserFile::Users;
+    match file.read(dir)? {
+        Some(users) if fs::read(dir.join(file.name()))? != encode(&users) => {
+            file.write(dir, &users)
+        }
+        _ => Ok(()),
+    }
+}
+
+fn encode(users: &UserDocument) -> Vec<u8> {
+    let document = users.to_bytes();
+    [HEAD, &crc32fast::hash(&document).to_le_bytes(), &document].concat()
+}
+
 fn parse(bytes: &[u8]) -> Option<UserDocument> {
-    let (crc, document) = bytes.strip_prefix(HEAD)?.split_first_chunk::<4>()?;
-    let is_intact = crc32fast::hash(document) == u32::from_le_bytes(*crc);
-    UserDocument::decode(document).ok().filter(|_| is_intact)
+    let (crc, rest) = bytes.strip_prefix(HEAD)?.split_first_chunk::<4>()?;
+    let mut at = Cursor::new(rest);
+    let users = UserDocument::read(&mut at).ok()?;
+    let is_intact =
+        crc32fast::hash(&rest[..rest.len() - at.rest().len()]) == u32::from_le_bytes(*crc);
+    let frames = decode_frames(is_intact.then_some(at.rest())?).ok()?;
+    frames.into_iter().try_fold(users, |users, body| UserDelta::decode(body).ok()?.apply(&users))
 }
 
 #[cfg(test)]
@@ -91,8 +127,7 @@ mod tests {
     #[test]
     fn file_is_stable_private_and_rejected_after_any_flipped_bit() {
         let dir = tempfile::tempdir().unwrap();
-        let (users, path) =
-            (UserDocument { version: 7, ..UserDocument::default() }, dir.path().join("users"));
+        let (users, path) = (UserDocument::default().with_version(7), dir.path().join("users"));
         UserFile::Users.write(dir.path(), &users).unwrap();
         let bytes = fs::read(&path).unwrap();
         assert_eq!(bytes, b"kvorum-users 1\n\x38\x84\x98\x0e\x07\x00");

@@ -235,3 +235,36 @@ fn users_are_refused_beside_an_open_peer_port() {
     let (status, log) = cluster.launch_expecting_exit(1);
     assert!(!status.success() && log.contains("peer port without a secret"), "{log}");
 }
+
+#[test]
+fn change_beside_many_users_is_appended_and_survives_a_crash() {
+    let mut cluster = Cluster::start(3, 3, 1, 2);
+    let paths = ["users", "group"].map(|name| cluster.data_dir(1).join(name));
+    let read_files = || paths.each_ref().map(|path| fs::read(path).unwrap());
+    let (mut client, pattern) = (cluster.client(1), "k".repeat(500));
+    for nth in 0..30 {
+        ok(&mut cluster.client(nth % 3 + 1), &format!("ACL SETUSER u{nth} on >word ~{pattern}"));
+    }
+    until("a change only appends to both files", WITHIN, || {
+        let before = read_files();
+        ok(&mut client, "ACL SETUSER last on >word");
+        let is_appended = |(new, old): (&Vec<u8>, &Vec<u8>)| new != old && new.starts_with(old);
+        read_files()
+            .iter()
+            .zip(&before)
+            .all(is_appended)
+            .then_some(())
+            .ok_or("rewritten".to_owned())
+    });
+    assert_eq!(client.run("ACL DELUSER u7").unwrap(), Value::Integer(1));
+    let (users, before) = (client.run("ACL LIST").unwrap(), read_files());
+
+    (2..=3).for_each(|node| cluster.kill(node));
+    cluster.terminate(1);
+    assert!(read_files().iter().zip(&before).all(|(new, old)| !new.starts_with(old)), "compacted");
+    (2..=3).for_each(|node| cluster.launch(node));
+    for node in 2..=3 {
+        assert!(can_log_in(&cluster, node, "last") && !can_log_in(&cluster, node, "u7"));
+        assert_eq!(cluster.client(node).run("ACL LIST").unwrap(), users);
+    }
+}
