@@ -98,6 +98,11 @@ pub struct SlowCommand {
     pub args: Vec<Vec<u8>>,
 }
 
+/// The SLOWLOG, for the commands of one client.
+pub(crate) trait SlowCommandSink: std::fmt::Debug + Send + Sync {
+    fn record(&self, slow: SlowCommand);
+}
+
 impl SlowCommand {
     /// Builds the entry for a command.
     pub fn of(args: &[&[u8]], duration: Duration) -> SlowCommand {

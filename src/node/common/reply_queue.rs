@@ -9,8 +9,8 @@
 //! behind a pending front has to wait anyway.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
@@ -22,7 +22,7 @@ use crate::coordinator::blocked_queue::UnblockReason;
 use crate::resp::reply::Protocol;
 
 use super::blocked_clients::BlockedAt;
-use super::command_trace::SlowCommand;
+use super::command_trace::{SlowCommand, SlowCommandSink};
 use super::push_queue::PushQueue;
 
 /// Pushes stay queued while the connection has this many bytes to write.
@@ -92,6 +92,7 @@ pub struct ReplyQueue {
     has_more: AtomicBool,
     /// Whether there are SLOWLOG entries to take.
     has_slow: AtomicBool,
+    slow_sink: OnceLock<Box<dyn SlowCommandSink>>,
     /// Whether the connection closes instead of sending [`COORDINATOR_LOST_REPLY`], and whether it
     /// has reached such a reply.
     closes_if_lost: AtomicBool,
@@ -316,8 +317,21 @@ impl ReplyQueue {
         }
     }
 
+    /// Sets where slow commands go at once, so that SLOWLOG has them in the order of their reports.
+    pub(crate) fn set_slow_sink(&self, sink: Box<dyn SlowCommandSink>) {
+        self.slow_sink.get_or_init(|| sink);
+    }
+
     /// Records a slow command that the session could not time itself.
     pub(in crate::node) fn record_slow(&self, slow: SlowCommand) {
+        match self.slow_sink.get() {
+            Some(sink) if !self.is_blocked() => sink.record(slow),
+            _ => self.hold_slow(slow),
+        }
+    }
+
+    /// Keeps a slow command until the session takes it, which is after a wait has ended.
+    pub(crate) fn hold_slow(&self, slow: SlowCommand) {
         self.ring.lock().slow.push(slow);
         self.has_slow.store(true, Ordering::Release);
     }

@@ -9,6 +9,7 @@
 //! costs more than many commands. If the slow log's threshold is below a millisecond, each request
 //! is timed on its own.
 
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use crate::command::spec::Spec;
@@ -16,9 +17,10 @@ use crate::command::spec::flags::Flag;
 use crate::command::table::error::LookupError;
 use crate::command::table::resolve;
 use crate::metrics::thread_slot::thread_slot;
-use crate::node::common::command_trace::SlowCommand;
+use crate::node::common::command_trace::{SlowCommand, SlowCommandSink};
 
 use super::Session;
+use crate::server::client_registry::ClientInfo;
 use crate::server::{Server, linger};
 
 /// From this duration on, a slow command stands out in a shared measurement.
@@ -54,7 +56,25 @@ impl Default for CommandTimer {
     }
 }
 
+/// The slow log of a server, for one of its clients.
+#[derive(Debug)]
+struct ClientSlowlog(Weak<Server>, Weak<ClientInfo>);
+
+impl SlowCommandSink for ClientSlowlog {
+    fn record(&self, slow: SlowCommand) {
+        if let (Some(server), Some(client)) = (self.0.upgrade(), self.1.upgrade()) {
+            server.slowlog.record(&client, slow, server.settings().slowlog_max_len);
+        }
+    }
+}
+
 impl Session {
+    /// Lets the node log this client's slow commands while the session waits for their replies.
+    pub(super) fn connect_slowlog(&self, server: &Arc<Server>) {
+        let sink = ClientSlowlog(Arc::downgrade(server), Arc::downgrade(&self.client));
+        self.replies.set_slow_sink(Box::new(sink));
+    }
+
     /// Starts timing a batch.
     pub(in crate::server) fn begin_measuring(&mut self) {
         let last = std::mem::take(&mut self.timer).since;
@@ -92,7 +112,10 @@ impl Session {
         let is_own = !self.batch.take_deferred() && !spec.flags.has(Flag::SkipSlowlog);
         if is_own && slow.is_some_and(|slow| took >= slow) {
             let slow = SlowCommand::of(args, took);
-            server.slowlog.record(&self.client, slow, self.settings.slowlog_max_len);
+            match self.blocked {
+                Some(_) => self.replies.hold_slow(slow),
+                None => server.slowlog.record(&self.client, slow, self.settings.slowlog_max_len),
+            }
         }
         let threshold = self.settings.latency_monitor_threshold;
         if !threshold.is_zero() && took >= threshold {
@@ -114,8 +137,11 @@ impl Session {
         }
     }
 
-    /// Adds slow commands that ran on another node, or after they were timed here, to the slow log.
+    /// Adds the held slow commands to the slow log. A blocking one is listed when its wait ends.
     pub(in crate::server) fn log_slow(&self, server: &Server) {
+        if self.blocked.is_some() {
+            return;
+        }
         for slow in self.replies.take_slow() {
             server.slowlog.record(&self.client, slow, self.settings.slowlog_max_len);
         }

@@ -216,6 +216,7 @@ pub(super) async fn run(server: Arc<Server>, stream: Transport, mut origin: Conn
     metrics.connected_clients.add(1);
     let _place = ClientGuard { server: &server, client: client.id };
     let mut session = Session::new(&server, client.clone());
+    session.connect_slowlog(&server);
     session.log_in_implicitly(&server, certificate_user);
     let outcome = unless_killed(&client, session.run_loop(&server, &mut stream)).await;
     session.unsubscribe_all(&server);
