@@ -13,17 +13,18 @@
 //! ```
 //!
 //! Invariants:
-//! - Among the waiters for one kind of value at one key, only the first runs, so none overtakes
-//!   another. Readers of a stream wait for different things, so after a change each runs once, in
-//!   order, whatever the key then holds.
+//! - Among the waiters for one kind of value, or of one consumer group, at one key, only the first
+//!   runs, so none overtakes another. Plain readers of a stream take nothing away, and run together.
+//! - Waiters are indexed by what they wait for, so a change visits none that it cannot serve.
 //! - No wakeup is lost. A waiter that is running when a key changes learns of it on return, and a
 //!   queued waiter is found by the writer.
 //! - Unblocking a running waiter takes effect only if the run finds nothing, so a popped element is
 //!   never discarded.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use crate::resp::reply::{Protocol, Reply};
+use crate::value::stream::id::StreamId;
 use crate::value::view::ValueKind;
 
 /// Why a wait ends without being served.
@@ -71,6 +72,17 @@ impl UnblockReason {
 /// Identifies a waiter. Later waiters have higher ids.
 pub type WaiterId = u64;
 
+/// What a waiter waits for at one key.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum WaitCondition {
+    /// A value of this kind, to pop from.
+    Value(ValueKind),
+    /// A stream entry with a greater id.
+    EntryAfter(StreamId),
+    /// An entry for this consumer group, or the group's removal.
+    Group(Vec<u8>),
+}
+
 /// A waiter that was removed from its queues.
 #[derive(PartialEq, Eq, Debug)]
 pub struct RemovedWaiter<T> {
@@ -98,42 +110,74 @@ pub enum RequeueOutcome<T> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum WaiterState {
     Queued,
-    Running { changed: bool, unblock: Option<UnblockReason> },
+    /// `since` is the number of changes before the run. A first run began before it was queued.
+    Running {
+        since: Option<u64>,
+        unblock: Option<UnblockReason>,
+    },
 }
 
 #[derive(Debug)]
 struct BlockedWaiter<T> {
-    kind: ValueKind,
-    keys: Vec<Vec<u8>>,
+    conditions: Vec<(Vec<u8>, WaitCondition)>,
     state: WaiterState,
     payload: T,
+}
+
+/// The waiters of one key.
+#[derive(Debug, Default)]
+struct KeyWaiters {
+    count: usize,
+    /// The number of the key's last change.
+    changed_at: u64,
+    /// By the discriminant of the kind.
+    by_kind: BTreeSet<(u8, WaiterId)>,
+    by_group: BTreeMap<Vec<u8>, BTreeSet<WaiterId>>,
+    /// The plain readers that are not running.
+    by_id: BTreeSet<(StreamId, WaiterId)>,
+}
+
+impl KeyWaiters {
+    fn insert(&mut self, condition: &WaitCondition, id: WaiterId, is_running: bool) {
+        match condition {
+            WaitCondition::Value(kind) => self.by_kind.insert((*kind as u8, id)),
+            WaitCondition::Group(name) => self.by_group.entry(name.clone()).or_default().insert(id),
+            WaitCondition::EntryAfter(_) if is_running => return,
+            WaitCondition::EntryAfter(after) => self.by_id.insert((*after, id)),
+        };
+    }
+
+    fn remove(&mut self, condition: &WaitCondition, id: WaiterId) {
+        match condition {
+            WaitCondition::Value(kind) => _ = self.by_kind.remove(&(*kind as u8, id)),
+            WaitCondition::EntryAfter(after) => _ = self.by_id.remove(&(*after, id)),
+            WaitCondition::Group(name) => {
+                if self.by_group.get_mut(name).is_some_and(|ids| ids.remove(&id) && ids.is_empty())
+                {
+                    self.by_group.remove(name);
+                }
+            }
+        }
+    }
+}
+
+fn queue_of<'q>(queues: &'q mut HashMap<Vec<u8>, KeyWaiters>, key: &[u8]) -> &'q mut KeyWaiters {
+    queues.get_mut(key).expect("each key of a waiter has a queue")
 }
 
 /// All blocked clients, queued by key. `T` is the payload of each waiter.
 #[derive(Debug)]
 pub struct BlockedQueue<T> {
     next_id: WaiterId,
+    /// The number of changes to keys with waiters.
+    changes: u64,
     waiters: HashMap<WaiterId, BlockedWaiter<T>>,
-    queues: HashMap<Vec<u8>, BTreeSet<WaiterId>>,
-    /// The queued stream readers that have not run since a key changed.
-    due_readers: HashMap<Vec<u8>, BTreeSet<WaiterId>>,
-}
-
-/// Removes a waiter from the set of `key`, and returns whether others remain.
-fn leave(sets: &mut HashMap<Vec<u8>, BTreeSet<WaiterId>>, key: &[u8], id: WaiterId) -> bool {
-    let Some(set) = sets.get_mut(key) else { return false };
-    set.remove(&id);
-    let has_others = !set.is_empty();
-    if !has_others {
-        sets.remove(key);
-    }
-    has_others
+    queues: HashMap<Vec<u8>, KeyWaiters>,
 }
 
 impl<T> Default for BlockedQueue<T> {
     fn default() -> Self {
-        let (waiters, queues, due_readers) = Default::default();
-        BlockedQueue { next_id: 1, waiters, queues, due_readers }
+        BlockedQueue { next_id: 1, changes: 0, waiters: HashMap::new(), queues: HashMap::new() }
     }
 }
 
@@ -162,81 +206,63 @@ impl<T> BlockedQueue<T> {
     /// Appends a waiter to the queues of all its keys, as already running if `is_running`.
     pub fn enqueue(
         &mut self,
-        kind: ValueKind,
-        keys: &[&[u8]],
+        conditions: Vec<(Vec<u8>, WaitCondition)>,
         is_running: bool,
         payload: T,
     ) -> WaiterId {
         let id = self.next_id;
         self.next_id += 1;
-        let mut own: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
-        own.sort_unstable();
-        own.dedup();
-        for key in &own {
-            self.queues.entry(key.clone()).or_default().insert(id);
+        for (key, condition) in &conditions {
+            let queue = self.queues.entry(key.clone()).or_default();
+            queue.count += 1;
+            queue.insert(condition, id, is_running);
         }
-        // A reader may have read its keys before it got here.
-        let changed = kind == ValueKind::Stream;
         let state = match is_running {
-            true => WaiterState::Running { changed, unblock: None },
+            true => WaiterState::Running { since: None, unblock: None },
             false => WaiterState::Queued,
         };
-        self.waiters.insert(id, BlockedWaiter { kind, keys: own, state, payload });
-        if !is_running {
-            self.mark_due(id);
-        }
+        self.waiters.insert(id, BlockedWaiter { conditions, state, payload });
         id
-    }
-
-    /// Makes a queued waiter run at the next look at one of its keys, if it is a stream reader.
-    fn mark_due(&mut self, id: WaiterId) {
-        let reader = self.waiters.get(&id).filter(|waiter| waiter.kind == ValueKind::Stream);
-        for key in reader.iter().flat_map(|reader| &reader.keys) {
-            self.due_readers.entry(key.clone()).or_default().insert(id);
-        }
-    }
-
-    /// Whether a stream reader of `key` must run.
-    pub fn has_due_reader(&self, key: &[u8]) -> bool {
-        self.due_readers.contains_key(key)
-    }
-
-    /// Marks the first such reader as running.
-    pub fn start_next_reader(&mut self, key: &[u8]) -> Option<(WaiterId, &T)> {
-        let id = *self.due_readers.get(key)?.first()?;
-        let reader = self.waiters.get_mut(&id)?;
-        reader.keys.iter().for_each(|key| _ = leave(&mut self.due_readers, key, id));
-        reader.state = WaiterState::Running { changed: false, unblock: None };
-        Some((id, &reader.payload))
     }
 
     /// Records that `key` changed, and returns whether it has waiters.
     pub fn on_key_changed(&mut self, key: &[u8]) -> bool {
-        let Some(queue) = self.queues.get(key) else { return false };
-        let mut readers = BTreeSet::new();
-        for id in queue {
-            match self.waiters.get_mut(id).map(|waiter| (waiter.kind, &mut waiter.state)) {
-                Some((_, WaiterState::Running { changed, .. })) => *changed = true,
-                Some((ValueKind::Stream, WaiterState::Queued)) => _ = readers.insert(*id),
-                _ => {}
-            }
-        }
-        if !readers.is_empty() {
-            self.due_readers.insert(key.to_vec(), readers);
-        }
+        let Some(queue) = self.queues.get_mut(key) else { return false };
+        self.changes += 1;
+        queue.changed_at = self.changes;
         true
     }
 
-    /// `key` has a value of this kind: marks the first waiter for it as running. `None` if there is
+    /// Whether `key` has waiters that pop, whether it has queued readers, and its waiting groups.
+    pub fn demand(&self, key: &[u8]) -> Option<(bool, bool, Vec<Vec<u8>>)> {
+        let KeyWaiters { by_kind, by_id, by_group, .. } = self.queues.get(key)?;
+        Some((!by_kind.is_empty(), !by_id.is_empty(), by_group.keys().cloned().collect()))
+    }
+
+    /// The keys at which consumer groups wait. Only their waiters react to a key's removal.
+    pub fn group_keys(&self) -> Vec<Vec<u8>> {
+        let with_groups = self.queues.iter().filter(|(_, queue)| !queue.by_group.is_empty());
+        with_groups.map(|(key, _)| key.clone()).collect()
+    }
+
+    /// `met` holds at `key`: marks the first waiter that this serves as running. `None` if there is
     /// no such waiter, or if it is running already.
-    pub fn start_next(&mut self, key: &[u8], kind: ValueKind) -> Option<(WaiterId, &T)> {
-        let queue = self.queues.get(key).filter(|_| kind != ValueKind::Stream)?;
-        let id = *queue.iter().find(|&id| self.waiters[id].kind == kind)?;
-        let waiter = self.waiters.get_mut(&id)?;
-        if waiter.state != WaiterState::Queued {
-            return None;
+    pub fn start_next(&mut self, key: &[u8], met: &WaitCondition) -> Option<(WaiterId, &T)> {
+        let queue = self.queues.get(key)?;
+        let id = match *met {
+            WaitCondition::Value(kind) => {
+                queue.by_kind.range((kind as u8, 0)..=(kind as u8, WaiterId::MAX)).next()?.1
+            }
+            WaitCondition::EntryAfter(id) => queue.by_id.first().filter(|first| first.0 <= id)?.1,
+            WaitCondition::Group(ref name) => *queue.by_group.get(name)?.first()?,
+        };
+        let waiter = self.waiters.get_mut(&id).filter(|one| one.state == WaiterState::Queued)?;
+        waiter.state = WaiterState::Running { since: Some(self.changes), unblock: None };
+        if matches!(met, WaitCondition::EntryAfter(_)) {
+            for (key, condition) in &waiter.conditions {
+                queue_of(&mut self.queues, key).remove(condition, id);
+            }
         }
-        waiter.state = WaiterState::Running { changed: false, unblock: None };
         Some((id, &waiter.payload))
     }
 
@@ -248,14 +274,20 @@ impl<T> BlockedQueue<T> {
                 Some(removed) => RequeueOutcome::Unblocked(removed, reason),
                 None => RequeueOutcome::Unknown,
             },
-            WaiterState::Running { changed, .. } => {
+            WaiterState::Running { since, .. } => {
                 waiter.state = WaiterState::Queued;
-                if !changed {
+                let mut has_changed = false;
+                for (key, condition) in &waiter.conditions {
+                    let queue = queue_of(&mut self.queues, key);
+                    queue.insert(condition, id, false);
+                    has_changed |= Some(queue.changed_at) > since;
+                }
+                if !has_changed {
                     return RequeueOutcome::Queued;
                 }
-                let keys = waiter.keys.clone();
-                self.mark_due(id);
-                RequeueOutcome::Recheck(keys)
+                RequeueOutcome::Recheck(
+                    waiter.conditions.iter().map(|(key, _)| key.clone()).collect(),
+                )
             }
             WaiterState::Queued => RequeueOutcome::Queued,
         }
@@ -263,12 +295,18 @@ impl<T> BlockedQueue<T> {
 
     /// Removes a waiter that was served or whose run failed.
     pub fn remove(&mut self, id: WaiterId) -> Option<RemovedWaiter<T>> {
-        let BlockedWaiter { mut keys, payload: waiter, .. } = self.waiters.remove(&id)?;
-        keys.retain(|key| {
-            leave(&mut self.due_readers, key, id);
-            leave(&mut self.queues, key, id)
-        });
-        Some(RemovedWaiter { id, payload: waiter, keys })
+        let BlockedWaiter { conditions, payload, .. } = self.waiters.remove(&id)?;
+        let mut keys = Vec::new();
+        for (key, condition) in conditions {
+            let queue = queue_of(&mut self.queues, &key);
+            queue.remove(&condition, id);
+            queue.count -= 1;
+            match queue.count {
+                0 => _ = self.queues.remove(&key),
+                _ => keys.push(key),
+            }
+        }
+        Some(RemovedWaiter { id, payload, keys })
     }
 
     /// Unblocks a waiter. A queued one is removed at once, a running one only if its run finds
@@ -320,12 +358,34 @@ mod tests {
 
     const KEYS: [&[u8]; 3] = [b"a", b"b", b"c"];
 
+    fn popping(kind: ValueKind, keys: &[&[u8]]) -> Vec<(Vec<u8>, WaitCondition)> {
+        keys.iter().map(|key| (key.to_vec(), WaitCondition::Value(kind))).collect()
+    }
+
+    #[test]
+    fn entry_starts_the_readers_behind_it_and_one_consumer_of_a_group() {
+        let after = |ms| WaitCondition::EntryAfter(StreamId { ms, seq: 0 });
+        let group = |name: &str| WaitCondition::Group(name.into());
+        let mut blocked = BlockedQueue::default();
+        for condition in [after(9), after(1), after(2), group("g"), group("g"), group("h")] {
+            blocked.enqueue(vec![(b"s".to_vec(), condition)], false, ());
+        }
+        let mut start_all = |met| -> Vec<_> {
+            std::iter::from_fn(|| Some(blocked.start_next(b"s", &met)?.0)).collect()
+        };
+        assert_eq!(start_all(after(2)), [2, 3]);
+        assert_eq!(start_all(group("g")), [4]);
+        assert_eq!(start_all(group("h")), [6]);
+        assert_eq!(blocked.requeue(3), RequeueOutcome::Queued);
+        assert_eq!(blocked.start_next(b"s", &after(2)), Some((3, &())));
+    }
+
     fn enqueue_list(blocked: &mut BlockedQueue<char>, keys: &[&[u8]], name: char) -> WaiterId {
-        blocked.enqueue(ValueKind::List, keys, false, name)
+        blocked.enqueue(popping(ValueKind::List, keys), false, name)
     }
 
     fn start_list(blocked: &mut BlockedQueue<char>, key: &[u8]) -> Option<char> {
-        blocked.start_next(key, ValueKind::List).map(|(_, &name)| name)
+        blocked.start_next(key, &WaitCondition::Value(ValueKind::List)).map(|(_, &name)| name)
     }
 
     #[test]
@@ -348,11 +408,14 @@ mod tests {
     #[test]
     fn waiters_for_other_kinds_do_not_block() {
         let mut blocked = BlockedQueue::default();
-        blocked.enqueue(ValueKind::Zset, &[b"a"], false, 'z');
+        blocked.enqueue(popping(ValueKind::Zset, &[b"a"]), false, 'z');
         enqueue_list(&mut blocked, &[b"a"], 'l');
-        assert_eq!(blocked.start_next(b"a", ValueKind::String), None);
+        assert_eq!(blocked.start_next(b"a", &WaitCondition::Value(ValueKind::String)), None);
         assert_eq!(start_list(&mut blocked, b"a"), Some('l'));
-        assert_eq!(blocked.start_next(b"a", ValueKind::Zset).map(|(_, &name)| name), Some('z'));
+        assert_eq!(
+            blocked.start_next(b"a", &WaitCondition::Value(ValueKind::Zset)).map(|(_, &name)| name),
+            Some('z')
+        );
     }
 
     #[test]
@@ -383,7 +446,7 @@ mod tests {
         );
         assert_eq!(blocked.unblock(queued, UnblockReason::Timeout), None);
         assert!(blocked.is_empty() && !blocked.has_waiters(b"a"));
-        let running = blocked.enqueue(ValueKind::List, &[b"a"], true, 'r');
+        let running = blocked.enqueue(popping(ValueKind::List, &[b"a"]), true, 'r');
         assert_eq!(blocked.unblock(running, UnblockReason::Error), None, "it may be served yet");
         assert_eq!(blocked.unblock(running, UnblockReason::Timeout), None);
         let RequeueOutcome::Unblocked(removed, reason) = blocked.requeue(running) else {
@@ -391,7 +454,7 @@ mod tests {
         };
         assert_eq!((removed.payload, reason), ('r', UnblockReason::Error));
         assert_eq!(blocked.requeue(running), RequeueOutcome::Unknown);
-        let served = blocked.enqueue(ValueKind::List, &[b"a"], true, 's');
+        let served = blocked.enqueue(popping(ValueKind::List, &[b"a"]), true, 's');
         assert_eq!(blocked.unblock(served, UnblockReason::Disconnected), None);
         assert_eq!(blocked.remove(served).map(|removed| removed.payload), Some('s'));
     }
@@ -402,7 +465,7 @@ mod tests {
         for name in ['x', 'y', 'x'] {
             enqueue_list(&mut blocked, &[b"a"], name);
         }
-        let running = blocked.enqueue(ValueKind::List, &[b"a"], true, 'x');
+        let running = blocked.enqueue(popping(ValueKind::List, &[b"a"]), true, 'x');
         assert_eq!(blocked.ids_where(|&name| name == 'x'), [1, 3, 4]);
         let taken = blocked.remove_queued_where(|&name| name == 'x');
         let taken: Vec<WaiterId> = taken.into_iter().map(|removed| removed.id).collect();
@@ -468,7 +531,8 @@ mod tests {
             match step {
                 Step::Arrive(keys) => {
                     let names: Vec<&[u8]> = keys.iter().map(|&key| KEYS[key]).collect();
-                    let id = self.queue.enqueue(ValueKind::List, &names, false, keys.clone());
+                    let id =
+                        self.queue.enqueue(popping(ValueKind::List, &names), false, keys.clone());
                     self.arrived.push(id);
                     // An element may have arrived before the waiter was queued.
                     self.polls.extend(keys);
@@ -482,7 +546,8 @@ mod tests {
                 Step::Poll => {
                     let Some(key) = self.polls.pop_front() else { return };
                     if self.lengths[key] > 0
-                        && let Some((id, _)) = self.queue.start_next(KEYS[key], ValueKind::List)
+                        && let Some((id, _)) =
+                            self.queue.start_next(KEYS[key], &WaitCondition::Value(ValueKind::List))
                     {
                         self.runs.push_back(id);
                     }

@@ -10,6 +10,7 @@ use crate::value::number::parse_strict_integer;
 use crate::value::stream::StreamView;
 use crate::value::stream::edits::StreamEdits;
 use crate::value::stream::id::StreamId;
+use crate::value::stream::pending::PendingQuery;
 use crate::value::stream::record::PendingDelivery;
 
 use super::args::{no_key_or_group, parse_id, parse_integer_or, parse_start};
@@ -199,7 +200,7 @@ pub fn xautoclaim(call: &mut CommandContext<'_, '_>) {
         let (mut claims, mut attempts) =
             (Claims::new(call, stream, options), left * ATTEMPTS_PER_CLAIM);
         let (mut dropped, mut next) = (ArrayBuilder::for_reply(call.reply), StreamId::MIN);
-        stream.scan_pending(group, start, |id, delivery| {
+        stream.scan_pending(group, &PendingQuery::starting_at(start, None), |id, delivery| {
             if left == 0 || attempts == 0 {
                 next = id;
                 return false;

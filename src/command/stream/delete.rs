@@ -70,10 +70,10 @@ impl<'v> GroupReferences<'v> {
         true
     }
 
-    /// Whether `policy` allows to remove an entry while it is being added.
-    pub(super) fn can_skip_new(&self, id: StreamId, policy: ReferencePolicy) -> bool {
-        policy != ReferencePolicy::Acked
-            || self.groups.iter().all(|group| group.last_delivered_id() >= id)
+    /// The greatest id that `policy` may allow to remove.
+    pub(super) fn removable_up_to(&self, policy: ReferencePolicy) -> StreamId {
+        let passed = self.groups.iter().map(GroupProgress::last_delivered_id).min();
+        passed.filter(|_| policy == ReferencePolicy::Acked).unwrap_or(StreamId::MAX)
     }
 }
 

@@ -8,6 +8,7 @@ use crate::command::spec::parse::{is_keyword, parse_i64};
 use crate::value::stream::StreamView;
 use crate::value::stream::edits::StreamEdits;
 use crate::value::stream::id::StreamId;
+use crate::value::stream::pending::PendingQuery;
 use crate::value::stream::record::ConsumerTimes;
 
 use super::args::{no_group, parse_id, parse_id_or_extreme};
@@ -24,6 +25,9 @@ const DELETE_CONSUMER: KeyEvents = &[event("xgroup-delconsumer")];
 const NO_KEY: &str = "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE \
                       you may want to use the MKSTREAM option to create an empty stream \
                       automatically.";
+
+/// A consumer that finds nothing is recorded at most this often, since each record is a write.
+const POLL_RECORD_INTERVAL_MS: u64 = 100;
 
 /// The options of CREATE and SETID.
 #[derive(Default)]
@@ -162,11 +166,10 @@ pub fn delete_consumer(call: &mut CommandContext<'_, '_>) {
     run(call, |call| {
         let (key, group, consumer) = (key_with_group(call)?, call.args[3], call.args[4]);
         let (mut edits, mut count) = (StreamEdits::new(key.stream()), 0usize);
-        key.stream().scan_pending(group, StreamId::MIN, |id, delivery| {
-            if *delivery.consumer == *consumer {
-                edits.remove_pending(group, id);
-                count += 1;
-            }
+        let owned = PendingQuery::starting_at(StreamId::MIN, Some(consumer));
+        key.stream().scan_pending(group, &owned, |id, _| {
+            edits.remove_pending(group, id);
+            count += 1;
             true
         });
         if key.stream().consumer(group, consumer).is_some() {
@@ -194,8 +197,7 @@ impl<'c> Consumer<'c> {
         self.times.is_none()
     }
 
-    /// Records the consumer's command, after its other `edits`, and returns the events. A command
-    /// that has found nothing is not recorded, so that polling writes nothing.
+    /// Records the consumer's command, after its other `edits`, and returns the events.
     pub(super) fn touch(
         &self,
         edits: &mut StreamEdits<'_>,
@@ -204,7 +206,9 @@ impl<'c> Consumer<'c> {
     ) -> KeyEvents {
         let active_at = is_active.then_some(now).or(self.times.and_then(|times| times.active_at));
         let times = ConsumerTimes { seen_at: now, active_at };
-        if self.is_new() || !edits.is_empty() && self.times != Some(times) {
+        let is_stale =
+            |old: ConsumerTimes| now.0.saturating_sub(old.seen_at.0) >= POLL_RECORD_INTERVAL_MS;
+        if self.times.is_none_or(is_stale) || !edits.is_empty() && self.times != Some(times) {
             edits.set_consumer(self.group, self.name, &times);
         }
         if self.is_new() { CREATE_CONSUMER } else { &[] }

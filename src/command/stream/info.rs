@@ -9,13 +9,14 @@ use crate::command::spec::parse::{is_keyword, parse_i64};
 use crate::resp::reply::Reply;
 use crate::value::stream::delivery::GroupProgress;
 use crate::value::stream::id::StreamId;
+use crate::value::stream::pending::PendingQuery;
 use crate::value::stream::record::ConsumerTimes;
 use crate::value::stream::{ScanOrder, StreamView};
 
 use super::args::no_group;
 use super::entry_reply::{ArrayBuilder, reply_entry, reply_id, reply_range};
 use super::lag::StreamCounts;
-use super::pending::{PendingSummary, idle_ms};
+use super::pending::idle_ms;
 use super::{StreamError, StreamKey, StreamResult, run, to_integer};
 
 /// The default COUNT of XINFO STREAM FULL.
@@ -55,7 +56,7 @@ fn reply_position(progress: &GroupProgress, counts: &StreamCounts, reply: &mut R
 fn consumers_of(stream: StreamView<'_>, group: &[u8]) -> BTreeMap<Vec<u8>, (ConsumerTimes, usize)> {
     let listed = stream.consumers(group).into_iter().map(|(name, times)| (name, (times, 0)));
     let mut all: BTreeMap<_, _> = listed.collect();
-    for (name, count) in PendingSummary::of(stream, group).by_consumer {
+    for (name, count) in stream.pending_by_owner(group) {
         all.entry(name).or_default().1 = count;
     }
     all
@@ -91,7 +92,7 @@ pub fn groups(call: &mut CommandContext<'_, '_>) {
         for group in &groups {
             reply.map(6);
             field(reply, "name").bulk(group.name());
-            field(reply, "consumers").integer(to_integer(stream.consumers(group.name()).len()));
+            field(reply, "consumers").integer(to_integer(stream.consumer_count(group.name())));
             field(reply, "pending").integer(to_integer(stream.pending_count(group.name())));
             reply_position(group, &counts, reply);
         }
@@ -157,37 +158,37 @@ fn reply_full_group(
     reply: &mut Reply,
 ) {
     let consumers = consumers_of(stream, group.name());
-    let mut all = ArrayBuilder::for_reply(reply);
-    let mut owned: BTreeMap<&[u8], ArrayBuilder> =
-        consumers.keys().map(|name| (&name[..], ArrayBuilder::for_reply(reply))).collect();
-    stream.scan_pending(group.name(), StreamId::MIN, |id, delivery| {
-        let owner = owned.get_mut(&delivery.consumer[..]).map(|list| (list, false));
-        for (list, names_owner) in owner.into_iter().chain([(&mut all, true)]) {
-            if list.len < count {
-                let item = list.item();
-                item.array(3 + usize::from(names_owner));
-                reply_id(id, item);
-                if names_owner {
-                    item.bulk(&delivery.consumer);
-                }
-                item.integer(to_integer(delivery.delivered_at.0));
-                item.integer(to_integer(delivery.count));
+    let reply_pending = |owner: Option<&[u8]>, reply: &mut Reply| {
+        let mut list = ArrayBuilder::for_reply(reply);
+        let query = PendingQuery::starting_at(StreamId::MIN, owner);
+        stream.scan_pending(group.name(), &query, |id, delivery| {
+            let item = list.item();
+            item.array(3 + usize::from(owner.is_none()));
+            reply_id(id, item);
+            if owner.is_none() {
+                item.bulk(&delivery.consumer);
             }
-        }
-        true
-    });
+            item.integer(to_integer(delivery.delivered_at.0));
+            item.integer(to_integer(delivery.count));
+            list.len < count
+        });
+        list.finish(reply);
+    };
     reply.map(7);
     field(reply, "name").bulk(group.name());
     reply_position(group, counts, reply);
     field(reply, "pel-count").integer(to_integer(stream.pending_count(group.name())));
-    all.finish(field(reply, "pending"));
+    reply_pending(None, field(reply, "pending"));
     field(reply, "consumers").array(consumers.len());
-    for ((name, (times, pending)), list) in consumers.iter().zip(owned.into_values()) {
+    for (name, (times, pending)) in &consumers {
         reply.map(5);
         field(reply, "name").bulk(name);
         field(reply, "seen-time").integer(to_integer(times.seen_at.0));
         field(reply, "active-time").integer(times.active_at.map_or(-1, |at| to_integer(at.0)));
         field(reply, "pel-count").integer(to_integer(*pending));
-        list.finish(field(reply, "pending"));
+        match pending {
+            0 => field(reply, "pending").array(0),
+            _ => reply_pending(Some(name), field(reply, "pending")),
+        }
     }
 }

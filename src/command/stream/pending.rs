@@ -1,14 +1,12 @@
 //! XPENDING.
 
-use std::collections::BTreeMap;
-
 use crate::base::time::UnixMs;
 use crate::command::spec::CommandContext;
 use crate::command::spec::error::CommandError;
 use crate::command::spec::parse::{is_keyword, parse_i64};
 use crate::resp::reply::Reply;
 use crate::value::stream::StreamView;
-use crate::value::stream::id::StreamId;
+use crate::value::stream::pending::PendingQuery;
 
 use super::args::{no_key_or_group, parse_end, parse_start};
 use super::entry_reply::{ArrayBuilder, reply_id};
@@ -19,59 +17,34 @@ pub(super) fn idle_ms(then: UnixMs, now: UnixMs) -> i64 {
     to_integer(now.0.saturating_sub(then.0))
 }
 
-/// A group's pending deliveries, in short.
-#[derive(Default)]
-pub(super) struct PendingSummary {
-    /// The least and the greatest id.
-    ends: Option<(StreamId, StreamId)>,
-    /// The number that each consumer has, if it has any.
-    pub(super) by_consumer: BTreeMap<Vec<u8>, usize>,
-}
-
-impl PendingSummary {
-    pub(super) fn of(stream: StreamView<'_>, group: &[u8]) -> PendingSummary {
-        let mut summary = PendingSummary::default();
-        stream.scan_pending(group, StreamId::MIN, |id, delivery| {
-            summary.ends.get_or_insert((id, id)).1 = id;
-            match summary.by_consumer.get_mut(&delivery.consumer[..]) {
-                Some(count) => *count += 1,
-                None => _ = summary.by_consumer.insert(delivery.consumer.to_vec(), 1),
-            }
-            true
-        });
-        summary
-    }
-
-    fn reply(&self, reply: &mut Reply) {
-        reply.array(4);
-        reply.integer(to_integer(self.by_consumer.values().sum::<usize>()));
-        let Some((first, last)) = self.ends else {
-            reply.null();
-            reply.null();
-            return reply.null_array();
-        };
-        reply_id(first, reply);
-        reply_id(last, reply);
-        reply.array(self.by_consumer.len());
-        for (consumer, count) in &self.by_consumer {
-            reply.array(2);
-            reply.bulk(consumer);
-            reply.bulk(count.to_string().as_bytes());
-        }
+/// Writes the short form.
+fn reply_summary(stream: StreamView<'_>, group: &[u8], reply: &mut Reply) {
+    let counts = stream.pending_by_owner(group);
+    reply.array(4);
+    reply.integer(to_integer(counts.values().sum::<usize>()));
+    let Some((first, last)) = stream.pending_ends(group) else {
+        reply.null();
+        reply.null();
+        return reply.null_array();
+    };
+    reply_id(first, reply);
+    reply_id(last, reply);
+    reply.array(counts.len());
+    for (consumer, count) in &counts {
+        reply.array(2);
+        reply.bulk(consumer);
+        reply.bulk(count.to_string().as_bytes());
     }
 }
 
 /// The arguments of the extended form.
 struct PendingFilter<'a> {
-    idle_ms_min: i64,
-    start: StreamId,
-    end: StreamId,
+    query: PendingQuery<'a>,
     count: usize,
-    consumer: Option<&'a [u8]>,
 }
 
 impl<'a> PendingFilter<'a> {
-    fn parse(words: &[&'a [u8]]) -> StreamResult<PendingFilter<'a>> {
+    fn parse(words: &[&'a [u8]], now: UnixMs) -> StreamResult<PendingFilter<'a>> {
         let (idle_ms_min, words) = match words {
             _ if !(3..=6).contains(&words.len()) => return Err(CommandError::Syntax.into()),
             [word, ms, rest @ ..] if is_keyword(word, "IDLE") => (parse_i64(ms)?, rest),
@@ -79,38 +52,42 @@ impl<'a> PendingFilter<'a> {
         };
         let [start, end, count, rest @ ..] = words else { return Err(CommandError::Syntax.into()) };
         let count = parse_i64(count)?.try_into().unwrap_or(0);
-        let (start, end, consumer) = (parse_start(start)?, parse_end(end)?, rest.first().copied());
-        Ok(PendingFilter { idle_ms_min, start, end, count, consumer })
+        let (ids, owner) = (parse_start(start)?..=parse_end(end)?, rest.first().copied());
+        let (delivered_by, count) = match idle_ms_min {
+            ..=0 => (u64::MAX, count),
+            ms => now.0.checked_sub(ms as u64).map_or((0, 0), |at| (at, count)),
+        };
+        Ok(PendingFilter {
+            query: PendingQuery { ids, owner, delivered_by: UnixMs(delivered_by) },
+            count,
+        })
     }
 }
 
 /// `XPENDING key group [[IDLE milliseconds] start end count [consumer]]`.
 pub fn xpending(call: &mut CommandContext<'_, '_>) {
     run(call, |call| {
-        let filter = (call.args.len() > 3).then(|| PendingFilter::parse(&call.args[3..]));
+        let filter = (call.args.len() > 3).then(|| PendingFilter::parse(&call.args[3..], call.now));
         let (filter, group) = (filter.transpose()?, call.args[2]);
         let key = StreamKey::open(call.views, call.args[1])?;
         if !key.stream().has_group(group) {
             return Err(no_key_or_group(call.args[1], group, ""));
         }
         let Some(filter) = filter else {
-            PendingSummary::of(key.stream(), group).reply(call.reply);
+            reply_summary(key.stream(), group, call.reply);
             return Ok(());
         };
         let mut listed = ArrayBuilder::for_reply(call.reply);
-        key.stream().scan_pending(group, filter.start, |id, delivery| {
-            let is_in_range = id <= filter.end && listed.len < filter.count;
-            let idle_ms = idle_ms(delivery.delivered_at, call.now);
-            let is_owned = filter.consumer.is_none_or(|name| *delivery.consumer == *name);
-            if is_in_range && is_owned && idle_ms >= filter.idle_ms_min {
+        key.stream().scan_pending(group, &filter.query, |id, delivery| {
+            if filter.count > 0 {
                 let item = listed.item();
                 item.array(4);
                 reply_id(id, item);
                 item.bulk(&delivery.consumer);
-                item.integer(idle_ms);
+                item.integer(idle_ms(delivery.delivered_at, call.now));
                 item.integer(to_integer(delivery.count));
             }
-            is_in_range
+            listed.len < filter.count
         });
         listed.finish(call.reply);
         Ok(())

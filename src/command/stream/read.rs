@@ -15,6 +15,7 @@ use crate::ring::database::name_of;
 use crate::value::stream::delivery::GroupProgress;
 use crate::value::stream::edits::StreamEdits;
 use crate::value::stream::id::StreamId;
+use crate::value::stream::pending::PendingQuery;
 use crate::value::stream::record::PendingDelivery;
 use crate::value::stream::{ScanOrder, StreamView};
 use crate::value::view::KeyReader;
@@ -128,9 +129,27 @@ pub(crate) fn relative_ids<'a>(spec: &Spec, args: &[&'a [u8]]) -> Vec<(&'a [u8],
     pairs.filter(|(_, at)| matches!(args[*at], b"$" | b"+")).collect()
 }
 
-/// What such an id means now; `None` if the key has another type.
+/// What such an id means now. A key of another type counts as an empty stream.
 pub(crate) fn pinned_id(views: &dyn KeyReader, key: &[u8], text: &[u8]) -> Option<StreamId> {
-    read_after(StreamKey::open(views, key).ok()?.stream(), text).ok()
+    read_after(StreamKey::open(views, key).unwrap_or(StreamKey(None)).stream(), text).ok()
+}
+
+/// The ids after which a blocked XREAD reads, one for each key.
+pub(crate) fn awaited_ids(layout: &StreamReadLayout, args: &[&[u8]]) -> Vec<StreamId> {
+    args[layout.keys.end..].iter().map(|text| parse_id(text).unwrap_or_default()).collect()
+}
+
+/// The id of the last entry at `key`, if that is a stream.
+pub(crate) fn last_entry_id(views: &dyn KeyReader, key: &[u8]) -> Option<StreamId> {
+    Some(StreamKey::open(views, key).ok()?.stream().last_entry()?.0)
+}
+
+/// Whether a blocked XREADGROUP must run: its group can advance, or is gone.
+pub(crate) fn is_group_ready(views: &dyn KeyReader, name: &[u8], group: &[u8]) -> bool {
+    let Ok(key) = StreamKey::open(views, name) else { return true };
+    key.stream().group(group).is_none_or(|progress| {
+        progress.deliver(key.stream(), &views.version_vector(name), 1, |_| {}).is_some()
+    })
 }
 
 /// `XREAD [COUNT count] [BLOCK milliseconds] STREAMS key [key …] id [id …]`.
@@ -191,10 +210,8 @@ impl GroupRead<'_> {
     fn read_history(&mut self, call: &CommandContext<'_, '_>, after: StreamId, count: usize) {
         let GroupRead { stream, consumer, edits, entries } = self;
         let Some(start) = after.successor() else { return };
-        stream.scan_pending(consumer.group, start, |id, delivery| {
-            if *delivery.consumer != *consumer.name {
-                return true;
-            }
+        let owned = PendingQuery::starting_at(start, Some(consumer.name));
+        stream.scan_pending(consumer.group, &owned, |id, delivery| {
             if stream.for_each_with_id(id, |entry| reply_entry(&entry, entries.item())) > 0 {
                 let count = delivery.count.saturating_add(1);
                 let delivery = PendingDelivery { delivered_at: call.now, count, ..delivery };

@@ -20,6 +20,8 @@ use crate::value::mutation::Mutation;
 use crate::value::record::{decode, encode_write};
 use crate::value::stream::StreamView;
 use crate::value::stream::export::is_valid_export;
+use crate::value::stream::id::StreamId;
+use crate::value::stream::pending::PendingQuery;
 use crate::value::view::{KeyReader, KeyView, ValueKind};
 
 const KEY: &[u8] = b"s";
@@ -365,4 +367,83 @@ fn damaged_export_is_rejected_or_harmless() {
         }
     }
     assert!(outcomes[&true] > 20 && outcomes[&false] > 20, "{outcomes:?}");
+}
+
+/// Compares the indexed queries with a filter over all pending deliveries.
+fn check_pending_queries(replica: &Replica, rng: &mut Rng) {
+    let view = replica.view(KEY).expect("it exists");
+    let elements = view.collection(ValueKind::Stream).expect("a stream");
+    let stream = StreamView::of(&elements);
+    let list = |query: &PendingQuery<'_>| {
+        let mut found = Vec::new();
+        stream.scan_pending(b"g", query, |id, delivery| {
+            found.push((id, delivery));
+            true
+        });
+        found
+    };
+    let (all, mut counts) =
+        (list(&PendingQuery::starting_at(StreamId::MIN, None)), BTreeMap::new());
+    all.iter().for_each(|(_, one)| *counts.entry(one.consumer.to_vec()).or_default() += 1);
+    assert_eq!(stream.pending_count(b"g"), all.len());
+    assert_eq!(stream.pending_by_owner(b"g"), counts);
+    assert_eq!(stream.pending_ends(b"g"), all.first().zip(all.last()).map(|(a, b)| (a.0, b.0)));
+    for owner in [None, Some(&b"c"[..]), Some(b"c\0"), Some(b"")] {
+        let [start, end] = [rng.u64(..600), rng.u64(500..2_500)].map(|ms| StreamId { ms, seq: 0 });
+        let query = PendingQuery {
+            ids: start..=end,
+            owner,
+            delivered_by: UnixMs(replica.now.0 - rng.u64(..60)),
+        };
+        let mut expected = all.clone();
+        expected.retain(|(id, one)| {
+            query.ids.contains(id)
+                && one.delivered_at <= query.delivered_by
+                && owner.is_none_or(|owner| *owner == *one.consumer)
+        });
+        assert_eq!(list(&query), expected, "{query:?}");
+    }
+}
+
+#[test]
+fn pending_queries_match_a_full_scan_after_concurrent_writes_and_restarts() {
+    let mut run = Simulation::new(1, Plan { is_healthy: false, has_explicit_ids: true });
+    (1..=2_000).for_each(|id| _ = run.replicas[0].run(&format!("XADD s {id} f v")));
+    run.replicas[0].run("XGROUP CREATE s g2 0");
+    run.heal();
+    for step in 0..300 {
+        run.replicas.iter_mut().for_each(|replica| replica.now.0 += 1);
+        let (at, id) = (run.rng.usize(..3), run.rng.u64(1..2_000));
+        let (group, name) =
+            (["g", "g", "g2"][run.rng.usize(..3)], ["c", "c\0", ""][run.rng.usize(..3)]);
+        run.replicas[at].run(&match run.rng.u8(..30) {
+            0 => format!("XGROUP DELCONSUMER s {group} {name}"),
+            1..5 => format!("XACK s {group} {id}"),
+            5..10 => format!("XAUTOCLAIM s {group} {name} 0 {id} COUNT 40"),
+            10..15 => format!("XCLAIM s {group} {name} 0 {id} IDLE 100 FORCE"),
+            15..18 => format!("XREADGROUP GROUP {group} {name} COUNT 9 STREAMS s {id}"),
+            _ => format!("XREADGROUP GROUP {group} {name} COUNT 90 STREAMS s >"),
+        });
+        match run.rng.u8(..20) {
+            0 => run.replicas[at].restart(Actor(100 + step)),
+            1 => {
+                let state = run.replicas[(at + 1) % 3].entry.clone();
+                run.replicas[at].merge_state(&state);
+            }
+            2..6 => run.deliver_all(),
+            _ => {}
+        }
+        check_pending_queries(&run.replicas[at], &mut run.rng);
+    }
+}
+
+#[test]
+fn empty_poll_resets_idle_but_not_inactive() {
+    let (mut replica, poll) = (Replica::new(1), "XREADGROUP GROUP g c STREAMS s >");
+    for words in ["XADD s 1 f v", "XGROUP CREATE s g 0", poll] {
+        replica.run(words);
+    }
+    replica.now.0 += 5_000;
+    replica.run(poll);
+    assert!(replica.run("XINFO CONSUMERS s g").join(" ").ends_with("idle :0 $8 inactive :5000"));
 }

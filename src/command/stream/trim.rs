@@ -119,12 +119,12 @@ impl TrimOptions {
             TrimThreshold::MinId(min) => min.predecessor().unwrap_or_default(),
         };
         let (references, mut removed) = (GroupReferences::of(stream), 0);
+        let end = end.min(references.removable_up_to(policy));
         stream.scan_entries(StreamId::MIN..=end, ScanOrder::Ascending, |entry| {
             removed += usize::from(references.try_remove(&entry, policy, None, edits));
             removed < count
         });
-        let takes_new_entry = removed < count
-            && new_id.is_some_and(|id| id <= end && references.can_skip_new(id, policy));
+        let takes_new_entry = removed < count && new_id.is_some_and(|id| id <= end);
         TrimOutcome { count: removed + usize::from(takes_new_entry), takes_new_entry }
     }
 

@@ -7,13 +7,12 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use parking_lot::Mutex;
 
 use crate::base::id::{MemberIndex, VnodeId};
-use crate::command::args::blocking::{awaited_kind, is_null_reply};
+use crate::command::args::blocking::is_null_reply;
 use crate::coordinator::blocked_queue::{
-    BlockedQueue, RemovedWaiter, RequeueOutcome, UnblockReason, WaiterId,
+    BlockedQueue, RemovedWaiter, RequeueOutcome, UnblockReason, WaitCondition, WaiterId,
 };
 use crate::peer::message::FwdStatus;
 use crate::ring::topology::groups::GroupId;
-use crate::value::view::ValueKind;
 
 use super::OwnedRequest;
 use super::batch::{Batch, ReplyTo};
@@ -87,18 +86,17 @@ impl BlockedClients {
     /// Blocks a request. Returns its id, and its ending if an unblock was requested in transit.
     pub(in crate::node) fn enter(
         &self,
-        keys: &[&[u8]],
+        conditions: Vec<(Vec<u8>, WaitCondition)>,
         runs: bool,
         blocked: BlockedClient,
     ) -> (WaiterId, Option<UnblockReason>) {
-        let kind = awaited_kind(blocked.request.spec);
         let mut table = self.table.lock();
         let from = match &blocked.reply_to {
             ReplyTo::Peer { peer, id } => Some((*peer, *id)),
             _ => None,
         };
         let at_session = session_of(&blocked.reply_to);
-        let id = table.waits.enqueue(kind, keys, runs, blocked);
+        let id = table.waits.enqueue(conditions, runs, blocked);
         if let Some(from) = from {
             table.forwarded.insert(from, id);
         }
@@ -108,17 +106,14 @@ impl BlockedClients {
         (id, ending)
     }
 
-    /// Starts an attempt for the next request blocked on `key`, which has a value of this kind.
+    /// Starts an attempt for the next request blocked on `key`, at which `met` holds.
     pub(in crate::node) fn begin(
         &self,
         key: &[u8],
-        kind: Option<ValueKind>,
+        met: &WaitCondition,
     ) -> Option<(WaiterId, Arc<OwnedRequest>)> {
         let mut table = self.table.lock();
-        let (id, blocked) = match table.waits.has_due_reader(key) {
-            true => table.waits.start_next_reader(key)?,
-            false => table.waits.start_next(key, kind?)?,
-        };
+        let (id, blocked) = table.waits.start_next(key, met)?;
         Some((id, blocked.request.clone()))
     }
 
@@ -223,6 +218,25 @@ impl BlockedClients {
                 batch.ready_keys.push_back(key.to_vec());
             }
         }
+    }
+
+    /// Wakes the consumers of a stream that has expired.
+    pub(in crate::node) fn signal_expiry(&self, key: &[u8]) {
+        if !self.any() {
+            return;
+        }
+        let mut table = self.table.lock();
+        if table.waits.on_key_changed(key) {
+            self.defer_keys(&mut table, vec![key.to_vec()]);
+        }
+    }
+
+    /// Wakes the consumers whose streams may be gone, after a removal that does not name its keys.
+    pub(in crate::node) fn signal_flush(&self) {
+        let mut table = self.table.lock();
+        let keys = table.waits.group_keys();
+        keys.iter().for_each(|key| _ = table.waits.on_key_changed(key));
+        self.defer_keys(&mut table, keys);
     }
 
     /// Handles a peer's request to end a blocking command that it forwarded.

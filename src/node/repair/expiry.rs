@@ -141,8 +141,9 @@ impl Executor {
             let (mut seen, events) = (HashSet::new(), &mut batch.events);
             let announces = *announced;
             let keys = self.engine.store.write(vnode, now, |locked| {
-                let keys = match events.is_enabled() {
+                let keys = match events.is_enabled() || self.blocked.any() {
                     true => locked.take_expired_observed(now, KEYS_MAX, |key, at| {
+                        self.blocked.signal_expiry(key);
                         if announces
                             && seen.insert(key.to_vec())
                             && self.expired_events.should_announce(vnode, key, at)

@@ -27,8 +27,11 @@ use tokio::time::Instant;
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::time::MonotonicMs;
 use crate::command::args::blocking::{awaited_keys, awaited_kind, is_null_reply};
-use crate::command::stream::read::{pinned_id, relative_ids};
-use crate::coordinator::blocked_queue::UnblockReason;
+use crate::command::spec::stream_layout::StreamReadLayout;
+use crate::command::stream::read::{
+    awaited_ids, is_group_ready, last_entry_id, pinned_id, relative_ids,
+};
+use crate::coordinator::blocked_queue::{UnblockReason, WaitCondition};
 use crate::node::common::batch::{Batch, ReplyTo};
 use crate::node::common::blocked_clients::{BlockedAt, BlockedClient};
 use crate::node::common::forwarded_request::{ForwardedRequest, RemoteBlock, RerouteTime};
@@ -38,6 +41,7 @@ use crate::node::common::{OwnedRequest, Request, RequestOutcome, VnodeRequest, r
 use crate::node::pubsub::monitor::RequestOrigin;
 use crate::peer::message::{FwdStatus, Message};
 use crate::resp::reply::{Protocol, Reply};
+use crate::value::stream::id::StreamId;
 use crate::value::view::KeyReader;
 
 use super::inflight::Inflight;
@@ -47,6 +51,20 @@ use super::{Executor, run_detached};
 
 /// How long a stopping node waits for peers to confirm that their blocked requests were released.
 const RELEASE_WAIT: Duration = Duration::from_millis(500);
+
+/// What a request waits for at each of its `keys`.
+fn conditions_of(request: &Request<'_>, keys: &[&[u8]]) -> Vec<(Vec<u8>, WaitCondition)> {
+    let (Request { spec, args, .. }, keys) = (request, keys.iter().map(|key| key.to_vec()));
+    let condition = match spec.is_stream_read().then(|| StreamReadLayout::of(args)).flatten() {
+        None => WaitCondition::Value(awaited_kind(spec)),
+        Some(StreamReadLayout { group: Some(at), .. }) => WaitCondition::Group(args[at].to_vec()),
+        Some(layout) => {
+            let ids = awaited_ids(&layout, args).into_iter();
+            return keys.zip(ids.map(WaitCondition::EntryAfter)).collect();
+        }
+    };
+    keys.map(|key| (key, condition.clone())).collect()
+}
 
 impl Executor {
     /// Coordinates a blocking request: serves it at once if possible, or blocks it.
@@ -84,16 +102,26 @@ impl Executor {
     ) -> io::Result<Vec<(usize, String)>> {
         let mut pinned = Vec::new();
         for (key, at) in relative_ids(request.spec, request.args) {
-            let vnode = self.cluster.vnode_of(key);
-            let id = self.engine.run_loading_blocking(batch, |batch| {
-                self.engine.store.read(vnode, batch.now, |keys| {
-                    let (id, cold) = (pinned_id(keys, key, request.args[at]), keys.missing());
-                    if cold.is_empty() { Ok(id) } else { Err(cold) }
-                })
-            })?;
+            let id = self.read_loaded(batch, key, |keys| pinned_id(keys, key, request.args[at]))?;
             pinned.extend(id.map(|id| (at, id.to_string())));
         }
         Ok(pinned)
+    }
+
+    /// Reads the local state of `key`, after loading it if it is cold.
+    fn read_loaded<T>(
+        &self,
+        batch: &mut Batch,
+        key: &[u8],
+        read: impl Fn(&dyn KeyReader) -> T,
+    ) -> io::Result<T> {
+        let vnode = self.cluster.vnode_of(key);
+        self.engine.run_loading_blocking(batch, |batch| {
+            self.engine.store.read(vnode, batch.now, |keys| {
+                let (found, cold) = (read(keys), keys.missing());
+                if cold.is_empty() { Ok(found) } else { Err(cold) }
+            })
+        })
     }
 
     fn serve_or_block(
@@ -113,7 +141,7 @@ impl Executor {
                 reply_to: reply_to.take().expect("the reply target is taken once")(),
                 coordinator: self.cluster.routes.route(vnode).coordinator,
             };
-            let (id, ending) = self.blocked.enter(&keys, runs, blocked);
+            let (id, ending) = self.blocked.enter(conditions_of(request, &keys), runs, blocked);
             (id, ending.and_then(|ending| self.blocked.end(id, ending)))
         };
         let mark = out.bytes.len();
@@ -180,6 +208,10 @@ impl Executor {
             batch.ready_keys.extend(due);
         }
         while let Some(key) = batch.ready_keys.pop_front() {
+            // Each waiter that was served has signalled its key again.
+            if batch.ready_keys.front() == Some(&key) {
+                continue;
+            }
             // Those are other clients' requests.
             let has_run = batch.has_run;
             with_caller(batch, None, |batch| self.serve_key(batch, &key));
@@ -187,16 +219,46 @@ impl Executor {
         }
     }
 
-    /// Serves the clients blocked on `key`, until one finds nothing or must query other nodes
-    /// first. Readers of a stream do not hold up each other.
+    /// Serves the clients whose conditions hold at `key`. If a stream cannot be read from disk, its
+    /// readers run, and so get that error.
     fn serve_key(&self, batch: &mut Batch, key: &[u8]) {
+        let demand = self.blocked.table.lock().waits.demand(key);
+        let Some((has_poppers, has_readers, groups)) = demand else { return };
         let vnode = self.cluster.vnode_of(key);
-        loop {
+        if has_poppers {
             let read_kind = |keys: &dyn KeyReader| keys.view(key).map(|view| view.kind);
-            let kind = self.engine.store.read(vnode, batch.now, |keys| read_kind(keys));
-            let Some((id, request)) = self.blocked.begin(key, kind) else {
-                return;
-            };
+            self.serve_while(batch, key, vnode, |batch| {
+                self.engine
+                    .store
+                    .read(vnode, batch.now, |keys| read_kind(keys))
+                    .map(WaitCondition::Value)
+            });
+        }
+        if has_readers {
+            self.serve_while(batch, key, vnode, |batch| {
+                let last = self.read_loaded(batch, key, |keys| last_entry_id(keys, key));
+                last.unwrap_or(Some(StreamId::MAX))?.predecessor().map(WaitCondition::EntryAfter)
+            });
+        }
+        for group in groups {
+            self.serve_while(batch, key, vnode, |batch| {
+                let is_ready =
+                    self.read_loaded(batch, key, |keys| is_group_ready(keys, key, &group));
+                is_ready.unwrap_or(true).then(|| WaitCondition::Group(group.clone()))
+            });
+        }
+    }
+
+    /// Serves the clients for the condition that `met` returns, until one finds nothing or the next
+    /// must wait for its turn.
+    fn serve_while(
+        &self,
+        batch: &mut Batch,
+        key: &[u8],
+        vnode: VnodeId,
+        met: impl Fn(&mut Batch) -> Option<WaitCondition>,
+    ) {
+        while let Some((id, request)) = met(batch).and_then(|met| self.blocked.begin(key, &met)) {
             let mut out = Reply::new(request.protocol);
             let reply_to = || ReplyTo::Blocked { blocked: self.blocked.clone(), id };
             let caller = batch.events.is_tracked.then(|| RequestOrigin::of(&reply_to())).flatten();
@@ -211,7 +273,6 @@ impl Executor {
                     let reply = ReplyBytes::from_slice(&out.bytes);
                     match self.blocked.on_attempt_done(id, status, reply) {
                         Some((reply_to, reply)) => batch.complete(reply_to, status, reply),
-                        None if request.spec.is_stream_read() => {}
                         None => return,
                     }
                 }

@@ -243,6 +243,7 @@ impl Executor {
             }
         });
         batch.events.on_flushed();
+        self.blocked.signal_flush();
         if waiting.iter().all(|(_, plan, _)| plan.effective.w <= 1) {
             for (vnode, _, records) in waiting {
                 batch.records = records;

@@ -143,9 +143,9 @@ impl Collection {
                 nth += 1;
             }
         });
+        self.tail_offsets.clear();
         self.set_leaves(ChunkList::from_runs(leaves.finish()));
         (self.expiring, self.score_index) = (expiring, None);
-        self.tail_offsets.clear();
         self.rebuild_score_index();
         self.rebuild_expiry_index();
         self.refresh_next_expiry();

@@ -4,7 +4,7 @@
 //! store counts.
 
 use std::borrow::Cow;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use crate::base::wire::{Cursor, WireError};
@@ -45,6 +45,8 @@ pub(super) struct Chunk<R> {
     page: Option<Arc<ChunkPage<R>>>,
     /// Whether it was used since the CLOCK hand last passed.
     is_visited: AtomicBool,
+    /// The cached result of [`Chunk::minimum`], or 0.
+    minimum: AtomicU64,
 }
 
 /// The memory of runs, including their place in a vector that is three quarters full.
@@ -63,11 +65,21 @@ impl<R: PagedRun> ChunkPage<R> {
 impl<R> Chunk<R> {
     /// A resident chunk.
     pub(super) fn new(runs: Vec<R>) -> Chunk<R> {
-        Chunk { runs: OnceLock::from(runs), page: None, is_visited: AtomicBool::new(false) }
+        Chunk {
+            runs: OnceLock::from(runs),
+            page: None,
+            is_visited: AtomicBool::new(false),
+            minimum: AtomicU64::new(0),
+        }
     }
 
     fn of_page(page: Arc<ChunkPage<R>>) -> Chunk<R> {
-        Chunk { runs: OnceLock::new(), page: Some(page), is_visited: AtomicBool::new(false) }
+        Chunk {
+            runs: OnceLock::new(),
+            page: Some(page),
+            is_visited: AtomicBool::new(false),
+            minimum: AtomicU64::new(0),
+        }
     }
 
     /// The runs, if they are in memory.
@@ -154,6 +166,17 @@ impl<R: PagedRun> Chunk<R> {
         }
     }
 
+    /// The least measure of any element, cached until the chunk changes. All calls must pass the
+    /// same function.
+    pub(super) fn minimum(&self, minimum_of: impl Fn(&R) -> Option<u64>) -> u64 {
+        let mut minimum = self.minimum.load(Ordering::Relaxed);
+        if minimum == 0 {
+            minimum = self.peek().iter().filter_map(minimum_of).min().unwrap_or(0);
+            self.minimum.store(minimum, Ordering::Relaxed);
+        }
+        minimum
+    }
+
     /// A run that sorts like the first.
     pub(super) fn head(&self) -> &R {
         let head = self.page.as_ref().and_then(|page| page.head.as_deref());
@@ -169,6 +192,7 @@ impl<R: PagedRun> Chunk<R> {
             self.page = None;
         }
         *self.is_visited.get_mut() = true;
+        *self.minimum.get_mut() = 0;
         self.runs.get_mut().expect("a resident chunk has runs")
     }
 }

@@ -204,6 +204,26 @@ impl<R: PagedRun> ChunkList<R> {
         (chunk..self.chunks.len().max(1)).map(|chunk| self.peek(chunk))
     }
 
+    /// Visits the runs from `first` to the end of the chunk `last`, while `visit` returns `true`.
+    /// Skips the chunks in between whose [minimum](Chunk::minimum) is above `limit`.
+    pub(super) fn scan_pruned(
+        &self,
+        (first, last): (ChunkPosition, usize),
+        (limit, minimum_of): (u64, impl Fn(&R) -> Option<u64>),
+        mut visit: impl FnMut(&R) -> bool,
+    ) {
+        for at in first.chunk..=last {
+            let can_skip = limit < u64::MAX && at != first.chunk && at != last;
+            if can_skip && self.chunks[at].minimum(&minimum_of) > limit {
+                continue;
+            }
+            let start = if at == first.chunk { first.run } else { 0 };
+            if !self.peek(at)[start..].iter().all(&mut visit) {
+                return;
+            }
+        }
+    }
+
     /// The first run of the chunk after that of `position`.
     pub(super) fn next_chunk(&self, position: ChunkPosition) -> Option<ChunkPosition> {
         let chunk = position.chunk + 1;

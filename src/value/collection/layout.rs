@@ -67,6 +67,7 @@ impl Collection {
     fn drop_indexes_if_small(&mut self) {
         if self.only_leaf().is_some() {
             self.score_index = None;
+            self.owner_index = None;
             self.expiry_index = None;
         }
     }
@@ -161,5 +162,6 @@ impl Collection {
         self.used_bytes = chunks.iter().map(|leaf| leaf.bytes.len()).sum();
         self.capacity_bytes = chunks.iter().map(|leaf| leaf.bytes.capacity()).sum();
         self.chunks = chunks;
+        self.rebuild_owner_index();
     }
 }

@@ -5,6 +5,7 @@
 //! large   hash, set, sorted set   a chunk list of leaves, ordered by keyed hash of the name
 //!         list, stream            leaves ordered by name, which starts with a position
 //!         sorted set              in addition, an index of all members by score
+//!         stream                  in addition, an index of the pending deliveries by owner
 //! ```
 //!
 //! See `chunk_list` for the chunk list and `score_index` for the score index.
@@ -34,6 +35,7 @@ mod external_sort;
 mod layout;
 pub(super) mod leaf;
 mod name_scan;
+mod owner_index;
 mod paging;
 pub(super) mod range_removal;
 pub(super) mod range_scan;
@@ -66,6 +68,7 @@ use chunk_list::{BatchVec, ChunkList, ChunkPosition};
 use expiry::FieldExpiryIndex;
 use layout::ONLY_LEAF_SIZE_MAX;
 use leaf::{ACTORS_MAX, Cell, ElementName, Leaf, LeafContext, LeafItem, LeafOrigin};
+use owner_index::OwnerIndex;
 use score_index::{ScoreIndex, compare_members};
 use split::empty_leaf_for;
 
@@ -108,6 +111,7 @@ pub(super) struct Collection {
     actors: SmallVec<[Actor; 4]>,
     chunks: ChunkList<Leaf>,
     score_index: Option<Box<ScoreIndex>>,
+    owner_index: Option<Box<OwnerIndex>>,
     /// The number of elements with a TTL, the earliest expiry, and (with several leaves) an index
     /// of all expiries.
     expiring: u32,
@@ -144,6 +148,7 @@ impl Collection {
             actors: SmallVec::new(),
             chunks: ChunkList::from_run(Leaf::default()),
             score_index: None,
+            owner_index: None,
             expiring: 0,
             next_expiry: UnixMs(u64::MAX),
             expiry_index: None,
@@ -523,9 +528,9 @@ impl Collection {
 
     /// Approximate memory use in bytes.
     pub(super) fn memory(&self) -> usize {
-        let score_index = self.score_index.as_ref().map_or(0, |score_index| score_index.memory());
+        let index = self.paged_index().map_or(0, ScoreIndex::memory);
         let tail = self.tail_offsets.capacity() * size_of::<u32>();
-        self.chunks.memory(self.capacity_bytes) + score_index + self.expiry_index_memory() + tail
+        self.chunks.memory(self.capacity_bytes) + index + self.expiry_index_memory() + tail
     }
 
     /// Bytes of all elements.

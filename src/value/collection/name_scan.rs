@@ -2,10 +2,12 @@
 //!
 //! The chunk in which a scan starts is loaded. Later ones that are paged out stay so.
 
+use std::ops::Range;
+
 use smallvec::SmallVec;
 
 use super::Collection;
-use super::leaf::{Cell, ElementName, LeafItem};
+use super::leaf::{Cell, ElementName, Leaf, LeafItem};
 
 impl Collection {
     /// Visits the elements from the name `from` on, while `visit` returns `true`.
@@ -28,6 +30,25 @@ impl Collection {
                 at = 0;
             }
         }
+    }
+
+    /// Visits the elements in a range of names, while `visit` returns `true`. It may skip those whose
+    /// `measure` is above `limit`. Measures are cached, so all calls must pass the same function.
+    pub(in crate::value) fn scan_pruned(
+        &self,
+        names: Range<&[u8]>,
+        (limit, measure): (u64, impl Fn(&Cell<'_>) -> u64),
+        mut visit: impl FnMut(&[u8], &Cell<'_>) -> bool,
+    ) {
+        let (context, first) = (self.leaf_context(), self.find_leaf(names.start));
+        let last = self.chunks.chunk_where(|leaf| leaf.compare_name(context, 0, names.end).is_lt());
+        let minimum_of = |leaf: &Leaf| leaf.items(context).map(|(_, one)| measure(&one.cell)).min();
+        self.chunks.scan_pruned((first, last), (limit, minimum_of), |leaf| {
+            leaf.items(context).all(|(_, item)| {
+                let name = item.name.bytes();
+                name < names.start || name < names.end && visit(name, &item.cell)
+            })
+        });
     }
 
     /// Visits the elements before the name `end`, or all, in reverse order while `visit` returns

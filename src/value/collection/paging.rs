@@ -1,4 +1,4 @@
-//! [Paging](crate::value::paging) of a collection's leaves and score index.
+//! [Paging](crate::value::paging) of a collection's leaves and index.
 //!
 //! ```text
 //! page of leaves   { hlc u64 │ lower u64 │ count varint │ capacity varint │ bytes, prefixed } …
@@ -13,6 +13,7 @@ use super::Collection;
 use super::cell::for_each_cell_dot;
 use super::chunk::PagedRun;
 use super::leaf::{CellUpdate, Leaf, LeafContext};
+use super::score_index::ScoreIndex;
 
 impl PagedRun for Leaf {
     fn memory(&self) -> usize {
@@ -46,9 +47,18 @@ fn head_of(leaf: &Leaf, context: LeafContext<'_>) -> Leaf {
 }
 
 impl Collection {
+    /// The score index of a sorted set, or the owner keys of a stream.
+    pub(super) fn paged_index(&self) -> Option<&ScoreIndex> {
+        self.score_index.as_deref().or_else(|| self.owner_index.as_ref()?.keys.as_ref())
+    }
+
+    fn paged_index_mut(&mut self) -> Option<&mut ScoreIndex> {
+        self.score_index.as_deref_mut().or_else(|| self.owner_index.as_mut()?.keys.as_mut())
+    }
+
     /// Whether any chunk has a page.
     pub(in crate::value) fn has_pages(&self) -> bool {
-        self.chunks.has_pages() || self.score_index.as_ref().is_some_and(|index| index.has_pages())
+        self.chunks.has_pages() || self.paged_index().is_some_and(ScoreIndex::has_pages)
     }
 
     /// Whether the collection goes to disk by chunks.
@@ -62,12 +72,12 @@ impl Collection {
         let head =
             |leaf: &Leaf| (context.kind.is_ordered_by_name()).then(|| head_of(leaf, context));
         self.chunks.page_out(sweep, head)
-            && self.score_index.as_mut().is_none_or(|index| index.page_out(sweep))
+            && self.paged_index_mut().is_none_or(|index| index.page_out(sweep))
     }
 
     /// Returns the CLOCK hand to the first chunk.
     pub(in crate::value) fn rewind_hand(&mut self) {
         self.chunks.rewind_hand();
-        self.score_index.iter_mut().for_each(|index| index.rewind_hand());
+        self.paged_index_mut().into_iter().for_each(ScoreIndex::rewind_hand);
     }
 }

@@ -6,6 +6,7 @@
 //! ```
 
 use std::cmp::Ordering;
+use std::ops::Range;
 
 use crate::base::prefetch::prefetch_all;
 use crate::base::wire::{Cursor, StackBuffer, WireError, WireWrite};
@@ -362,6 +363,21 @@ impl ScoreIndex {
                 return;
             }
         }
+    }
+
+    /// Like [`Collection::scan_pruned`](super::Collection::scan_pruned), if all scores are equal.
+    pub(super) fn scan_pruned(
+        &self,
+        names: Range<&[u8]>,
+        (limit, measure): (u64, impl Fn(&[u8]) -> u64),
+        mut visit: impl FnMut(&[u8]) -> bool,
+    ) {
+        let first = self.chunks.find(|run| run.first_name() <= names.start);
+        let last = self.chunks.chunk_where(|run| run.first_name() < names.end);
+        let minimum_of = |run: &ScoreRun| run.items().map(|(_, name)| measure(name)).min();
+        self.chunks.scan_pruned((first, last), (limit, minimum_of), |run| {
+            run.items().all(|(_, name)| name < names.start || name < names.end && visit(name))
+        });
     }
 
     /// Approximate heap bytes.

@@ -12,6 +12,7 @@ use super::cell::{
 use super::chunk_list::ChunkPosition;
 use super::layout::LEAF_SIZE_MAX;
 use super::leaf::{ACTORS_MAX, Cell, CellUpdate, Leaf, LeafContext, LeafItem};
+use super::owner_index::OwnerIndex;
 use super::{CachedDigest, Collection};
 
 /// What an element that is about to be replaced contributes to the digest and indexes.
@@ -78,6 +79,11 @@ impl Collection {
                 if let Some(cached) = &mut self.cached_digest {
                     let term = digest_of(cached.hasher, self.kind, name.bytes(), &cell);
                     cached.sum = cached.sum.minus(term);
+                }
+                if let Some(index) = &mut self.owner_index
+                    && OwnerIndex::covers(name.bytes())
+                {
+                    index.remove(name.bytes(), &cell);
                 }
                 self.expiring -= u32::from(expiry_of(&cell).is_some());
                 visit(name.bytes(), &cell);
@@ -208,6 +214,13 @@ impl Collection {
         }
         self.add_to_indexes(name, new, has_same_score);
         let context = LeafContext { kind: self.kind, actors: &self.actors };
+        let is_owned = self.owner_index.is_some() && OwnerIndex::covers(name);
+        if is_owned
+            && old.is_some()
+            && let Some(index) = &mut self.owner_index
+        {
+            index.remove(name, &self.chunks.run(position).item(context, start).cell);
+        }
         let end = old.map_or(start, |old| old.end);
         let (bytes, capacity) = (&mut self.used_bytes, &mut self.capacity_bytes);
         let was_empty = self.chunks.len() == 0;
@@ -226,6 +239,9 @@ impl Collection {
             *bytes = *bytes + leaf.bytes.len() - before;
             *capacity = *capacity + leaf.bytes.capacity() - had;
         });
+        if is_owned && !matches!(new, CellUpdate::Remove) {
+            self.add_to_owner_index(name);
+        }
         self.rebalance(position, start);
         let old_expiry = old.and_then(|old| old.expire_at);
         if old_expiry.is_some_and(|at| at <= self.next_expiry) {

@@ -14,11 +14,12 @@ pub mod edits;
 pub mod export;
 pub mod id;
 pub(super) mod name;
+pub mod pending;
 pub mod rdb;
 pub mod record;
 
 use std::borrow::Cow;
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
 use smallvec::SmallVec;
 
@@ -31,7 +32,7 @@ use super::collection_view::CollectionView;
 use super::element::OwnedName;
 
 use id::StreamId;
-use record::{ConsumerTimes, PendingDelivery, StreamHeader, StreamRecord, decode_fields};
+use record::{ConsumerTimes, StreamHeader, StreamRecord, decode_fields};
 
 /// The direction of a scan.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -209,29 +210,14 @@ impl<'v> StreamView<'v> {
         all
     }
 
-    /// The pending delivery of an id.
-    pub fn pending(self, group: &[u8], id: StreamId) -> Option<PendingDelivery> {
-        self.record(&name::pending(group, id))
+    /// The number of a group's consumers.
+    pub fn consumer_count(self, group: &[u8]) -> usize {
+        self.indexes_of(name::CONSUMER, group).len()
     }
 
-    /// The number of a group's pending deliveries.
-    pub fn pending_count(self, group: &[u8]) -> usize {
-        let mut end = name::pending(group, StreamId::MAX);
-        end.push(0);
-        self.index_of(&end) - self.index_of(&name::of_group(name::PENDING, group))
-    }
-
-    /// Visits a group's pending deliveries from the id `from` on, while `visit` returns `true`.
-    pub fn scan_pending(
-        self,
-        group: &[u8],
-        from: StreamId,
-        mut visit: impl FnMut(StreamId, PendingDelivery) -> bool,
-    ) {
-        let prefix = name::of_group(name::PENDING, group);
-        self.scan(&prefix, &name::pending(group, from), |name, cell| {
-            let Ok(id) = name[prefix.len()..].try_into() else { return true };
-            visit(StreamId::from_sortable(id), PendingDelivery::decode_or_default(&text_of(cell)))
-        });
+    /// The indexes of a group's elements in a section.
+    fn indexes_of(self, section: u8, group: &[u8]) -> Range<usize> {
+        let prefix = name::of_group(section, group);
+        self.index_of(&prefix)..self.index_of(&name::end_of(&prefix))
     }
 }

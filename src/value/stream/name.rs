@@ -27,7 +27,7 @@ pub(super) const HEADER: u8 = 0;
 pub(super) const AUTHOR: u8 = 1;
 pub(super) const PROGRESS: u8 = 2;
 pub(super) const CONSUMER: u8 = 3;
-pub(super) const PENDING: u8 = 4;
+pub(in crate::value) const PENDING: u8 = 4;
 
 /// The least first byte of an entry's name.
 pub(super) const ENTRY: u8 = 128;
@@ -103,7 +103,7 @@ pub(super) fn pending(group: &[u8], id: StreamId) -> OwnedName {
 }
 
 /// Appends `text` so that names sort like their texts, and none is a prefix of another.
-fn push_text(name: &mut OwnedName, text: &[u8]) {
+pub(super) fn push_text(name: &mut OwnedName, text: &[u8]) {
     for (nth, piece) in text.split(|&byte| byte == 0).enumerate() {
         if nth > 0 {
             name.extend_from_slice(&[0, u8::MAX]);
@@ -111,6 +111,13 @@ fn push_text(name: &mut OwnedName, text: &[u8]) {
         name.extend_from_slice(piece);
     }
     name.extend_from_slice(&[0, 1]);
+}
+
+/// The least name above all that start with `prefix`, which ends with a text.
+pub(super) fn end_of(prefix: &[u8]) -> OwnedName {
+    let mut end = OwnedName::from_slice(prefix);
+    end[prefix.len() - 1] += 1;
+    end
 }
 
 /// The text at the start of `bytes`, and what follows it.

@@ -128,7 +128,7 @@ impl StreamRecord for ProgressMark {
 /// A consumer of a group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ConsumerTimes {
-    /// When a command of the consumer last changed the group.
+    /// When it last tried to read or claim.
     pub seen_at: UnixMs,
     /// When it last read or claimed an entry.
     pub active_at: Option<UnixMs>,

@@ -76,11 +76,7 @@ fn check_blocking_reads(options: Options, nodes: usize) {
         assert!(run(&mut writer, "XINFO CONSUMERS s g").text().contains("c3"));
         run(&mut writer, "XGROUP DESTROY s g");
         let outcome = |reply: Value| reply.error_code().map_or(values(&reply).concat(), Into::into);
-        let mut outcomes = consumers.each_mut().map(|consumer| outcome(received(consumer)));
-        // A consumer whose last attempt still waits for replicas may be overtaken.
-        if nodes > 1 {
-            outcomes.sort_by(|one, other| other.cmp(one));
-        }
+        let outcomes = consumers.each_mut().map(|consumer| outcome(received(consumer)));
         assert_eq!(outcomes, ["new", "last", "NOGROUP"]);
 
         // Without BLOCK, or in a transaction, nothing waits; with a timeout, not for ever.
@@ -90,10 +86,34 @@ fn check_blocking_reads(options: Options, nodes: usize) {
         run(&mut far, "XREAD BLOCK 0 STREAMS s $");
         assert_eq!(run(&mut far, "EXEC"), Value::Array(vec![Value::NilArray]));
 
-        run(&mut writer, "XGROUP CREATE s g $");
-        let mut consumer = blocked("XREADGROUP GROUP g c BLOCK 0 STREAMS s >");
-        run(&mut writer, "DEL s");
-        assert_eq!(received(&mut consumer).error_code(), Some("NOGROUP"));
+        // A consumer learns that its stream is gone. A plain reader waits for the next one.
+        let mut reader = blocked("XREAD BLOCK 0 STREAMS s $");
+        for removal in ["DEL s", "FLUSHALL", "MULTI,FLUSHDB,EXEC", "PEXPIRE s 20"] {
+            run(&mut writer, "XGROUP CREATE s g $ MKSTREAM");
+            let mut consumer = blocked("XREADGROUP GROUP g c BLOCK 0 STREAMS s >");
+            for words in removal.split(',') {
+                assert_eq!(run(&mut writer, words).error_code(), None, "{words}");
+            }
+            assert_eq!(consumer.receive().expect(removal).error_code(), Some("NOGROUP"));
+        }
+        for words in ["SET s text", "DEL s", "XADD s 11 f again"] {
+            run(&mut writer, words);
+        }
+        assert_eq!(values(&received(&mut reader)), ["again"]);
+
+        run(&mut reader, "CONFIG SET slowlog-log-slower-than 0");
+        until("SLOWLOG lists a wait after the write that ended it", SOON, || {
+            run(&mut reader, "SLOWLOG RESET");
+            let mut waiter = blocked("XREAD BLOCK 0 STREAMS s $");
+            run(&mut reader, "XADD s * f logged");
+            received(&mut waiter);
+            let newest_first = run(&mut reader, "SLOWLOG GET 100").text();
+            let places = newest_first.find("XREAD").zip(newest_first.find("XADD"));
+            // The coordinator may not have the new threshold yet.
+            places
+                .map(|(wait, write)| assert!(wait < write, "{newest_first}"))
+                .ok_or("one is missing".to_owned())
+        });
     }
 }
 

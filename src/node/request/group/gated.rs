@@ -238,6 +238,7 @@ impl Executor {
             let (later, actor) = (UnixMs(now.0 + EXPIRY_RETRY_MS), self.engine.actor());
             store.write(vnode, now, |locked| {
                 for key in &keys {
+                    self.blocked.signal_expiry(key);
                     let at = locked.expired_at(key).filter(|_| batch.events.is_enabled());
                     batch.records.clear();
                     let outcome = locked.expire_key(key, later, actor, &mut batch.records.bytes);
