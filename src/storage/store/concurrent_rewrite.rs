@@ -14,11 +14,12 @@ use std::io;
 use bytes::BytesMut;
 
 use crate::base::wire::WireWrite;
-use crate::storage::log::frame::FrameKind;
+use crate::storage::log::frame::{self, FrameKind};
 use crate::storage::log::position::LogPosition;
 use crate::value::entry::Entry;
 use crate::value::record::decode_key;
 
+use super::VnodeLog;
 use super::vnode_read::fits_frame;
 use super::vnode_write::VnodeWrite;
 
@@ -66,6 +67,30 @@ pub(super) fn capture_change(
 ) {
     if rewrite.as_mut().is_some_and(|captured| !captured.capture_change(hash, key, write)) {
         *rewrite = None;
+    }
+}
+
+impl VnodeLog<'_> {
+    /// Appends an earlier `state` of a key and its `changes` since. Returns the state's position.
+    fn append_rewritten<'r>(
+        self,
+        state: &'r [u8],
+        changes: impl Iterator<Item = &'r [u8]>,
+    ) -> LogPosition {
+        // In a group's log a transaction would open an entry, which only the leader's commands may.
+        // One append is atomic there, since no seal can divide it.
+        if let Some(log) = self.log().filter(|log| log.has_entries()) {
+            return log.append_copy(self.vnode, |out| {
+                let mut append = |kind, record: &[u8]| {
+                    frame::append(out, kind, self.vnode, |out| out.extend_from_slice(record))
+                };
+                let size = append(FrameKind::State, state);
+                changes.fold(size, |size, change| size + append(FrameKind::Join, change))
+            });
+        }
+        let position = self.append(FrameKind::State, |out| out.extend_from_slice(state));
+        changes.for_each(|change| _ = self.append_bytes(FrameKind::Join, change));
+        position
     }
 }
 
@@ -136,10 +161,7 @@ impl VnodeWrite<'_> {
         if block.is_cold() || block.position() != Some(captured.base) {
             return None;
         }
-        let position = journal.append_copy(FrameKind::State, |out| out.extend_from_slice(record));
-        for change in captured.records() {
-            journal.append_copy(FrameKind::Join, |out| out.extend_from_slice(change));
-        }
+        let position = journal.append_rewritten(record, captured.records());
         match captured.ends.is_empty() {
             true => block.record_state_frame(position),
             false => block.record_delta_frame(position),

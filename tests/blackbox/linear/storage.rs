@@ -98,6 +98,31 @@ fn cold_values_survive_compaction_and_a_restart_on_every_replica() {
     }
 }
 
+/// A collection of this size is moved off-lock, as one frame.
+#[test]
+fn follower_compacts_a_large_collection_without_a_reload() {
+    let (mut cluster, leader) = start(options(3, "--segment-size 1mb"));
+    let (follower, mut client) = (others(leader)[0], connect(&cluster, leader));
+    let mut length = 0;
+    let mut push = || {
+        length += 1;
+        let push = [b"RPUSH".to_vec(), b"list".to_vec(), noise(length, VALUE_SIZE / 4)];
+        assert_eq!(call(&mut client, &push), Value::Integer(length as i64));
+    };
+    (0..200).for_each(|_| push());
+    let before = segments(&cluster.data_dir(follower).join("linear"));
+    until("the list is moved", WITHIN, || {
+        run(&cluster, follower, "BGREWRITEAOF");
+        push();
+        assert_eq!(number(&cluster, follower, "reloads"), 0);
+        before.iter().find(|path| path.exists()).map_or(Ok(()), |path| Err(format!("{path:?}")))
+    });
+    cluster.kill(follower);
+    cluster.launch(follower);
+    make_leader(&mut cluster, &ALL, follower);
+    assert_eq!(run(&cluster, follower, "LLEN list"), Value::Integer(length as i64));
+}
+
 /// RedisRaft #42 and #43: nodes crashed over snapshots. The simulation crashes at every step.
 #[test]
 fn follower_behind_the_compacted_log_takes_a_copy_despite_kills() {
