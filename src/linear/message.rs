@@ -29,7 +29,7 @@ pub struct Message {
 pub enum GroupRpc {
     /// Elections and replication.
     Raft(raft::Message),
-    /// Sent to all members by the leader, and by any member that knows no leader.
+    /// Sent to all members by the leader, and by any member that knows no leader or awaits a lane.
     Status(ReplicaStatus),
     /// The leader's lane no longer has the entries that the receiver needs; it may fetch a copy.
     CopyOffer {
@@ -50,6 +50,8 @@ pub enum GroupRpc {
         /// The highest term that any reachable member has.
         term: Term,
     },
+    /// The sender could not run writes as leader. Sent to all members with every heartbeat.
+    DiskFull,
 }
 
 /// The role of a member in a group.
@@ -131,6 +133,7 @@ impl Message {
                 out.put_u8(5);
                 out.put_varint(term.0);
             }
+            GroupRpc::DiskFull => out.put_u8(6),
         }
     }
 
@@ -160,6 +163,7 @@ impl Message {
                 nonce: NonZeroU64::new(at.varint()?).ok_or(malformed)?,
             },
             5 => GroupRpc::Recover { term: Term(decode_number(at)?) },
+            6 => GroupRpc::DiskFull,
             _ => return Err(malformed),
         };
         cursor.end().map(|()| Message { wall, amnesia, body })
@@ -185,6 +189,7 @@ mod tests {
             GroupRpc::CopyOffer { term, last },
             GroupRpc::Admit { term, nonce },
             GroupRpc::Recover { term },
+            GroupRpc::DiskFull,
         ];
         let statuses =
             PHASES.map(|phase| GroupRpc::Status(ReplicaStatus { phase, ..status.clone() }));

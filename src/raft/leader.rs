@@ -183,6 +183,9 @@ impl Raft {
         let Some(follower) = leader.followers.get_mut(&to) else { return false };
         let (at, round) = (LogIndex(follower.next.0 - 1), leader.round);
         let deadline = MonotonicMs(now.0 + SNAPSHOT_TIMEOUTS * self.timing.election_timeout_ms);
+        // Nothing is read from the disk for a follower that is away.
+        let is_away = now.since(follower.responded_at) >= self.timing.election_timeout_ms;
+        let must_wait = follower.is_catching_up(now) || is_away && self.storage == LogStorage::Wal;
         let (body, has_entries) = match log.term_at(at) {
             Some(term) => {
                 let entries = match follower.can_send() {
@@ -197,9 +200,9 @@ impl Raft {
                 let prev = LogId { term, index: at };
                 (RaftRpc::Append { prev, entries, committed, round }, has_entries)
             }
-            None if follower.is_catching_up(now) && !force => return false,
+            None if must_wait && !force => return false,
             // A catch-up may take long, and both sides need heartbeats meanwhile.
-            None if follower.is_catching_up(now) => {
+            None if must_wait => {
                 let (prev, entries) = (log.snapshot().last, Vec::new());
                 (RaftRpc::Append { prev, entries, committed, round }, false)
             }

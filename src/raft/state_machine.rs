@@ -511,6 +511,14 @@ impl Raft {
     ) {
         let granted =
             term > self.hard_state.term && self.is_up_to_date(last) && !self.has_leader(now);
+        // On slow links pre-votes often cross. One candidate yields, or they would split the vote.
+        let is_rival_first = last > self.log.last() || from < self.me;
+        if granted
+            && is_rival_first
+            && matches!(self.role, RaftRole::Candidate { is_pre_vote: true, .. })
+        {
+            self.become_follower(None, now, out);
+        }
         // A rejection carries the current term, which the candidate may have missed.
         let term = if granted { term } else { self.hard_state.term };
         out.push(Effect::Send(

@@ -38,10 +38,14 @@ impl<T> Replica<T> {
     }
 
     pub(super) fn can_campaign(&self) -> bool {
-        self.can_vote() && self.phase == LanePhase::Ready && !self.is_stopping
+        self.can_vote()
+            && self.phase == LanePhase::Ready
+            && !self.is_stopping
+            && self.persist_retry_at.is_none()
     }
 
     pub(super) fn become_amnesiac(&mut self) {
+        self.vacated = None;
         self.amnesia = Some(NonZeroU64::MIN | self.rng.next_u64());
         self.persist();
     }
@@ -148,7 +152,7 @@ impl<T> Replica<T> {
         if others.len() + 1 == self.members.len() && voters.contains(&me) {
             let members = RaftConfig::of(voters.iter().copied());
             // The others need this report too, and an election may come before the next one.
-            self.broadcast_status(env);
+            self.broadcast(&GroupRpc::Status(self.status()), env);
             self.create(members, env);
         }
     }
@@ -164,7 +168,7 @@ impl<T> Replica<T> {
     /// Removes the lane once a configuration without this member is committed.
     pub(super) fn leave_if_removed(&mut self, leader: &ReplicaStatus, env: &mut Environment<'_>) {
         let me = self.options.me;
-        if self.has_lane()
+        if (self.has_lane() || self.is_vacant())
             && leader.phase == MemberPhase::Leading
             && leader.last >= self.last_seal.id
             && !self.planned.contains(&me)
@@ -180,7 +184,8 @@ impl<T> Replica<T> {
 
     /// Sets the lane aside if `term` is of a newer history, and returns whether it did.
     pub(super) fn abandon_history(&mut self, term: Term, env: &mut Environment<'_>) -> bool {
-        let is_abandoned = history_of(term) > history_of(self.term()) && self.has_lane();
+        let is_abandoned =
+            history_of(term) > history_of(self.term()) && (self.has_lane() || self.is_vacant());
         if is_abandoned {
             self.become_amnesiac();
             self.unload(Effect::Discard { is_redundant: false }, env);

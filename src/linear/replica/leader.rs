@@ -248,6 +248,11 @@ impl<T> Replica<T> {
             return;
         }
         self.step_clock(env.now);
+        if self.is_disk_full()
+            && self.successor(env.now).is_some_and(|node| !self.is_reported_full(node, env.now))
+        {
+            self.transfer_leadership(env.now);
+        }
         self.update_service(env);
         self.admit_recovered(env);
         self.follow_plan(env);
@@ -307,6 +312,7 @@ impl<T> Replica<T> {
     /// Offers a copy of the lane up to `last` instead.
     pub fn offer_copy(&mut self, to: NodeId, term: Term, last: LogId, env: &Environment<'_>) {
         if term == self.term() && self.leadership.is_some() {
+            self.begin_retention(to, last.index);
             self.send(to, GroupRpc::CopyOffer { term, last }, env);
         }
     }
@@ -372,8 +378,9 @@ impl<T> Replica<T> {
     fn successor(&self, now: MonotonicMs) -> Option<NodeId> {
         let is_fit = |node| self.raft.members().is_voter(node) && self.is_ready(node, now);
         let fit = self.raft.followers().filter(|(node, _)| is_fit(*node));
-        let best =
-            fit.max_by_key(|(node, follower)| (self.planned.contains(node), follower.matched));
+        let best = fit.max_by_key(|(node, follower)| {
+            (!self.is_reported_full(*node, now), self.planned.contains(node), follower.matched)
+        });
         best.map(|(node, _)| node)
     }
 
@@ -400,6 +407,11 @@ impl<T> Replica<T> {
         let (now, successor) = (env.now, || self.successor(env.now));
         let Some(leadership) = &self.leadership else { return };
         let service = match leadership.service {
+            // Without its own disk it may never commit its log, but its successor can.
+            Service::Draining(at) if at <= now && self.is_disk_full() && successor().is_some() => {
+                env.lane.stop_commands();
+                return self.hand_over(env);
+            }
             // Raft takes no proposal until a transfer has timed out there too.
             Service::Starting(at) | Service::Draining(at) | Service::Transferring(at)
                 if at <= now && !self.raft.is_transferring() =>
@@ -415,15 +427,18 @@ impl<T> Replica<T> {
                     && leadership.held.is_empty()
                     && self.raft.committed() == self.last_seal.id.index =>
             {
-                let Some(successor) = successor() else { return };
-                self.drive(env, |raft, now, out| _ = raft.transfer_leadership(successor, now, out));
-                let timing = self.options.timing;
-                Service::Transferring(MonotonicMs(
-                    now.0 + timing.election_timeout_ms + 2 * timing.heartbeat_ms,
-                ))
+                return self.hand_over(env);
             }
             service => service,
         };
         self.leadership.iter_mut().for_each(|leadership| leadership.service = service);
+    }
+
+    fn hand_over(&mut self, env: &mut Environment<'_>) {
+        let Some(successor) = self.successor(env.now) else { return };
+        self.drive(env, |raft, now, out| _ = raft.transfer_leadership(successor, now, out));
+        let timing = self.options.timing;
+        let until = MonotonicMs(env.now.0 + timing.election_timeout_ms + 2 * timing.heartbeat_ms);
+        self.leadership.iter_mut().for_each(|own| own.service = Service::Transferring(until));
     }
 }

@@ -15,6 +15,7 @@
 //! while no command runs.
 
 mod amnesia;
+pub mod disk_space;
 mod leader;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,6 +35,7 @@ use super::lane::{Keep, Lane, LanePosition, Seal, SealTracker, StoredEntries, sp
 use super::message::{GroupRpc, MemberPhase, Message, ReplicaStatus};
 use super::rules::{Rule, Rules};
 
+use disk_space::{DiskHealth, Retention};
 use leader::Leadership;
 
 /// A peer that is alive counts as responsive for this many election timeouts after its last
@@ -80,7 +82,7 @@ impl Default for ReplicaState {
 /// Work for the driver, to be done in order. The last four end with [`Replica::on_loaded`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Effect {
-    /// Persist this. If that fails, skip all later effects and start again from the disk.
+    /// Persist this. If that fails, pass all later effects to [`Replica::on_persist_failed`].
     Persist(ReplicaState),
     /// Send a message.
     Send(NodeId, Message),
@@ -100,6 +102,15 @@ pub enum Effect {
         /// Whether the group has all of its committed entries.
         is_redundant: bool,
     },
+}
+
+impl Effect {
+    fn is_lane_change(&self) -> bool {
+        matches!(
+            self,
+            Effect::Reload(_) | Effect::InstallCopy | Effect::Create(_) | Effect::Discard { .. }
+        )
+    }
 }
 
 /// What loading has found.
@@ -156,6 +167,14 @@ pub struct Replica<T> {
     /// Set while this member is amnesiac.
     amnesia: Option<NonZeroU64>,
     is_set_aside: bool,
+    disk_health: DiskHealth,
+    /// Set while the state is not persisted: when to try again.
+    persist_retry_at: Option<MonotonicMs>,
+    /// When each member last reported a full disk.
+    disk_full_at: BTreeMap<NodeId, MonotonicMs>,
+    /// The last entry of the lane that was removed to make space for a copy.
+    vacated: Option<LogId>,
+    retentions: BTreeMap<NodeId, Retention>,
     /// The offer of the copy that is being installed: its sender, term and last entry.
     installing: Option<(NodeId, Term, LogId)>,
     last_seal: Seal,
@@ -198,6 +217,11 @@ impl<T> Replica<T> {
             amnesia: state.has_amnesia.then(|| NonZeroU64::MIN | rng.next_u64()),
             rng,
             is_set_aside: false,
+            disk_health: DiskHealth::Writable,
+            persist_retry_at: None,
+            disk_full_at: BTreeMap::new(),
+            vacated: None,
+            retentions: BTreeMap::new(),
             installing: None,
             last_seal: Seal::default(),
             seals: SealTracker::default(),
@@ -223,7 +247,10 @@ impl<T> Replica<T> {
 
     /// Takes the effects of the inputs so far.
     pub fn take_effects(&mut self) -> Vec<Effect> {
-        mem::take(&mut self.effects)
+        match self.persist_retry_at {
+            None => mem::take(&mut self.effects),
+            Some(_) => self.take_harmless_effects(),
+        }
     }
 
     /// Takes the batches whose outcome is decided, in order.
@@ -338,6 +365,7 @@ impl<T> Replica<T> {
     pub fn set_plan(&mut self, members: BTreeSet<NodeId>, planned: BTreeSet<NodeId>) {
         self.statuses.retain(|node, _| members.contains(node));
         self.heard_at.retain(|node, _| members.contains(node));
+        self.disk_full_at.retain(|node, _| members.contains(node));
         (self.members, self.planned) = (members, planned);
     }
 
@@ -373,7 +401,8 @@ impl<T> Replica<T> {
         self.clock.record_wall(from, message.wall, env.now);
         match message.body {
             GroupRpc::Status(status) => self.on_status(from, status, env),
-            _ if self.phase == LanePhase::Loading => {}
+            GroupRpc::DiskFull => _ = self.disk_full_at.insert(from, env.now),
+            _ if self.phase == LanePhase::Loading || !self.can_store(&message.body) => {}
             GroupRpc::Raft(inner) => self.on_raft_message(from, inner, message.amnesia, env),
             GroupRpc::CopyOffer { term, last } => self.on_copy_offer(from, term, last, env),
             GroupRpc::Admit { term, nonce } => self.on_admit(from, term, nonce, env),
@@ -384,11 +413,16 @@ impl<T> Replica<T> {
     fn on_status(&mut self, from: NodeId, status: ReplicaStatus, env: &mut Environment<'_>) {
         let announced = self.announced.and_then(|(node, _)| self.statuses.get(&node));
         let newest = announced.map_or(Term(0), |(status, _)| status.term);
-        // The leader never learns the term of a removed member, which may have campaigned in vain.
-        let is_deposed =
-            || status.term < self.term() && status.members.members().contains(&self.options.me);
+        // The leader never learns a term that is not persisted, or that of a removed member, which
+        // may have campaigned in vain.
+        let is_deposed = || {
+            status.term < self.term()
+                && self.persist_retry_at.is_none()
+                && status.members.members().contains(&self.options.me)
+        };
         if !status.is_leader() {
             self.on_not_leading(from, env.now);
+            self.track_vacancy(from, &status, env.now);
         } else if status.term >= newest && !is_deposed() {
             self.announced = Some((from, env.now));
             self.leave_if_removed(&status, env);
@@ -408,7 +442,11 @@ impl<T> Replica<T> {
         }
         let is_ready = self.phase == LanePhase::Ready;
         match message.body {
-            RaftRpc::PreVote { .. } | RaftRpc::RequestVote { .. } if !self.can_vote() => return,
+            RaftRpc::PreVote { last } | RaftRpc::RequestVote { last, .. }
+                if !self.can_vote() || self.is_behind_vacated(last) =>
+            {
+                return;
+            }
             RaftRpc::TimeoutNow if !self.can_campaign() => return,
             // A lane is replaced only by a copy.
             RaftRpc::InstallSnapshot { .. } => return,
@@ -444,8 +482,8 @@ impl<T> Replica<T> {
         if let LoadedLane::Entries(stored, end) = loaded {
             self.last_seal = stored.last().clone();
             self.seals = SealTracker::new(self.last_seal.id.index, end);
-            log = stored.into_log();
-        } else if self.amnesia.is_none() {
+            (log, self.vacated) = (stored.into_log(), None);
+        } else if self.amnesia.is_none() && self.vacated.is_none() {
             self.become_amnesiac();
         }
         let entries = log.entries_after(log.snapshot().last.index, usize::MAX);
@@ -474,6 +512,8 @@ impl<T> Replica<T> {
         self.end_leadership(env.now);
         self.restart_raft(RaftLog::default(), env.now);
         (self.phase, self.seals) = (LanePhase::Loading, SealTracker::default());
+        // A new fetch would overwrite a copy that is about to be installed.
+        self.effects.retain(|effect| !matches!(effect, Effect::FetchCopy(..)));
         self.effects.push(effect);
     }
 
@@ -532,7 +572,8 @@ impl<T> Replica<T> {
 
     fn needs_copy(&self, from: NodeId, term: Term, last: LogId) -> bool {
         let has_it = last.index <= self.raft.committed()
-            || self.raft.log().term_at(last.index) == Some(last.term);
+            || self.raft.log().term_at(last.index) == Some(last.term)
+            || self.is_behind_vacated(last);
         (self.phase, self.term(), self.raft.leader()) == (LanePhase::Ready, term, Some(from))
             && !(has_it && self.options.rules.has(Rule::LateCopy))
     }
@@ -567,6 +608,7 @@ impl<T> Replica<T> {
         {
             self.answer_offer(from, term, last, env);
         }
+        self.review_retentions(now);
         if self.phase != LanePhase::Loading {
             match self.leadership.is_some() || self.can_campaign() {
                 true => self.drive(env, |raft, now, out| raft.on_time(now, out)),
@@ -577,22 +619,27 @@ impl<T> Replica<T> {
             self.seals.advance(self.raft.committed(), self.options.rules);
         }
         self.release(now);
-        self.trim_window();
+        self.trim_window(now);
         let is_leaderless = self.leader().is_none();
         self.leaderless_since = self.leaderless_since.or(Some(now)).filter(|_| is_leaderless);
         if now >= self.next_status_at {
             self.next_status_at = MonotonicMs(now.0 + timing.heartbeat_ms);
-            if is_leaderless || self.leadership.is_some() {
-                self.broadcast_status(env);
+            let awaits_lane = self.phase == LanePhase::Loading || self.is_vacant();
+            if is_leaderless || self.leadership.is_some() || awaits_lane {
+                self.broadcast(&GroupRpc::Status(self.status()), env);
+            }
+            if self.is_disk_full() {
+                self.broadcast(&GroupRpc::DiskFull, env);
             }
         }
         self.create_if_new(env);
+        self.retry_persist(now);
     }
 
-    fn broadcast_status(&mut self, env: &Environment<'_>) {
-        let (status, me) = (self.status(), self.options.me);
+    fn broadcast(&mut self, body: &GroupRpc, env: &Environment<'_>) {
+        let me = self.options.me;
         for node in self.members.clone().into_iter().filter(|node| *node != me) {
-            self.send(node, GroupRpc::Status(status.clone()), env);
+            self.send(node, body.clone(), env);
         }
     }
 
@@ -607,10 +654,18 @@ impl<T> Replica<T> {
         }
     }
 
+    /// As leader, the followers that have not been silent for long, each with its last entry.
+    fn present_followers(&self, now: MonotonicMs) -> impl Iterator<Item = (NodeId, LogIndex)> {
+        let limit_ms = SILENT_TIMEOUTS_MAX * self.options.timing.election_timeout_ms;
+        self.raft.followers().filter_map(move |(node, follower)| {
+            (now.since(follower.responded_at) < limit_ms).then_some((node, follower.matched))
+        })
+    }
+
     /// Drops committed entries from memory, unless a follower is about to need them.
-    fn trim_window(&mut self) {
+    fn trim_window(&mut self, now: MonotonicMs) {
         let (commit, mut last) = (self.raft.committed(), self.raft.log().snapshot().last.index);
-        let needed = self.raft.followers().map(|(_, follower)| follower.matched).min();
+        let needed = self.present_followers(now).map(|(_, matched)| matched).min();
         while last < commit
             && (needed.is_none_or(|needed| last < needed)
                 || commit.0 - last.0 > WINDOW_ENTRIES_MAX

@@ -12,6 +12,7 @@ use crate::base::tests::seeds::is_replay;
 use crate::base::time::{MonotonicMs, UnixMs};
 use crate::linear::lane::LanePosition;
 use crate::linear::message::{GroupRpc, Message};
+use crate::linear::replica::disk_space::DiskHealth;
 use crate::linear::replica::{Replica, ReplicaState};
 use crate::linear::rules::Rules;
 use crate::raft::log::{LogId, LogIndex, Term};
@@ -122,6 +123,8 @@ pub(super) struct LaneTasks {
 pub(super) struct Node {
     pub(super) process: Option<Process>,
     pub(super) disk: Disk,
+    /// While it is failing, nothing becomes durable, not even the state.
+    pub(super) disk_health: DiskHealth,
     pub(super) lane: MemoryLane,
     pub(super) backup: Option<(Disk, LaneFiles)>,
     pub(super) incarnation: u64,

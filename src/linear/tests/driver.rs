@@ -7,6 +7,7 @@ use std::rc::Rc;
 use crate::base::id::NodeId;
 use crate::linear::lane::{Keep, base_index};
 use crate::linear::message::{GroupRpc, Message};
+use crate::linear::replica::disk_space::DiskHealth;
 use crate::linear::replica::{Effect, Environment, LoadedLane, Options, Replica};
 use crate::raft::log::{LogId, LogIndex, Term};
 use crate::raft::message::RaftRpc;
@@ -23,6 +24,7 @@ use super::store::Store;
 
 const RESERVE_MS: u64 = 20;
 const REQUEST_TIMEOUT_MS: u64 = 150;
+const LANE_LEN_MAX: u64 = 60;
 
 impl Cluster {
     /// Calls the replica of a node that is up.
@@ -175,6 +177,9 @@ impl Cluster {
                 self.call(at, |replica, env| replica.on_alive(id_of(from), env.now));
             }
         }
+        if self.nodes[at].lane.files.len() > LANE_LEN_MAX {
+            self.call(at, |replica, _| replica.on_lane_too_large());
+        }
         let node = &mut self.nodes[at];
         let (len, end) = (node.lane.files.len(), node.lane.files.end());
         let process = node.process.as_mut().expect("the node is up");
@@ -205,9 +210,11 @@ impl Cluster {
     pub(super) fn flush(&mut self, at: NodeIndex) {
         let node = &mut self.nodes[at];
         let (end, synced) = (node.lane.files.end(), node.lane.files.synced);
+        let health = node.disk_health;
         let tasks = &mut node.process().tasks;
         let (written, removal) = (mem::replace(&mut tasks.written, end), tasks.removal);
         let (effects, released, deadline_ms) = self.call(at, |replica, env| {
+            replica.set_disk_health(health);
             if written != end {
                 replica.on_progress(end, synced, env);
             }
@@ -216,7 +223,13 @@ impl Cluster {
             let deadline_ms = replica.deadline(env.now).since(env.now);
             (replica.take_effects(), replica.take_released(), deadline_ms)
         });
-        for effect in effects {
+        let mut effects = effects.into_iter();
+        while let Some(effect) = effects.next() {
+            if health == DiskHealth::Failing && matches!(effect, Effect::Persist(_)) {
+                self.count("failed persists");
+                self.call(at, |replica, env| replica.on_persist_failed(effects.collect(), env));
+                break;
+            }
             if self.has_faults() && !self.profile.is_fault_free && self.rng.below(3_000) == 0 {
                 return self.crash(at, Crash::Kill);
             }
@@ -233,8 +246,13 @@ impl Cluster {
     fn maintain_lane(&mut self, at: NodeIndex) {
         let node = &mut self.nodes[at];
         let Process { replica, tasks, .. } = node.process.as_mut().expect("the node is up");
-        let removal = tasks.removal.take_if(|(_, end)| *end <= replica.stable_position());
-        let must_start = replica.unsynced().is_some() && !mem::replace(&mut tasks.is_syncing, true);
+        let removal = tasks.removal.take_if(|(before, end)| {
+            *end <= replica.stable_position()
+                && replica.retained_position().is_none_or(|retained| *before <= retained)
+        });
+        let must_start = node.disk_health != DiskHealth::Failing
+            && replica.unsynced().is_some()
+            && !mem::replace(&mut tasks.is_syncing, true);
         if let Some((before, _)) = removal {
             node.lane.files.remove_before(before);
             self.count("compactions");
@@ -408,9 +426,19 @@ impl Cluster {
         let copy = self.nodes[source].process.as_ref().filter(|_| is_linked).and_then(|process| {
             process.tasks.offered.iter().find(|copy| copy.last_id() == last).cloned()
         });
+        let is_too_large = self.has_faults()
+            && self.profile.has_small_disks
+            && self.nodes[at].lane.files.len() > 0
+            && self.may_forget(at);
         let tasks = &mut self.nodes[at].process().tasks;
         (tasks.is_fetching, tasks.fetched) = (false, copy);
-        if tasks.fetched.is_some() {
+        if tasks.fetched.is_some() && is_too_large {
+            // A restart would make it amnesiac.
+            self.has_lost_data = true;
+            self.count("copies too large");
+            self.call(at, |replica, env| replica.on_copy_too_large(from, term, last, env));
+            self.strike(at, 200);
+        } else if tasks.fetched.is_some() {
             self.call(at, |replica, env| replica.on_copy_fetched(from, term, last, env));
         }
     }

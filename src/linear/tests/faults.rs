@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::linear::replica::disk_space::DiskHealth;
 use crate::raft::config::RaftConfig;
 use crate::raft::log::Term;
 
@@ -39,6 +40,8 @@ pub(super) enum Fault {
     Restore,
     FailedSync,
     FailedAppend,
+    /// The disk fills up, fails, or has space again.
+    DiskSpace,
     ClockJump,
     /// All wall clocks go back, and the leader changes.
     ClocksBack,
@@ -73,6 +76,7 @@ impl Fault {
             Restore,
             FailedSync,
             FailedAppend,
+            DiskSpace,
             ClockJump,
             ClocksBack,
             Election,
@@ -184,6 +188,10 @@ impl Cluster {
                 self.nodes[at].process().is_sync_doomed = true;
             }
             Fault::FailedAppend => self.nodes[at].lane.is_append_doomed = true,
+            Fault::DiskSpace => {
+                let all = [DiskHealth::Writable, DiskHealth::Full, DiskHealth::Failing];
+                self.nodes[at].disk_health = choose(&mut self.rng, &all);
+            }
             Fault::ClockJump if is_wild => {
                 self.nodes[at].wall_error = self.rng.below(600) as i64 - 300;
             }
@@ -265,7 +273,7 @@ impl Cluster {
             || seals.filter(|seal| seal.id > committed).any(|seal| lacks(&seal.members))
     }
 
-    fn may_forget(&self, at: NodeIndex) -> bool {
+    pub(super) fn may_forget(&self, at: NodeIndex) -> bool {
         // If no node remembers the newest history, nothing can tell that the group has run.
         let remembers = |(other, node): (NodeIndex, &Node)| {
             other != at && node.disk.state.hard_state.term > self.invariants.first_term
@@ -298,6 +306,8 @@ impl Cluster {
         self.count("crashes");
         self.drop_requests(at);
         let node = &mut self.nodes[at];
+        let unsaved =
+            node.process().led_term.filter(|term| *term > node.disk.state.hard_state.term);
         (node.process, node.paused_until) = (None, node.paused_until.min(self.now));
         let files = &mut node.lane.files;
         match crash {
@@ -316,6 +326,10 @@ impl Cluster {
                 let (disk, backup) = node.backup.take().expect("a backup");
                 (node.disk, *files) = (Disk { is_restored: true, ..disk }, backup);
             }
+        }
+        // A sole voter seals an entry before its term is durable, but sends it only afterwards.
+        if let Some(term) = unsaved {
+            self.invariants.forget_after(term, files.last_id().index);
         }
         for peer in 0..self.nodes.len() {
             if self.profile.has_link_hints && !self.cut[at][peer] && self.rng.percent(50) {

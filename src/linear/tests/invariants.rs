@@ -90,6 +90,13 @@ impl Invariants {
         Ok(())
     }
 
+    /// Forgets the entries of `term` after `last`, so that their ids may be used again.
+    pub(super) fn forget_after(&mut self, term: Term, last: LogIndex) {
+        for entries in self.entries.iter_mut().skip(last.0 as usize + 1) {
+            entries.retain(|entry| entry.seal.id.term != term);
+        }
+    }
+
     pub(super) fn check_data(&self, id: LogId, store: Store) -> Result<(), String> {
         match self.entry(id).is_some_and(|entry| entry.store == store) {
             true => Ok(()),

@@ -7,11 +7,13 @@ use std::mem;
 use crate::base::time::UnixMs;
 use crate::linear::message::MemberPhase;
 use crate::linear::replica::GroupRoute;
+use crate::linear::replica::disk_space::DiskHealth;
 use crate::raft::config::RaftConfig;
 use crate::raft::log::{LogId, Term};
 
 use super::cluster::{Cluster, EPOCH_MS, Event, HEARTBEAT_MS, NodeIndex, id_of, index_of};
 use super::faults::Crash;
+use super::profile::choose;
 use super::store::{CommandKind, Store};
 
 const FAULTS_MS: u64 = 800;
@@ -110,6 +112,12 @@ impl Cluster {
         self.partition(0);
         let processes = self.nodes.iter_mut().filter_map(|node| node.process.as_mut());
         processes.for_each(|process| process.is_sync_doomed = false);
+        self.nodes.iter_mut().for_each(|node| node.disk_health = DiskHealth::Writable);
+        let leader = self.leaders().next().filter(|_| self.profile.ends_with_full_disk);
+        if let Some(at) = leader.filter(|at| !self.lacks_majority(Some(*at))) {
+            self.nodes[at].disk_health =
+                choose(&mut self.rng, &[DiskHealth::Full, DiskHealth::Failing]);
+        }
         self.phase = RunPhase::Calm { since: self.now, goal: None };
         let voters = self.invariants.committed_members().map(|members| members.voters.clone());
         if mem::take(&mut self.profile.loses_majority)
@@ -212,6 +220,22 @@ impl Cluster {
         }
     }
 
+    /// Frees a full disk once its node forwards to a leader that has committed an entry.
+    fn free_full_disk(&mut self) -> Result<(), &'static str> {
+        let full = self.nodes.iter_mut().find(|node| node.disk_health != DiskHealth::Writable);
+        let Some(node) = full else { return Ok(()) };
+        let replica = node.replica().ok_or("a node is down")?;
+        let committed = self.invariants.last_committed();
+        if !matches!(replica.route(node.clocks(self.now).0), GroupRoute::Forward(_))
+            || replica.leader_status().is_none_or(|leader| leader.term != committed.term)
+        {
+            return Err("a node with a full disk follows no other");
+        }
+        node.disk_health = DiskHealth::Writable;
+        self.count("full leaders replaced");
+        Ok(())
+    }
+
     fn check_health(&mut self, since: u64, goal: Option<LogId>) -> Result<(), &'static str> {
         let operations = &self.history.operations;
         let (old, new) =
@@ -224,6 +248,7 @@ impl Cluster {
         if old.iter().any(|operation| operation.outcome.is_none()) {
             return Err("a request still hangs");
         }
+        self.free_full_disk()?;
         let goal = goal.unwrap_or(self.invariants.last_committed());
         if let RunPhase::Calm { goal: set, .. } | RunPhase::Recovered { goal: set, .. } =
             &mut self.phase

@@ -21,6 +21,7 @@
 //! | `history` | the checker for strict serializability |
 //! | `simulation` | the tests: seeds and mutants |
 //! | `backpressure` | a scripted test, since the simulation's entries are small |
+//! | `vacancy` | a scripted test, since a vacant replica's vote rarely decides |
 
 mod backpressure;
 mod cluster;
@@ -34,3 +35,4 @@ mod profile;
 mod requests;
 mod simulation;
 mod store;
+mod vacancy;

@@ -53,6 +53,10 @@ pub(super) struct Profile {
     pub(super) is_reckless: bool,
     /// A majority of the replicas goes down when the faults end, until the group is recovered.
     pub(super) loses_majority: bool,
+    /// A copy does not fit beside a lane.
+    pub(super) has_small_disks: bool,
+    /// The leader's disk fills up when the other faults end, until the group serves without it.
+    pub(super) ends_with_full_disk: bool,
     /// Nothing fails, so no request may.
     pub(super) is_fault_free: bool,
     pub(super) faults: Vec<Fault>,
@@ -87,6 +91,8 @@ impl Profile {
             has_wild_clocks: rng.percent(40),
             is_reckless: rng.percent(20),
             loses_majority: false,
+            has_small_disks: rng.percent(30),
+            ends_with_full_disk: false,
             is_fault_free: false,
             faults: (0..count).map(|_| choose(rng, Fault::ALL)).collect(),
             gap_ms: 160,
@@ -162,6 +168,17 @@ impl Profile {
             12 => on_fast_links(Profile {
                 has_wild_clocks: true,
                 ..with(&[Suspend, IsolateAndWipe], 4, LISTS)
+            }),
+            13 => Profile {
+                has_small_disks: false,
+                ends_with_full_disk: true,
+                ..with(&[DiskSpace, DiskSpace, Kill, Election], any.strikes, MIXED)
+            },
+            14 => on_fast_links(Profile {
+                nodes: 5,
+                has_small_disks: true,
+                compaction_percent: 70,
+                ..with(&[Replan, Partition, Isolate, Election, Heal], 3, LISTS)
             }),
             _ => any,
         }

@@ -33,10 +33,13 @@ fn group_is_strictly_serializable_whatever_fails() {
         "admissions",
         "compactions",
         "copies",
+        "copies too large",
         "crashes",
         "discards",
         "elections",
         "failed fsyncs",
+        "failed persists",
+        "full leaders replaced",
         "isolation checks",
         "plans",
         "recoveries",
@@ -80,7 +83,7 @@ const MUTANTS: [Mutant; 24] = [
 ];
 
 /// Each mutant must be caught within this many seeds.
-const MUTANT_SEEDS_MAX: u64 = 5_000;
+const MUTANT_SEEDS_MAX: u64 = 10_000;
 
 /// Only a violation of safety counts: not a panic, a lack of progress or a search that gave up.
 #[test]

@@ -31,6 +31,8 @@ pub(in crate::node) enum Capability {
     Reports = 12,
     /// [Author watermarks](crate::causality::watermark).
     AuthorWatermarks = 13,
+    /// Reports of a full disk within a `linear` group.
+    LinearDiskFull = 14,
     /// Changes of the users as deltas.
     UserDeltas = 15,
 }
@@ -51,6 +53,7 @@ impl Capabilities {
         Capability::PubSub,
         Capability::Handover,
         Capability::Linear,
+        Capability::LinearDiskFull,
         Capability::PartialValues,
         Capability::Users,
         Capability::UserDeltas,

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -20,12 +20,14 @@ use tracing::{info, warn};
 
 use crate::base::id::NodeId;
 use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::linear::lane::StoredEntries;
+use crate::linear::lane::{LanePosition, StoredEntries};
 use crate::raft::log::{LogId, LogIndex, Term};
 use crate::raft::message::{decode_log_id, put_log_id};
 use crate::ring::topology::groups::GroupId;
 use crate::storage::log::Log;
+use crate::storage::log::disk::DiskFile;
 use crate::storage::log::entries::SegmentPart;
+use crate::storage::log::position::pack_position;
 use crate::storage::log::segment::{lane_dir, segment_name};
 
 use super::files::{GroupFiles, sync_dir};
@@ -39,8 +41,8 @@ const CHUNK_SIZE: usize = 2 << 20;
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(2);
 const CHUNK_ATTEMPTS: usize = 3;
 
-/// A copy stays available, and compaction removes nothing, for this long after its last use.
-const SOURCE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The sender of an offer, its term, and the last entry of the copy.
+pub(super) type CopyOffer = (NodeId, Term, LogId);
 
 /// A place in the copy that ends with `last`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -131,15 +133,14 @@ pub(super) fn read_stored(
 /// The files of a copy that a follower may fetch.
 struct CopySource {
     last: LogId,
-    parts: Arc<[SegmentPart]>,
-    used_at: Instant,
+    /// Weak, since an open file would keep its disk space after compaction has removed it.
+    parts: Vec<(u32, Weak<dyn DiskFile>, u64)>,
 }
 
 /// A copy that this member is fetching.
 struct CopyFetch {
-    offer: (NodeId, Term, LogId),
+    offer: CopyOffer,
     chunks: mpsc::Sender<CopyChunk>,
-    task: JoinHandle<()>,
 }
 
 /// The copies that one member of a group offers and fetches.
@@ -148,11 +149,19 @@ pub(super) struct LaneCopies {
     links: Arc<GroupLinks>,
     sources: BTreeMap<NodeId, CopySource>,
     fetch: Option<CopyFetch>,
+    /// The last task that writes to the directory of a fetch. Each waits for the one before.
+    task: Option<JoinHandle<()>>,
 }
 
 impl LaneCopies {
     pub(super) fn new(group: GroupId, links: &Arc<GroupLinks>) -> LaneCopies {
-        LaneCopies { group, links: links.clone(), sources: BTreeMap::new(), fetch: None }
+        LaneCopies {
+            group,
+            links: links.clone(),
+            sources: BTreeMap::new(),
+            fetch: None,
+            task: None,
+        }
     }
 
     /// The last entry of the copy for `to`: one that it is fetching, or else the WAL up to `last`.
@@ -162,7 +171,8 @@ impl LaneCopies {
         last: LogId,
         parts: impl FnOnce() -> Vec<SegmentPart>,
     ) -> LogId {
-        let fresh = || CopySource { last, parts: parts().into(), used_at: Instant::now() };
+        let weaken = |(number, file, len): SegmentPart| (number, Arc::downgrade(&file), len);
+        let fresh = || CopySource { last, parts: parts().into_iter().map(weaken).collect() };
         self.sources.entry(to).or_insert_with(fresh).last
     }
 
@@ -171,47 +181,36 @@ impl LaneCopies {
         self.sources.remove(&to);
     }
 
-    /// Keeps the entries after a copy while its follower is loading it.
-    pub(super) fn extend(&mut self, to: NodeId) {
-        self.sources.entry(to).and_modify(|source| source.used_at = Instant::now());
+    /// Drops the copies of all other followers.
+    pub(super) fn retain(&mut self, is_kept: impl Fn(NodeId) -> bool) {
+        self.sources.retain(|to, _| is_kept(*to));
     }
 
-    /// Whether a follower will need the entries after a copy.
-    pub(super) fn is_offering(&mut self, is_leader: bool) -> bool {
-        self.sources.retain(|_, source| is_leader && source.used_at.elapsed() < SOURCE_TIMEOUT);
-        !self.sources.is_empty()
-    }
-
-    pub(super) fn on_message(&mut self, from: NodeId, message: CopyMessage) {
-        match message {
-            CopyMessage::Request(at) => self.send_chunk(from, at),
-            CopyMessage::Chunk(chunk) => {
-                // A duplicate may be dropped.
-                let fetch = self.fetch.iter().filter(|fetch| fetch.offer.0 == from);
-                fetch.zip([chunk]).for_each(|(fetch, chunk)| _ = fetch.chunks.try_send(chunk));
-            }
+    pub(super) fn on_chunk(&self, from: NodeId, chunk: CopyChunk) {
+        if let Some(fetch) = self.fetch.as_ref().filter(|fetch| fetch.offer.0 == from) {
+            // A duplicate may be dropped.
+            let _ = fetch.chunks.try_send(chunk);
         }
     }
 
-    fn send_chunk(&mut self, to: NodeId, at: CopyOffset) {
-        let Some(source) = self.sources.get_mut(&to).filter(|source| source.last == at.last) else {
-            return;
-        };
-        source.used_at = Instant::now();
-        let (parts, links, group) = (source.parts.clone(), self.links.clone(), self.group);
+    /// Whether `at` is in the copy that `to` was last offered.
+    pub(super) fn is_offered(&self, to: NodeId, at: CopyOffset) -> bool {
+        self.sources.get(&to).is_some_and(|source| source.last == at.last)
+    }
+
+    /// Sends a chunk of that copy, and returns where its segment starts. `None` if that is gone.
+    pub(super) fn send_chunk(&self, to: NodeId, at: CopyOffset) -> Option<LanePosition> {
+        let parts = &self.sources.get(&to)?.parts;
+        let &(segment, ref file, file_len) = parts.get(at.file as usize)?;
+        let (file, files) = (file.upgrade()?, parts.len() as u64);
+        let (links, group) = (self.links.clone(), self.group);
         spawn_blocking(move || {
-            let Some(&(segment, ref file, file_len)) = parts.get(at.file as usize) else { return };
             let mut bytes =
                 vec![0; file_len.saturating_sub(at.offset).min(CHUNK_SIZE as u64) as usize];
             match file.read_at(at.offset, &mut bytes) {
                 Ok(len) if len == bytes.len() => {
-                    let chunk = CopyMessage::Chunk(CopyChunk {
-                        at,
-                        files: parts.len() as u64,
-                        segment,
-                        file_len,
-                        bytes,
-                    });
+                    let chunk =
+                        CopyMessage::Chunk(CopyChunk { at, files, segment, file_len, bytes });
                     links.send(to, group, GroupChannel::Copy, Urgency::Immediate, |out| {
                         chunk.encode(out)
                     });
@@ -219,43 +218,63 @@ impl LaneCopies {
                 read => warn!(%to, segment, ?read, "cannot read a segment for a follower's copy"),
             }
         });
+        Some(pack_position(segment, 0))
     }
 
-    /// Fetches an offered copy, unless a fetch is running, and calls `done` once it is durable.
+    fn enqueue(&mut self, work: impl Future<Output = ()> + Send + 'static) {
+        let previous = self.task.take();
+        self.task = Some(tokio::spawn(async move {
+            if let Some(previous) = previous {
+                let _ = previous.await;
+            }
+            work.await;
+        }));
+    }
+
+    /// Fetches an offered copy of up to `size_max` bytes in place of any other, and calls `done`
+    /// once it is durable or has failed.
     pub(super) fn fetch(
         &mut self,
-        offer: (NodeId, Term, LogId),
+        offer: CopyOffer,
         files: &GroupFiles,
-        done: impl FnOnce() + Send + 'static,
+        size_max: u64,
+        done: impl FnOnce(io::Result<()>) + Send + 'static,
     ) {
-        if self.fetch.as_ref().is_some_and(|fetch| !fetch.task.is_finished()) {
+        if self.fetch.as_ref().is_some_and(|fetch| fetch.offer == offer) {
             return;
         }
         let (chunks, received) = mpsc::channel(4);
         let (links, group, files) = (self.links.clone(), self.group, files.clone());
-        let task = tokio::spawn(async move {
+        // This closes the channel of an earlier fetch, which ends it.
+        self.fetch = Some(CopyFetch { offer, chunks });
+        self.enqueue(async move {
             info!(group = group.0, from = %offer.0, "fetching a copy of a linear group");
-            match fetch_files(&links, group, offer, files, received).await {
-                Ok(()) => done(),
-                Err(why) => {
-                    warn!(group = group.0, %why, "cannot fetch a copy of a linear group; retrying")
-                }
-            }
+            let fetched = fetch_files(&links, group, offer, files, size_max, received).await;
+            done(fetched.inspect_err(|why| {
+                warn!(group = group.0, %why, "cannot fetch a copy of a linear group; retrying")
+            }));
         });
-        self.fetch = Some(CopyFetch { offer, chunks, task });
     }
 
-    /// Whether `offer` is what the last fetch has put on the disk.
-    pub(super) fn has_fetched(&self, offer: (NodeId, Term, LogId)) -> bool {
-        self.fetch.as_ref().is_some_and(|fetch| fetch.offer == offer)
+    /// Ends the fetch of `offer`. Returns `false` if another has taken its place.
+    pub(super) fn end_fetch(&mut self, offer: CopyOffer) -> bool {
+        self.fetch.take_if(|fetch| fetch.offer == offer).is_some()
+    }
+
+    /// Frees the disk space of a fetch that has ended and is not installed.
+    pub(super) fn discard_fetched(&mut self, files: &GroupFiles) {
+        let files = files.clone();
+        // After a failure, the next fetch or start removes it.
+        self.enqueue(async move { _ = spawn_blocking(move || files.abandon_copy()).await });
     }
 }
 
 async fn fetch_files(
     links: &GroupLinks,
     group: GroupId,
-    (from, _, last): (NodeId, Term, LogId),
+    (from, _, last): CopyOffer,
     files: GroupFiles,
+    mut size_max: u64,
     mut received: mpsc::Receiver<CopyChunk>,
 ) -> io::Result<()> {
     let log_dir = spawn_blocking(move || files.begin_copy()).await??;
@@ -280,6 +299,9 @@ async fn fetch_files(
             }
         }
         let chunk = chunk.ok_or(io::ErrorKind::TimedOut)?;
+        size_max = size_max.checked_sub(chunk.bytes.len() as u64).ok_or_else(|| {
+            io::Error::new(io::ErrorKind::QuotaExceeded, "it exceeds maxdisk beside the old log")
+        })?;
         let end = at.offset + chunk.bytes.len() as u64;
         let is_file_done = end >= chunk.file_len;
         let is_done = is_file_done && at.file + 1 >= chunk.files;

@@ -24,20 +24,21 @@ use crate::base::id::NodeId;
 use crate::base::time::{MonotonicMs, UnixMs};
 use crate::linear::held::Ticket;
 use crate::linear::lane::{Keep, StoredEntries};
-use crate::linear::message::{GroupRpc, MemberPhase, Message};
+use crate::linear::message::{GroupRpc, Message};
 use crate::linear::replica::{
     Effect, Environment, GroupRoute, LoadedLane, Options, Replica, ReplicaState,
 };
 use crate::node::common::batch::Batch;
 use crate::node::common::clock;
 use crate::node::common::held_output::HeldOutput;
-use crate::raft::log::{LogId, Term};
+use crate::raft::log::Term;
 use crate::raft::state_machine::RaftTiming;
+use crate::storage::log::disk::is_disk_full;
 use crate::storage::log::group_commit::yield_to_queue;
 
-use super::catch_up::{CopyMessage, LaneCopies, read_stored};
+use super::catch_up::{CopyMessage, CopyOffer, LaneCopies, read_stored};
 use super::link::{GroupChannel, GroupLinks, Urgency};
-use super::store::{GroupStore, StoreLoader};
+use super::store::{GroupStore, StoreLoader, spare_disk_bytes};
 use super::stored::PlacedSeal;
 use super::view::GroupView;
 
@@ -67,7 +68,7 @@ pub(super) enum GroupEvent {
     Loaded(LoadedLane, Option<GroupStore>),
     /// The result of reading entries for a follower in this term.
     Stored(NodeId, Term, Option<(StoredEntries, PlacedSeal)>),
-    CopyFetched((NodeId, Term, LogId)),
+    CopyFetched(CopyOffer, std::io::Result<()>),
     /// Hand leadership to another voter; with `true`, for good. The answer is whether that began.
     Transfer(bool, oneshot::Sender<bool>),
     Recover(oneshot::Sender<Result<NodeId, String>>),
@@ -130,6 +131,8 @@ struct GroupDriver {
     /// The task that is changing or loading the WAL.
     loading: Option<JoinHandle<()>>,
     state: ReplicaState,
+    /// Whether the last write of the state has failed.
+    has_state_error: bool,
     must_sync: bool,
     copies: LaneCopies,
     /// Where the last read of stored entries for each follower has ended, and in which term.
@@ -144,8 +147,9 @@ struct GroupDriver {
 /// Drives a group until it is stopped.
 pub(super) async fn drive_group(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
     let StoreLoader { node, group, options, .. } = handle.loader.clone();
-    let Some(state) = handle.retry("read the state", |loader| loader.files.read_state()).await
-    else {
+    let open =
+        |loader: &StoreLoader| loader.files.abandon_copy().and_then(|()| loader.files.read_state());
+    let Some(state) = handle.retry("read the state", open).await else {
         return;
     };
     let must_sync = group.spec.fsync == FsyncPolicy::Always;
@@ -165,6 +169,7 @@ pub(super) async fn drive_group(handle: Arc<DriverHandle>, links: Arc<GroupLinks
         store: None,
         loading: None,
         state,
+        has_state_error: false,
         must_sync,
         read_until: BTreeMap::new(),
         progress: (0, 0),
@@ -174,7 +179,7 @@ pub(super) async fn drive_group(handle: Arc<DriverHandle>, links: Arc<GroupLinks
     };
     // The state must say that entries may be unsynced before any is acknowledged.
     if !must_sync && state != ReplicaState::default() {
-        driver.persist(state).await;
+        driver.apply_all(vec![Effect::Persist(state)]).await;
     }
     driver.follow_topology();
     driver.reload(Effect::Reload(Keep::All));
@@ -188,9 +193,8 @@ impl GroupDriver {
         let mut timer = std::pin::pin!(sleep_until(Instant::now()));
         while !self.handle.is_stopped.load(Ordering::Acquire) {
             self.take_inputs();
-            for effect in self.replica.take_effects() {
-                self.apply(effect).await;
-            }
+            let effects = self.replica.take_effects();
+            self.apply_all(effects).await;
             self.release();
             self.publish();
             let unsynced = self.store.as_ref().zip(self.replica.unsynced());
@@ -281,13 +285,17 @@ impl GroupDriver {
     fn on_event(&mut self, event: GroupEvent, now: (MonotonicMs, UnixMs)) {
         match event {
             GroupEvent::Message(from, message) => {
-                if matches!(&message.body, GroupRpc::Status(status) if status.phase == MemberPhase::Loading)
-                {
-                    self.copies.extend(from);
-                }
                 self.feed(now, |replica, env| replica.on_message(from, message, env));
             }
-            GroupEvent::Copy(from, message) => self.copies.on_message(from, message),
+            GroupEvent::Copy(from, CopyMessage::Chunk(chunk)) => self.copies.on_chunk(from, chunk),
+            GroupEvent::Copy(from, CopyMessage::Request(at))
+                if self.copies.is_offered(from, at) =>
+            {
+                match self.copies.send_chunk(from, at) {
+                    Some(position) => self.replica.advance_retention(from, position),
+                    None => self.replica.end_retention(from),
+                }
+            }
             GroupEvent::Connected(node) => {
                 self.feed(now, |replica, env| replica.on_connected(node, env))
             }
@@ -305,15 +313,12 @@ impl GroupDriver {
             }
             GroupEvent::Stored(to, term, Some((stored, next))) => {
                 self.copies.withdraw(to);
+                self.replica.advance_retention(to, next.1);
                 self.read_until.insert(to, (term, next));
                 self.feed(now, |replica, env| replica.on_stored(to, term, stored, env));
             }
             GroupEvent::Stored(to, term, None) => self.offer_copy(to, term, now),
-            GroupEvent::CopyFetched(offer @ (from, term, last)) => {
-                if self.copies.has_fetched(offer) {
-                    self.feed(now, |replica, env| replica.on_copy_fetched(from, term, last, env));
-                }
-            }
+            GroupEvent::CopyFetched(offer, result) => self.on_copy_fetched(offer, result, now),
             GroupEvent::Transfer(is_final, answer) => {
                 if is_final {
                     self.replica.stop_campaigning();
@@ -321,7 +326,7 @@ impl GroupDriver {
                 let _ = answer.send(self.replica.transfer_leadership(now.0));
             }
             GroupEvent::Recover(answer) => _ = answer.send(self.feed(now, Replica::recover)),
-            GroupEvent::Stop => {}
+            GroupEvent::Copy(..) | GroupEvent::Stop => {}
         }
     }
 
@@ -345,8 +350,33 @@ impl GroupDriver {
         }
     }
 
+    fn on_copy_fetched(
+        &mut self,
+        offer @ (from, term, last): CopyOffer,
+        result: std::io::Result<()>,
+        now: (MonotonicMs, UnixMs),
+    ) {
+        if !self.copies.end_fetch(offer) {
+            return;
+        }
+        let is_installed = result.is_ok()
+            && self.feed(now, |replica, env| replica.on_copy_fetched(from, term, last, env));
+        if !is_installed {
+            self.copies.discard_fetched(&self.handle.loader.files);
+        }
+        if result.is_err_and(|why| is_disk_full(&why)) {
+            self.feed(now, |replica, env| replica.on_copy_too_large(from, term, last, env));
+        }
+    }
+
     fn tick(&mut self, now: (MonotonicMs, UnixMs)) {
         self.links.heard_at().into_iter().for_each(|(node, at)| self.replica.on_alive(node, at));
+        let (store, node) = (self.store.as_ref(), &self.handle.loader.node.engine);
+        self.replica.set_disk_health(store.map(GroupStore::disk_health).unwrap_or_default());
+        let is_retaining = self.replica.retained_position().is_some();
+        if is_retaining && store.is_some_and(|store| store.is_too_large(node)) {
+            self.replica.on_lane_too_large();
+        }
         // Seal copies soon, also so that few of them are read back as part of the next entry.
         if let Some(end) = self.store.as_ref().map(|store| store.log.end_position()) {
             self.feed(now, |replica, env| replica.request_stable(end, env));
@@ -367,10 +397,25 @@ impl GroupDriver {
         }
     }
 
+    async fn apply_all(&mut self, effects: Vec<Effect>) {
+        let mut effects = effects.into_iter();
+        while let Some(effect) = effects.next() {
+            let is_persist = matches!(effect, Effect::Persist(_));
+            self.apply(effect).await;
+            if is_persist && self.has_state_error {
+                let now = (self.links.now(), clock::now());
+                return self
+                    .feed(now, |replica, env| replica.on_persist_failed(effects.collect(), env));
+            }
+        }
+    }
+
     async fn apply(&mut self, effect: Effect) {
         match effect {
             Effect::Persist(state) => self.persist(state).await,
             _ if self.handle.is_stopped.load(Ordering::Acquire) => {}
+            Effect::Send(to, Message { body: GroupRpc::DiskFull, .. })
+                if !self.links.supports_disk_full(to) => {}
             Effect::Send(to, message) => {
                 let group = self.handle.loader.group.spec.id;
                 let urgency = match self.replica.can_coalesce(to, &message) {
@@ -394,8 +439,14 @@ impl GroupDriver {
             }
             Effect::FetchCopy(from, last) if self.loading.is_none() => {
                 let (handle, offer) = (self.handle.clone(), (from, self.replica.term(), last));
-                let done = move || handle.post(GroupEvent::CopyFetched(offer));
-                self.copies.fetch(offer, &self.handle.loader.files, done);
+                let done = move |result| handle.post(GroupEvent::CopyFetched(offer, result));
+                let StoreLoader { node, files, .. } = &self.handle.loader;
+                let size_max = if self.replica.can_vacate() {
+                    spare_disk_bytes(&node.engine)
+                } else {
+                    u64::MAX
+                };
+                self.copies.fetch(offer, files, size_max, done);
             }
             Effect::FetchCopy(..) => {}
             Effect::Reload(_)
@@ -412,10 +463,17 @@ impl GroupDriver {
     }
 
     async fn persist(&mut self, state: ReplicaState) {
-        let is_unsynced = !self.must_sync;
-        let write = move |loader: &StoreLoader| loader.files.write_state(state, is_unsynced);
-        if self.handle.retry("write the state", write).await.is_some() {
-            self.state = state;
+        let (files, is_unsynced) = (self.handle.loader.files.clone(), !self.must_sync);
+        let written = spawn_blocking(move || files.write_state(state, is_unsynced)).await;
+        let written = written.unwrap_or_else(|panic| Err(panic.into()));
+        let had_error = std::mem::replace(&mut self.has_state_error, written.is_err());
+        match written {
+            Ok(()) => self.state = state,
+            Err(_) if had_error => {}
+            Err(why) => {
+                let group = self.handle.loader.group.spec.id.0;
+                error!(group, %why, "cannot write the state of a linear group; only forwarding its requests until that succeeds");
+            }
         }
     }
 
@@ -456,13 +514,10 @@ impl GroupDriver {
         let route = self.replica.route(now);
         if let Some(store) = &self.store {
             store.gate.clock_offset.store(self.replica.clock_offset(), Ordering::SeqCst);
-            if !self
-                .copies
-                .is_offering(self.replica.leader() == Some(self.handle.loader.options.node))
-            {
-                store.log.set_stable_position(self.replica.stable_position());
-            }
+            store.log.set_retained_position(self.replica.retained_position());
+            store.log.set_stable_position(self.replica.stable_position());
         }
+        self.copies.retain(|to| self.replica.is_retaining_for(to));
         if route != std::mem::replace(&mut self.route, route) {
             // A pipeline's later requests must not overtake those on the previous route.
             self.handle.loader.node.cluster.leader_changes.fetch_add(1, Ordering::AcqRel);
@@ -482,7 +537,8 @@ impl GroupDriver {
         // A WAL that is still being read stays as a crash would leave it.
         let (Some(store), None) = (self.store.take(), self.loading) else { return };
         let (loader, state) = (self.handle.loader.clone(), self.state);
-        let is_marked = !self.must_sync;
+        // The state that could not be written may have recorded a loss.
+        let is_marked = !self.must_sync && !self.has_state_error;
         let _ = spawn_blocking(move || match loader.close(&store) && is_marked {
             true => loader.files.write_state(state, false),
             false => Ok(()),

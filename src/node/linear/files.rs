@@ -135,6 +135,11 @@ impl GroupFiles {
         fs::create_dir(&part).map(|()| part)
     }
 
+    /// Removes that directory, since it will not be committed.
+    pub(super) fn abandon_copy(&self) -> io::Result<()> {
+        remove_dir(&self.dir.join("copy.part"))
+    }
+
     /// Commits that WAL, which is durable, as the replacement of the current one.
     pub(super) fn commit_copy(&self) -> io::Result<()> {
         match fs::rename(self.dir.join("copy.part"), self.dir.join("copy")) {

@@ -19,6 +19,7 @@ use crate::base::id::NodeId;
 use crate::base::time::MonotonicMs;
 use crate::base::wire::{Cursor, WireWrite};
 use crate::node::cluster::Cluster;
+use crate::node::cluster::capabilities::Capability;
 use crate::node::replication::Replication;
 use crate::peer::message::Message;
 use crate::ring::topology::groups::GroupId;
@@ -150,6 +151,13 @@ impl GroupLinks {
             // The next one takes the place of one that is dropped.
             let _ = links.gossip().send(peer, &[]);
         }
+    }
+
+    pub(super) fn supports_disk_full(&self, peer: NodeId) -> bool {
+        self.cluster
+            .routes
+            .index(peer)
+            .is_some_and(|peer| self.replication.supports(peer, Capability::LinearDiskFull))
     }
 
     fn is_linked(&self, peer: NodeId) -> bool {

@@ -12,6 +12,7 @@ use crate::base::fsync::FsyncPolicy;
 use crate::base::id::{Actor, Boot, NodeId};
 use crate::base::time::Hlc;
 use crate::linear::lane::{Keep, Lane, LanePosition, Seal, base_index};
+use crate::linear::replica::disk_space::DiskHealth;
 use crate::linear::replica::{Effect, LoadedLane};
 use crate::node::cluster::Cluster;
 use crate::node::common::held_output::CommandGate;
@@ -37,6 +38,16 @@ const GROUP_ACTOR: Actor = Actor::new(NodeId(0), Boot(1));
 /// cut does. So the end of the log is always taken to be unsynced.
 const AFTER_POWER_CUT: LastShutdown = LastShutdown { clean: false, machine_restarted: true };
 
+/// A WAL may have this size with ordinary compaction, however little is live.
+const COMPACTED_SIZE_MIN: u64 = 80 << 20;
+
+/// Unless `maxdisk` is reached first, a WAL may grow by its compacted size for a follower, and at
+/// least by this much.
+const RETAINED_SIZE_MIN: u64 = 512 << 20;
+
+/// `maxdisk` divided by this is left for preallocated segments and the copies of compaction.
+const HEADROOM_DIVISOR: u64 = 8;
+
 /// A loaded replica.
 #[derive(Clone)]
 pub(super) struct GroupStore {
@@ -46,6 +57,35 @@ pub(super) struct GroupStore {
     vnodes: std::ops::Range<u16>,
     /// The last term in which commands could run on it.
     served_term: Term,
+}
+
+impl GroupStore {
+    pub(super) fn disk_health(&self) -> DiskHealth {
+        match self.log.write_error() {
+            None => DiskHealth::Writable,
+            Some(_) if self.log.has_failed_write() => DiskHealth::Failing,
+            Some(_) => DiskHealth::Full,
+        }
+    }
+
+    /// Whether the WAL retains too much, on a `node` that has it attached.
+    pub(super) fn is_too_large(&self, node: &Engine) -> bool {
+        let live = self.executor.engine.store.stored(|_| true);
+        let compacted = (live * 5 / 2).max(COMPACTED_SIZE_MIN);
+        let retained = self.log.lane_bytes(0).saturating_sub(compacted);
+        retained > compacted.max(RETAINED_SIZE_MIN) || retained > 0 && spare_disk_bytes(node) == 0
+    }
+}
+
+/// By how much the files of `node` may grow within `maxdisk`.
+pub(super) fn spare_disk_bytes(node: &Engine) -> u64 {
+    match node.data_limits().disk {
+        0 => u64::MAX,
+        limit => {
+            let used = node.persistence().log_bytes + node.memory().paged;
+            limit.saturating_sub(limit / HEADROOM_DIVISOR + used)
+        }
+    }
 }
 
 fn encode(seal: &Seal) -> smallvec::SmallVec<[u8; 64]> {

@@ -547,7 +547,7 @@ impl Compactor {
         match rewrite.step(&self.store, &self.log) {
             Ok(RewriteStep::Progress(bytes)) => appended = bytes as u64,
             Ok(RewriteStep::Remove(segment)) => {
-                if let Err(error) = self.remove(rewrite.lane, segment) {
+                if let Err(error) = self.remove(rewrite.lane, segment, rewrite.copies_end) {
                     return self.defer_rewrite(&error, rewrite);
                 }
                 rewrite.record_removed();
@@ -615,7 +615,7 @@ impl Compactor {
             *walk = SegmentScan::new(&self.log, &self.store, walk.lane, walk.segment);
             return Ok(false);
         }
-        self.remove(walk.lane, walk.segment)?;
+        self.remove(walk.lane, walk.segment, self.log.end_position())?;
         let number = walk.segment.number;
         let (last, stored) = self.last_sealed_and_live_bytes(walk.lane, number);
         self.lanes[walk.lane].record_live_ratio(walk.moved, walk.segment.len);
@@ -623,9 +623,10 @@ impl Compactor {
         Ok(true)
     }
 
-    /// Durably removes a segment and its key file.
-    fn remove(&self, lane: usize, segment: SegmentInfo) -> io::Result<()> {
-        if !self.log.wait_until_stable(|| self.shared.is_stopped()) {
+    /// Durably removes a segment and its key file. In a group's log, the frames that supersede it
+    /// precede `copies_end`.
+    fn remove(&self, lane: usize, segment: SegmentInfo, copies_end: u64) -> io::Result<()> {
+        if !self.log.wait_until_removable(segment.number, copies_end, || self.shared.is_stopped()) {
             return Err(io::ErrorKind::Interrupted.into());
         }
         let SegmentInfo { number, len } = segment;

@@ -82,6 +82,8 @@ pub(super) struct LaneRewrite {
     /// Number of failed fsyncs when the rewrite started.
     failed_syncs: u64,
     is_synced: bool,
+    /// In a group's log, the end of the copies. One commit after it lets all segments go.
+    pub(super) copies_end: u64,
     /// Append the next very large collection under the lock, because the off-lock move failed.
     force_locked: bool,
 }
@@ -146,6 +148,7 @@ impl LaneRewrite {
             unwritten: UnwrittenBytes::default(),
             failed_syncs: log.health().failed_syncs,
             is_synced: false,
+            copies_end: 0,
             force_locked: false,
         }
     }
@@ -167,6 +170,7 @@ impl LaneRewrite {
         }
         if !self.is_synced {
             store.relocate_watermarks(log, self.lane, self.last);
+            self.copies_end = log.end_position();
             log.sync()?;
             self.is_synced = true;
             if log.health().failed_syncs != self.failed_syncs {

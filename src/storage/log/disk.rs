@@ -123,7 +123,7 @@ pub(in crate::storage) fn copy(
 }
 
 /// Whether an error means that the disk or the quota is full.
-pub(in crate::storage) fn is_disk_full(error: &io::Error) -> bool {
+pub(crate) fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 

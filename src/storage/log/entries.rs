@@ -18,7 +18,7 @@ use crate::base::wire::WireWrite;
 use super::buffer::LaneBuffer;
 use super::disk::DiskFile;
 use super::frame::{self, FrameKind};
-use super::lane::Lane;
+use super::lane::{Lane, LogFault};
 use super::position::{pack_position, unpack_position};
 use super::scan::{FrameScanner, LaneIdentity, ScanItem};
 use super::segment::SEAL;
@@ -114,6 +114,11 @@ impl Log {
         (lane.sync_watermark.failures() == 0).then_some(progress)
     }
 
+    /// Whether the last write has failed, so that further frames would only pile up in memory.
+    pub fn has_failed_write(&self) -> bool {
+        self.core.context.fault_of(|fault| fault == LogFault::Write).is_some()
+    }
+
     /// Waits until the written `position` is durable, or an fsync has failed.
     pub async fn wait_for_sync(&self, position: u64) {
         // The caller learns of a failure from `entry_progress`.
@@ -131,19 +136,29 @@ impl Log {
         self.stable.load(Ordering::Acquire)
     }
 
-    /// Blocks until nothing appended so far can be truncated. Returns `false` if it `is_stopped`
-    /// first.
-    pub(in crate::storage) fn wait_until_stable(&self, is_stopped: impl Fn() -> bool) -> bool {
+    /// Keeps the segment of `position`, and all later ones, from being removed.
+    pub fn set_retained_position(&self, position: Option<u64>) {
+        self.retained.store(position.unwrap_or(u64::MAX), Ordering::Release);
+    }
+
+    /// Blocks until `segment` is not retained, and nothing before `copies_end` can be truncated.
+    /// Returns `false` if it `is_stopped` first.
+    pub(in crate::storage) fn wait_until_removable(
+        &self,
+        segment: u32,
+        copies_end: u64,
+        is_stopped: impl Fn() -> bool,
+    ) -> bool {
         if !self.has_entries() {
             return true;
         }
-        let wanted = self.end_position();
         while !is_stopped() {
-            if self.stable_position() >= wanted {
+            if self.stable_position() < copies_end {
+                // With `everysec` nothing else hurries. A failure reloads the group and stops this.
+                let _ = self.sync_lane(0);
+            } else if segment < unpack_position(self.retained.load(Ordering::Acquire)).segment {
                 return true;
             }
-            // With `everysec` nothing else hurries. A failure reloads the group, which stops this.
-            let _ = self.sync_lane(0);
             std::thread::sleep(POLL_INTERVAL);
         }
         false

@@ -163,6 +163,8 @@ pub struct Log {
     groups: CommitGroups,
     /// In the log of a group, the position before which it will never be truncated.
     stable: AtomicU64,
+    /// In the log of a group, the position from which a follower has yet to read it.
+    retained: AtomicU64,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -215,6 +217,7 @@ impl Log {
             appended: (0..vnode_capacity(vnodes)).map(|_| AtomicU64::new(0)).collect(),
             groups: CommitGroups::default(),
             stable: AtomicU64::new(0),
+            retained: AtomicU64::new(u64::MAX),
             threads: Mutex::default(),
         };
         log.set_fsync(options.fsync);

@@ -10,7 +10,7 @@ pub struct LogPosition {
 }
 
 /// Packs a segment number and an offset into one number.
-pub(in crate::storage) const fn pack_position(segment: u32, offset: u32) -> u64 {
+pub(crate) const fn pack_position(segment: u32, offset: u32) -> u64 {
     (segment as u64) << 32 | offset as u64
 }
 

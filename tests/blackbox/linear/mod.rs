@@ -3,6 +3,7 @@
 //! Many scenarios are bugs that were found in other systems; a comment names each.
 
 mod clocks;
+mod disk_space;
 mod failover;
 pub(crate) mod group;
 mod keyspaces;
