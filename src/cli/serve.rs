@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use crate::admin::AdminPort;
 use crate::config::environment::{LOG_COLOR, STOP_WITH_STDIN};
+use crate::config::error::SetupError;
 use crate::config::keywords::LogFormat;
 use crate::config::memory_limit::container_limit;
 use crate::config::settings::Settings;
@@ -64,8 +65,8 @@ pub(crate) fn run_server(mut settings: Settings) -> ExitCode {
     if let Some(limit_bytes) = container_limit().filter(|_| settings.maxmemory == 0) {
         tracing::warn!(
             limit_bytes,
-            "memory is limited but maxmemory is not set, so the node is killed at the limit; with \
-             --maxmemory 60% it moves values to disk instead"
+            "memory is limited but maxmemory is not set, so the node is killed or throttled at \
+             the limit; with --maxmemory 60% it moves values to disk instead"
         );
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -91,7 +92,7 @@ pub(crate) fn run_server(mut settings: Settings) -> ExitCode {
                 // Report a fatal error even if the log filter hides it.
                 let _ = writeln!(io::stderr(), "kvorum: {} cannot serve: {why}", settings.node);
             }
-            ExitCode::FAILURE
+            if SetupError::is_cause_of(&why) { super::EXIT_USAGE.into() } else { ExitCode::FAILURE }
         }
     }
 }
@@ -155,7 +156,7 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
     let mut signals = Signals::listen()?;
     let tls = TlsAcceptor::start(&settings.tls)?;
     client_tls::enable_for_node(settings);
-    let file_users = user_source::read_users(settings).map_err(io::Error::other)?;
+    let file_users = user_source::read_users(settings).map_err(SetupError)?;
     let users = Arc::new(user_source::table_before_join(settings, file_users.as_ref()));
     let mut clients = ClientListeners::open(settings).await?;
     let addresses = clients.describe();
@@ -363,11 +364,12 @@ fn check_level(settings: &Settings, node_state: &NodeState) -> io::Result<()> {
     let stored = node_state.topology()?.or(agreed).map(|topology| topology.contract());
     match stored.filter(|stored| stored.linear_fsync() != settings.contract().linear_fsync()) {
         None => Ok(()),
-        Some(stored) => Err(io::Error::other(format!(
+        Some(stored) => Err(SetupError(format!(
             "this cluster was created with {}, and level linear cannot be set or changed later; \
              start with those flags, or use another --data-dir",
             flags_of(&[stored])
-        ))),
+        ))
+        .into()),
     }
 }
 
@@ -418,9 +420,8 @@ async fn start(
     let losses = losses.await.map_err(io::Error::other)??;
     // The first release stored no topology.
     if node.cluster.is_default_linear() && node.engine.has_main_keys() {
-        return Err(io::Error::other(
-            "the data directory has keys of another level, which --level linear would hide",
-        ));
+        let why = "the data directory has keys of another level, which --level linear would hide";
+        return Err(SetupError(why.to_owned()).into());
     }
     node.start(peers, &losses).await?;
     match import {

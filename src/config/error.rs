@@ -1,7 +1,7 @@
 //! Configuration errors, which name a setting's value and where it came from.
 
-use std::fmt;
 use std::path::PathBuf;
+use std::{fmt, io};
 
 use super::descriptor::{SettingDescriptor, find_setting};
 use super::redaction::{HIDDEN, may_contain_secret};
@@ -88,6 +88,31 @@ impl fmt::Display for ConfigError {
 }
 
 impl std::error::Error for ConfigError {}
+
+/// A mistake in the settings, or in a file that they name, which shows only while the node starts.
+/// It has the exit code of a [`ConfigError`], because another start would fail in the same way.
+#[derive(Debug)]
+pub(crate) struct SetupError(pub(crate) String);
+
+impl SetupError {
+    pub(crate) fn is_cause_of(error: &io::Error) -> bool {
+        error.get_ref().is_some_and(|cause| cause.is::<SetupError>())
+    }
+}
+
+impl fmt::Display for SetupError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for SetupError {}
+
+impl From<SetupError> for io::Error {
+    fn from(error: SetupError) -> io::Error {
+        io::Error::other(error)
+    }
+}
 
 /// A setting's text and its source.
 #[derive(Clone, PartialEq, Eq)]

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use crate::command::acl::file::parse_users;
 use crate::command::acl::selector::RuleOptions;
 use crate::command::acl::user::PasswordHash;
+use crate::config::error::SetupError;
 use crate::config::settings::Settings;
 use crate::meta::users::UserDocument;
 use crate::node::Node;
@@ -63,7 +64,7 @@ pub(crate) async fn start_access_control(
     }
     node.load_users(file).await?;
     match node.access.table().has_users() && settings.is_peer_port_open() {
-        true => Err(io::Error::other(OPEN_PEER_PORT)),
+        true => Err(SetupError(OPEN_PEER_PORT.to_owned()).into()),
         false => Ok(()),
     }
 }

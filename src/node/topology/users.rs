@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use crate::base::id::NodeId;
+use crate::config::error::SetupError;
 use crate::meta::message::{MetaMessage, MetaRequest};
 use crate::meta::users::UserDocument;
 use crate::node::Node;
@@ -77,7 +78,7 @@ impl Node {
         let change = file.clone().filter(|_| is_alone || stored.version == 0);
         let change = change.map(|after| UserChange::Edit { before, after });
         if let Some(Err(why)) = change.as_ref().map(|change| change.apply(&stored, None)) {
-            return Err(io::Error::other(String::from_utf8_lossy(&why).into_owned()));
+            return Err(SetupError(String::from_utf8_lossy(&why).into_owned()).into());
         }
         *self.users.reported.lock() = stored.version;
         *self.users.unrecorded_file.lock().await = file;

@@ -158,7 +158,8 @@ fn single_node_follows_edits_of_its_file_and_keeps_later_changes() {
     assert_eq!(known(&cluster), [true, false, true]);
     cluster.kill(1);
     let (status, log) = cluster.launch_expecting_exit(1);
-    assert!(!status.success() && log.contains("users.acl:2") && !log.contains("hunter2"), "{log}");
+    assert_eq!(status.code(), Some(2), "systemd would restart it");
+    assert!(log.contains("users.acl:2") && !log.contains("hunter2"), "{log}");
 }
 
 #[test]
@@ -233,7 +234,7 @@ fn users_are_refused_beside_an_open_peer_port() {
     cluster.kill(1);
     cluster.add_args(&["--acl-users", "user app"]);
     let (status, log) = cluster.launch_expecting_exit(1);
-    assert!(!status.success() && log.contains("peer port without a secret"), "{log}");
+    assert!(status.code() == Some(2) && log.contains("peer port without a secret"), "{log}");
 }
 
 #[test]

@@ -23,11 +23,21 @@ pub(crate) struct SingleNode {
 
 impl SingleNode {
     /// Starts a node in the working directory `dir`, and waits until it serves. If it exits
-    /// instead, the error is its log.
+    /// instead, the error is its log, followed by its exit status.
     pub(crate) fn start(dir: &Path, args: &[&str]) -> Result<SingleNode, String> {
+        SingleNode::start_with_variables(dir, args, &[])
+    }
+
+    /// The same, with these environment variables.
+    pub(crate) fn start_with_variables(
+        dir: &Path,
+        args: &[&str],
+        variables: &[(&str, &str)],
+    ) -> Result<SingleNode, String> {
         let log = NamedTempFile::new().expect("a log");
         let mut command = program();
         command.arg("server").args(args).current_dir(dir).stdin(Stdio::null());
+        command.envs(variables.iter().copied());
         command.stderr(File::create(log.path()).expect("a log"));
         let mut node = SingleNode { child: command.spawn().expect("the program starts"), log };
         let is_serving = until("the node serves or exits", WITHIN, || {
@@ -38,7 +48,11 @@ impl SingleNode {
                 log => Err(log),
             }
         });
-        if is_serving { Ok(node) } else { Err(node.log_text()) }
+        if is_serving {
+            return Ok(node);
+        }
+        let status = node.child.wait().expect("it has exited");
+        Err(format!("{}{status}", node.log_text()))
     }
 
     pub(crate) fn log_text(&self) -> String {
