@@ -26,7 +26,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 const REPLY_SIZE_MAX: usize = 1 << 20;
 
 /// How a TLS port's answer to a plain request ends.
-const REQUIRES_TLS: &str = "requires TLS";
+pub(super) const REQUIRES_TLS: &str = "requires TLS";
 
 /// The value of `--user`.
 static USER: OnceLock<String> = OnceLock::new();
@@ -63,17 +63,25 @@ pub(crate) struct Client {
 }
 
 impl Client {
+    /// Connects without authenticating.
+    ///
+    /// # Errors
+    /// The node is unreachable.
+    pub(crate) fn connect_anonymously(host: &str, port: u16) -> io::Result<Client> {
+        Client::open(host, port, Timeout::Each(REPLY_TIMEOUT))
+            .map_err(|why| explain_timeout(why, REPLY_TIMEOUT))
+    }
+
     /// Connects, and authenticates if `--user` or `KVORUM_REQUIREPASS` is set.
     ///
     /// # Errors
     /// The node is unreachable or rejects the password.
     pub(crate) fn connect(host: &str, port: u16) -> io::Result<Client> {
-        let mut client = Client::open(host, port, Timeout::Each(REPLY_TIMEOUT))
-            .map_err(|why| explain_timeout(why, REPLY_TIMEOUT))?;
+        let mut client = Client::connect_anonymously(host, port)?;
         if let Some(RespValue::Error(text)) =
             client.authenticate().map_err(|why| explain_timeout(why, REPLY_TIMEOUT))?
         {
-            return Err(io::Error::other(explain_error(&text)));
+            return Err(io::Error::other(explain_login_error(&text)));
         }
         Ok(client)
     }
@@ -238,14 +246,24 @@ pub(crate) fn password() -> Option<String> {
     std::env::var("KVORUM_REQUIREPASS").ok().filter(|password| !password.is_empty())
 }
 
-/// Formats an error reply, with advice for authentication errors.
-fn explain_error(reply: &[u8]) -> String {
-    let reply = String::from_utf8_lossy(reply);
+/// Formats an error reply to AUTH, with advice.
+fn explain_login_error(reply: &[u8]) -> String {
+    let reply = explain_error(reply);
+    if !reply.starts_with("WRONGPASS ") {
+        return reply;
+    }
     let margin = password().and_then(|password| invisible_chars::describe(password.as_bytes()));
     let margin = margin.map_or(String::new(), |margin| format!(", and {margin}"));
+    let other_user =
+        if user().is_none() { " If the user default is off, give --user." } else { "" };
+    format!("{reply} It was taken from KVORUM_REQUIREPASS{margin}.{other_user}")
+}
+
+/// Formats an error reply, with advice if the node demands a login or TLS.
+fn explain_error(reply: &[u8]) -> String {
+    let reply = String::from_utf8_lossy(reply);
     match reply.split(' ').next() {
         Some("NOAUTH") => format!("{reply} Give the password in KVORUM_REQUIREPASS."),
-        Some("WRONGPASS") => format!("{reply} It was taken from KVORUM_REQUIREPASS{margin}."),
         _ if reply.ends_with(REQUIRES_TLS) => {
             format!("{reply}: use --tls, or for --join give this node --tls-port")
         }

@@ -2,9 +2,10 @@
 //! it.
 //!
 //! ```text
-//!  KV.JOIN 4=host:6379        ──► the epoch to compute the proof for
-//!  KV.JOIN 4=host:6379 proof  ──► the topology; it is written to the empty data directory,
-//!                                 and the node starts as usual
+//!  KV.JOIN 4=host:6379                 ──► the epoch to compute a proof for
+//!  KV.JOIN 4=host:6379 proof SETTINGS  ──► the cluster's settings; a node with others stops here
+//!  KV.JOIN 4=host:6379 proof           ──► the topology; it is written to the empty data
+//!                                          directory, and the node starts as usual
 //! ```
 //!
 //! A returning member that cannot find its peers discovers their addresses in the same way:
@@ -24,19 +25,21 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use crate::base::wire::Cursor;
+use crate::base::wire::{Cursor, WireError};
+use crate::config::error::SetupError;
 use crate::config::members::{address_text, member_text};
 use crate::config::settings::Settings;
 use crate::meta::persistent_state::PersistentState;
 use crate::node::Node;
-use crate::node::topology::commands::join_proof;
+use crate::node::topology::commands::{JOIN_USAGE, join_proof};
+use crate::node::topology::join_settings::JoinSettings;
 use crate::peer::options::ClusterSecret;
 use crate::resp::value::RespValue;
 use crate::ring::member::Member;
 use crate::ring::topology::Topology;
 use crate::storage::node_state::{self, decommission};
 
-use super::client::Client;
+use super::client::{Client, REQUIRES_TLS};
 use super::pre_join::{PreJoinState, connect_to, own_member};
 
 /// Delay before retrying when a node is unreachable or busy with a change.
@@ -72,9 +75,12 @@ pub(crate) fn join(
     let (mut hosts, mut last_warning) = (hosts.split(',').cycle(), String::new());
     let (host, topology) = loop {
         let host = hosts.next().expect("there is one at least");
-        match request_join(host, secrets, &own) {
+        match request_join(host, settings, secrets, &own) {
             Ok(topology) => break (host, topology),
-            Err(why) if is_permanent(&why) => return Err(why),
+            Err(why) if why.to_string().contains(REQUIRES_TLS) => {
+                return Err(SetupError(why.to_string()).into());
+            }
+            Err(why) if SetupError::is_cause_of(&why) || is_permanent(&why) => return Err(why),
             Err(why) => {
                 let why = format!("cannot join through {host} yet, retrying: {why}");
                 if why != last_warning {
@@ -87,13 +93,6 @@ pub(crate) fn join(
             return Ok(());
         }
     };
-    if topology.cluster() != settings.cluster || topology.main_vnodes() != settings.vnodes {
-        let (name, vnodes) = (topology.cluster(), topology.main_vnodes());
-        let why = format!(
-            "that cluster has --cluster {name} and --vnodes {vnodes}: start this node with them"
-        );
-        return Err(io::Error::other(why));
-    }
     node_state::join(dir, &topology)?;
     tracing::info!("joined the cluster through {host}; receiving this node's share of the data");
     Ok(())
@@ -109,23 +108,46 @@ fn has_left(settings: &Settings) -> io::Result<bool> {
     Ok(state.document().is_some_and(|last| last.topology.member(settings.node).is_none()))
 }
 
-fn request_join(host: &str, secrets: &[ClusterSecret], own: &Member) -> io::Result<Topology> {
+fn request_join(
+    host: &str,
+    settings: &Settings,
+    secrets: &[ClusterSecret],
+    own: &Member,
+) -> io::Result<Topology> {
     let mut client = connect_to(host)?;
     let is_hidden = own.host.parse::<IpAddr>().is_ok_and(|own| own.is_loopback());
     if is_hidden && !client.is_loopback() {
-        let why = format!("ERR other nodes cannot reach {}: set --announce-host", own.host);
-        return Err(io::Error::other(why));
+        let why = format!("other nodes cannot reach {}: set --announce-host", own.host);
+        return Err(SetupError(why).into());
     }
-    join_with_any_secret(&mut client, secrets, own, None)
+    let mut request = |option| join_with_any_secret(&mut client, secrets, own, option);
+    match request(Some("SETTINGS")) {
+        // An earlier release reveals its settings only in the topology, which is checked below.
+        Err(why) if why.to_string() == JOIN_USAGE => {}
+        reply => decode(&reply?, JoinSettings::decode)?.check(settings)?,
+    }
+    let topology = decode(&request(None)?, Topology::decode)?;
+    JoinSettings::new(&topology, Vec::new()).check(settings)?;
+    Ok(topology)
 }
 
-/// Tries each secret in turn. `option` is `KNOWN` if this node is already a member.
+fn decode<T>(
+    reply: &RespValue,
+    read: fn(&mut Cursor<'_>) -> Result<T, WireError>,
+) -> io::Result<T> {
+    let RespValue::Bulk(bytes) = reply else {
+        return Err(io::Error::other("ERR unexpected reply"));
+    };
+    read(&mut Cursor::new(bytes)).map_err(|why| io::Error::other(format!("ERR {why}")))
+}
+
+/// Sends `KV.JOIN` with `option`, and tries each secret in turn.
 fn join_with_any_secret(
     client: &mut Client,
     secrets: &[ClusterSecret],
     own: &Member,
     option: Option<&str>,
-) -> io::Result<Topology> {
+) -> io::Result<RespValue> {
     let (last, others) = secrets.split_last().expect("a secret, if an empty one");
     for secret in others {
         match join_with_secret(client, secret, own, option) {
@@ -141,18 +163,14 @@ fn join_with_secret(
     secret: &ClusterSecret,
     own: &Member,
     option: Option<&str>,
-) -> io::Result<Topology> {
+) -> io::Result<RespValue> {
     let own = member_text(own);
     let RespValue::Integer(epoch) = client.call(&["KV.JOIN", &own])? else {
         return Err(io::Error::other("ERR unexpected reply"));
     };
     let signature = join_proof(&secret.0, epoch as u64, &own);
     let words: Vec<&str> = ["KV.JOIN", &own, &signature].into_iter().chain(option).collect();
-    match client.call(&words)? {
-        RespValue::Bulk(bytes) => Topology::decode(&mut Cursor::new(&bytes))
-            .map_err(|why| io::Error::other(format!("ERR {why}"))),
-        _ => Err(io::Error::other("ERR unexpected reply")),
-    }
+    client.call(&words)
 }
 
 /// Searches for members that this node has not reached, until none is left. Every address may have
@@ -185,7 +203,8 @@ pub(crate) fn spawn_address_discovery(settings: &Settings, node: &Arc<Node>) {
 }
 
 fn discover_at(settings: &Settings, secrets: &[ClusterSecret], host: &str) -> io::Result<Topology> {
-    join_with_any_secret(&mut connect_to(host)?, secrets, settings.own_member(), Some("KNOWN"))
+    let (client, own) = (&mut connect_to(host)?, settings.own_member());
+    decode(&join_with_any_secret(client, secrets, own, Some("KNOWN"))?, Topology::decode)
 }
 
 /// Whether a retry would fail in the same way. A request whose outcome is unknown, as when the

@@ -274,11 +274,11 @@ fn check_no_cluster(host: &str, own: &str) -> Result<(), String> {
     }
 }
 
-/// Connects to one of the nodes named by `--join`.
+/// Connects to one of the nodes named by `--join`. `KV.JOIN` needs no login: it proves the secret.
 pub(super) fn connect_to(host: &str) -> io::Result<Client> {
     let (host, port) = host.rsplit_once(':').expect("checked at the start");
     let host = host.trim_start_matches('[').trim_end_matches(']');
-    Client::connect(host, port.parse().map_err(io::Error::other)?)
+    Client::connect_anonymously(host, port.parse().map_err(io::Error::other)?)
 }
 
 /// This node as it presents itself in a join request.

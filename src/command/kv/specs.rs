@@ -156,7 +156,7 @@ pub const SPECS: &[Spec] = &[
         .args(&[
             Arg::string("member"),
             Arg::string("proof").optional(),
-            Arg::pure_token("known", "KNOWN").optional(),
+            Arg::oneof("query", &[Arg::pure_token("known", "KNOWN"), Arg::pure_token("settings", "SETTINGS")]).optional(),
         ]),
     keyspace::SPEC,
     linear::SPEC,

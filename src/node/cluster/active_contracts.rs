@@ -170,7 +170,11 @@ impl Cluster {
 
     /// The configured contracts of the default keyspace, capped by the current number of replicas.
     pub(super) fn configured_contracts(&self) -> ShortList<Contract> {
-        let copies = self.topology().contract().n();
+        self.configured_contracts_for(self.topology().contract().n())
+    }
+
+    /// The same, capped by `copies` replicas.
+    pub(in crate::node) fn configured_contracts_for(&self, copies: usize) -> ShortList<Contract> {
         let mut configured = ShortList::new();
         for contract in
             self.active_contracts.configured.iter().map(|contract| contract.capped(copies))

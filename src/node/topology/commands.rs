@@ -10,6 +10,7 @@
 //!  KV.CLUSTER INIT                      rejected: only for a node without a cluster
 //!  KV.JOIN 4=host:6379 [proof]          the epoch for the proof; with it, the topology
 //!  KV.JOIN 4=host:6379 proof KNOWN      read-only, for a member that cannot find its peers
+//!  KV.JOIN 4=host:6379 proof SETTINGS   read-only: the settings that a new node needs
 //! ```
 //!
 //! See [`super::abandon`] for ABANDON.
@@ -34,6 +35,7 @@ use crate::ring::layout::Layout;
 use crate::ring::member::Member;
 use crate::ring::topology::{Epoch, Topology};
 
+use super::join_settings::JoinSettings;
 use super::meta_driver::{MetaView, REMOVED_ERROR};
 use super::progress::{describe_change, planned_layout};
 use crate::node::Node;
@@ -46,6 +48,9 @@ const APPLY_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// A member that any node has seen this recently is considered running.
 const ALIVE_WINDOW_MS: u64 = 3_000;
+
+/// The reply to a `KV.JOIN` with an unknown option, in every release.
+pub(crate) const JOIN_USAGE: &str = "ERR expected a member and its proof";
 
 const USAGE: &str = "ERR usage: ADD n4=HOST:PORT, REMOVE n2, REPLACE n2 n4=HOST:PORT, WEIGHT n2 3, ZONE n2 a or \
      LAYOUT SPREAD; changes can be combined";
@@ -148,7 +153,13 @@ impl Node {
                         Err(why) => reply_error(out, why),
                     }
                 }
-                _ => reply_error(out, "ERR expected a member and its proof"),
+                [_, member, presented, arg] if is_keyword(arg, "settings") => {
+                    match self.verify_join_proof(&view, member, presented) {
+                        Ok(_) => self.reply_with_settings(&view, out),
+                        Err(why) => reply_error(out, why),
+                    }
+                }
+                _ => reply_error(out, JOIN_USAGE),
             };
         }
         let proposal = match &request.args[1..] {
@@ -284,6 +295,18 @@ impl Node {
         let mut bytes = Vec::new();
         topology.encode(&mut bytes);
         out.bulk(&bytes);
+        DONE
+    }
+
+    /// Sends the settings that a joining node needs, unless this node's own may be the wrong ones.
+    fn reply_with_settings(&self, view: &MetaView, out: &mut Reply) -> RequestOutcome {
+        let cluster = &self.cluster;
+        if !cluster.config_check.is_compatible() && !cluster.differing_peers().is_empty() {
+            return reply_error(out, "TRYAGAIN that member has other settings than its peers");
+        }
+        // For the full N: contracts that are equal in a small cluster may differ once it has grown.
+        let contracts = cluster.configured_contracts_for(view.document.contract.n());
+        out.bulk(&JoinSettings::new(&view.document.topology, contracts.into_vec()).to_bytes());
         DONE
     }
 

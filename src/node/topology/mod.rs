@@ -4,6 +4,7 @@
 pub(super) mod abandon;
 pub mod apply;
 pub mod commands;
+pub(crate) mod join_settings;
 pub mod keyspaces;
 mod linear;
 pub mod meta_driver;

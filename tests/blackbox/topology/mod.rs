@@ -2,6 +2,7 @@
 
 pub(crate) mod abandon;
 pub(crate) mod address_changes;
+pub(crate) mod admission;
 pub(crate) mod bootstrap;
 pub(crate) mod keyspace_rings;
 pub(crate) mod layout;

@@ -1,0 +1,70 @@
+//! The settings that a joining node must share with its cluster. It checks them before it asks to
+//! be admitted, because a member whose links are rejected stalls the change that adds it.
+//!
+//! ```text
+//!  cluster name: bytes │ vnodes u16 │ contracts u8 │ { N u8 · R u8 · W u8 } …
+//! ```
+
+use crate::base::wire::{Cursor, WireError, WireWrite};
+use crate::config::error::SetupError;
+use crate::config::settings::Settings;
+use crate::node::cluster::config_fingerprint::flags_of;
+use crate::ring::contract::Contract;
+use crate::ring::topology::{Topology, decode_text};
+
+/// The reply to `KV.JOIN member proof SETTINGS`.
+#[derive(Debug)]
+pub(crate) struct JoinSettings {
+    cluster: String,
+    vnodes: u16,
+    /// The joining node needs one of these. There are two while R or W changes, and none if they
+    /// are unknown.
+    contracts: Vec<Contract>,
+}
+
+impl JoinSettings {
+    pub(crate) fn new(topology: &Topology, contracts: Vec<Contract>) -> JoinSettings {
+        let cluster = topology.cluster().to_owned();
+        JoinSettings { cluster, vnodes: topology.main_vnodes(), contracts }
+    }
+
+    pub(super) fn to_bytes(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        out.put_bytes(self.cluster.as_bytes());
+        out.put_u16(self.vnodes);
+        out.put_u8(self.contracts.len() as u8);
+        self.contracts.iter().for_each(|contract| out.put(&contract.to_bytes()));
+        out
+    }
+
+    pub(crate) fn decode(at: &mut Cursor<'_>) -> Result<JoinSettings, WireError> {
+        let (cluster, vnodes) = (decode_text(at)?, at.u16()?);
+        let contracts = (0..at.u8()?).map(|_| {
+            Contract::from_bytes([at.u8()?, at.u8()?, at.u8()?])
+                .ok_or(WireError::Malformed("contract"))
+        });
+        Ok(JoinSettings { cluster, vnodes, contracts: contracts.collect::<Result<_, _>>()? })
+    }
+
+    /// Checks the settings of a joining node. The error names the flags that it needs.
+    pub(crate) fn check(&self, own: &Settings) -> Result<(), SetupError> {
+        let mut needed = Vec::new();
+        if self.cluster != own.cluster {
+            needed.push(format!("--cluster {}", self.cluster));
+        }
+        if self.vnodes != own.vnodes {
+            needed.push(format!("--vnodes {}", self.vnodes));
+        }
+        let mut offered = [own.contract()].into_iter().chain(own.contract_also());
+        if let Some(&active) = self.contracts.first()
+            && !offered.any(|contract| self.contracts.contains(&contract.capped(active.n())))
+        {
+            needed.push(format!("--n {} {}", active.n(), flags_of(&[active])));
+        }
+        if needed.is_empty() {
+            return Ok(());
+        }
+        let needed = needed.join(" ");
+        Err(SetupError(format!("that cluster has {needed}: start this node with the same")))
+    }
+}
