@@ -5,6 +5,8 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use crate::storage::node_state::require_together;
+
 use super::Node;
 use super::common::clock::now;
 use super::engine::Engine;
@@ -22,7 +24,13 @@ impl PendingSnapshot {
     pub fn run(self, dir: PathBuf, done: impl FnOnce(io::Result<()>) + Send + 'static) {
         let PendingSnapshot { node, guard } = self;
         tokio::task::spawn_blocking(move || {
-            let outcome = node.engine.take_snapshot(&dir, |part| node.linear.add_to_snapshot(part));
+            let outcome = node.engine.take_snapshot(&dir, |part| {
+                // From memory, because the node's own file is written in the background.
+                if node.cluster.is_together_required() {
+                    require_together(part)?;
+                }
+                node.linear.add_to_snapshot(part)
+            });
             match &outcome {
                 Ok(()) => tracing::info!(folder = %dir.display(), "snapshot written"),
                 Err(error) => tracing::error!(%error, "snapshot failed"),

@@ -33,6 +33,7 @@ use crate::peer::message::Message;
 use crate::raft::state_machine::RaftTiming;
 use crate::ring::contract::Contract;
 use crate::ring::topology::{Epoch, MEMBERS_MAX};
+use crate::storage::node_state::require_together;
 
 use crate::node::Node;
 
@@ -268,10 +269,8 @@ impl Node {
     /// Announces to all peers that the layout `together` is required, and persists it.
     async fn publish_together_required(&self) {
         self.cluster.peers().for_each(|peer| self.report_layout(self.cluster.routes.node(peer)));
-        let node_state = self.engine.node_state.clone();
-        if let Ok(Err(why)) =
-            tokio::task::spawn_blocking(move || node_state.require_together()).await
-        {
+        let dir = self.engine.node_state.dir().to_owned();
+        if let Ok(Err(why)) = tokio::task::spawn_blocking(move || require_together(&dir)).await {
             warn!(%why, "cannot persist that layout together is required; a restart of all nodes may forget it");
         }
     }

@@ -7,6 +7,7 @@
 //!                    0000000008.seg   new: marks all before as durable, records its length
 //! TARGET/life                         unclean, incomplete, boot number far ahead
 //! TARGET/topology, group              the topology and the metadata Raft state
+//! TARGET/users, peer-keys, together   as in the data directory, if the node has them
 //! TARGET/linear/<group>/              the WAL of each `linear` group: see `snapshot_group_log`
 //! ```
 //!
@@ -93,6 +94,7 @@ pub fn snapshot(
     add_groups(&part)?;
     topology_file::copy(parent_of(log.dir()), &part)?;
     node_state::user_files::copy(parent_of(log.dir()), &part)?;
+    node_state::peer_keys::copy(parent_of(log.dir()), &part)?;
     node_state::write(&part, &restored_state(state))?;
     fs::rename(&part, target)?;
     log.disk().sync_dir(parent)?;

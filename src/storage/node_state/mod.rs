@@ -280,15 +280,7 @@ impl NodeState {
         replace(&self.dir, decommission::LEFT, format!("{}\n", epoch.0))
     }
 
-    /// Persists that an operator or a client program depends on the layout `together`.
-    ///
-    /// # Errors
-    /// The directory cannot be written.
-    pub(crate) fn require_together(&self) -> io::Result<()> {
-        replace(&self.dir, TOGETHER, "")
-    }
-
-    /// Whether [`NodeState::require_together`] was ever called on this directory.
+    /// Whether [`require_together`] was ever called on this directory.
     pub(crate) fn is_together_required(&self) -> bool {
         self.dir.join(TOGETHER).exists()
     }
@@ -495,6 +487,15 @@ impl NodeState {
         *state = fresh;
         Ok(())
     }
+}
+
+/// Persists in a data directory or a snapshot that an operator or a client program depends on the
+/// layout `together`.
+///
+/// # Errors
+/// The directory cannot be written.
+pub(crate) fn require_together(dir: &Path) -> io::Result<()> {
+    replace(dir, TOGETHER, "")
 }
 
 /// Whether a data directory has a topology that is newer than the one from the flags.

@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, ErrorKind};
+use std::path::Path;
 
 use crate::base::id::NodeId;
 
@@ -47,6 +48,17 @@ impl NodeState {
     /// The directory cannot be written. The old keys stay.
     pub fn store_peer_keys(&self, keys: &PeerKeys) -> io::Result<()> {
         replace_private(&self.dir, FILE, format(keys))
+    }
+}
+
+/// Copies the file, if it exists, from the directory `from` to `to`. A node that is restored
+/// without it would accept peers that know no password.
+pub(in crate::storage) fn copy(from: &Path, to: &Path) -> io::Result<()> {
+    let path = from.join(FILE);
+    match fs::read(&path) {
+        Ok(bytes) => replace_private(to, FILE, bytes),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(with_path(&path, &error)),
     }
 }
 

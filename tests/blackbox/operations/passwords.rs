@@ -137,6 +137,16 @@ fn old_password_stays_rejected_after_a_restart() {
 }
 
 #[test]
+fn node_restored_from_a_snapshot_still_demands_the_password_of_its_peers() {
+    let mut cluster = Cluster::with(without_secret().password("sesame"));
+    assert_eq!(client(&cluster, 1, Some("sesame")).unwrap().run("SAVE").unwrap(), Value::ok());
+    (1..=3).for_each(|node| cluster.kill(node));
+    cluster.restore_snapshot(1);
+    cluster.launch(1);
+    await_unproved(&cluster, 1, "sesame", "");
+}
+
+#[test]
 fn password_from_config_set_guards_the_peer_port() {
     let mut cluster = Cluster::with(without_secret());
     for node in 1..=3 {

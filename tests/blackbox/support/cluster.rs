@@ -658,6 +658,14 @@ impl Cluster {
         self.child(node).try_wait().expect("a child can be asked").is_none()
     }
 
+    /// Replaces the data directory of a stopped node by its snapshot.
+    pub(crate) fn restore_snapshot(&self, node: usize) {
+        let dir = self.data_dir(node);
+        let old = dir.with_extension("old");
+        fs::rename(&dir, &old).expect("a data directory");
+        fs::rename(old.join("snapshot"), dir).expect("a snapshot");
+    }
+
     /// The data directory of `node`.
     pub(crate) fn data_dir(&self, node: usize) -> PathBuf {
         let parent = self.options.data_root.as_deref().unwrap_or(self.dir.path());

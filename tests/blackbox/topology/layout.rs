@@ -322,6 +322,19 @@ fn one_cross_slot_request_is_remembered_after_restarts_and_the_loss_of_its_node(
 }
 
 #[test]
+fn one_cross_slot_request_is_remembered_by_a_snapshot() {
+    let cluster =
+        &mut Cluster::with(Options::new(1, 1, 1, 1).joiners(1).together().args(FEW_VNODES));
+    assert_eq!(reply_to(&mut cluster.client(1), "MSETNX a 1 b 1"), Value::Integer(1));
+    assert_eq!(reply_to(&mut cluster.client(1), "SAVE"), Value::ok());
+    cluster.kill(1);
+    cluster.restore_snapshot(1);
+    cluster.restart(1);
+    add_node(cluster, 1, 2);
+    check_cross_slot_requests(cluster, 2);
+}
+
+#[test]
 fn committed_spread_overrides_the_flag_and_survives_a_restart() {
     let cluster = &mut Cluster::with(Options::new(3, 3, 1, 2).together().args(LAYOUT_TOGETHER));
     commit(cluster, 2, "LAYOUT SPREAD");
