@@ -10,8 +10,10 @@ use super::parse::{InvalidValue, size};
 
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
-/// The cgroup v1 limit. A container sees its own limit at this path.
-const CGROUP_V1_LIMIT: &str = "/sys/fs/cgroup/memory/memory.limit_in_bytes";
+/// Each file that may limit a cgroup, after its controller. The hierarchy of cgroup v2 names none.
+/// Beyond `memory.high` a process is not killed, but throttled too heavily to serve.
+const LIMIT_FILES: [(&str, &str); 3] =
+    [("", "memory.max"), ("", "memory.high"), ("memory", "memory.limit_in_bytes")];
 
 fn number(text: &str) -> Option<u64> {
     text.trim().parse().ok()
@@ -23,22 +25,31 @@ fn total_memory(meminfo: &str) -> Option<u64> {
     Some(number(line.trim().strip_suffix("kB")?)? * 1_024)
 }
 
-/// The limit files of the process's cgroup and all its ancestors, given `/proc/self/cgroup`.
-fn cgroup_limit_files(groups: &str) -> Vec<String> {
-    let own = groups.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
-    let ancestors = Path::new(own).ancestors();
-    let of = |group: &Path| format!("{CGROUP_ROOT}/{}/memory.max", group.display());
-    ancestors.map(of).chain([CGROUP_V1_LIMIT.to_owned()]).collect()
+/// The path of the process's cgroup for `controller`, given `/proc/self/cgroup`.
+fn own_cgroup<'a>(groups: &'a str, controller: &str) -> Option<&'a str> {
+    groups.lines().find_map(|line| {
+        let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
+        controllers.split(',').any(|name| name == controller).then_some(path)
+    })
 }
 
-fn read(file: &str) -> String {
+/// The lowest limit of the process's cgroups and their ancestors, which are mounted at `root`. A
+/// container sees its own limit at the top, whatever path `groups` names.
+fn cgroup_limit(root: &Path, groups: &str) -> Option<u64> {
+    let files = LIMIT_FILES.into_iter().flat_map(|(controller, file)| {
+        let own = Path::new(own_cgroup(groups, controller).unwrap_or_default());
+        own.ancestors().map(move |group| root.join(controller).join(group).join(file))
+    });
+    files.filter_map(|file| number(&read(file))).min()
+}
+
+fn read(file: impl AsRef<Path>) -> String {
     fs::read_to_string(file).unwrap_or_default()
 }
 
 /// The limit of this process's cgroups, in bytes, if it is below the machine's memory.
 pub(crate) fn container_limit() -> Option<u64> {
-    let files = cgroup_limit_files(&read("/proc/self/cgroup"));
-    let limit = files.into_iter().filter_map(|file| number(&read(&file))).min()?;
+    let limit = cgroup_limit(Path::new(CGROUP_ROOT), &read("/proc/self/cgroup"))?;
     // An unlimited cgroup reports `max`, or a number larger than any machine's memory.
     total_memory(&read("/proc/meminfo")).is_none_or(|total| limit < total).then_some(limit)
 }
@@ -71,20 +82,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limit_files_include_all_ancestor_cgroups() {
-        let second = "1:name=systemd:/\n0::/system.slice/kvorum.service\n";
-        assert_eq!(
-            cgroup_limit_files(second),
-            [
-                "/sys/fs/cgroup/system.slice/kvorum.service/memory.max",
-                "/sys/fs/cgroup/system.slice/memory.max",
-                "/sys/fs/cgroup//memory.max",
-                CGROUP_V1_LIMIT
-            ]
-        );
-        assert_eq!(cgroup_limit_files("0::/\n"), ["/sys/fs/cgroup//memory.max", CGROUP_V1_LIMIT]);
+    fn lowest_limit_of_own_and_ancestor_cgroups_counts_in_both_versions() {
+        let root = tempfile::tempdir().unwrap();
+        let groups = "5:cpu:/other\n4:blkio,memory:/old/kvorum\n0::/new/kvorum\n";
+        for (file, text, expected) in [
+            ("new/kvorum/memory.max", "max\n", None),
+            ("memory/other/memory.limit_in_bytes", "1\n", None),
+            ("memory/memory.limit_in_bytes", "90\n", Some(90)),
+            ("memory/old/kvorum/memory.limit_in_bytes", "80\n", Some(80)),
+            ("memory.max", "70\n", Some(70)),
+            ("new/memory.max", "60\n", Some(60)),
+            ("new/kvorum/memory.high", "50\n", Some(50)),
+        ] {
+            let path = root.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+            assert_eq!(cgroup_limit(root.path(), groups), expected, "{file}");
+        }
+        assert_eq!(cgroup_limit(root.path(), "0::/\n"), Some(70));
         assert_eq!(total_memory("MemTotal:       16 kB\nMemFree: 3 kB\n"), Some(16_384));
-        assert_eq!([number("max\n"), number("4096\n")], [None, Some(4_096)]);
     }
 
     #[test]
