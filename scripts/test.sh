@@ -15,6 +15,7 @@ missing=()
 have() { command -v "$1" >/dev/null || missing+=("${@:2}"); }
 have redis-server redis-server
 have redis-cli redis-tools
+have openssl openssl
 have python3 python3
 have node nodejs
 have npm npm

@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use super::encoding::read_text;
+use super::encoding::CommentedText;
 use super::parse::InvalidValue;
 use super::rewrite::replace_file;
 use super::secret::Secret;
@@ -46,7 +46,8 @@ impl AclSettings {
             (None, Some(lines)) => (lines.reveal().to_owned(), "acl-users".to_owned()),
             (Some(path), None) => {
                 let name = path.display().to_string();
-                (read_text(path).map_err(|why| format!("cannot read {name}: {why}"))?, name)
+                let file = CommentedText::read(path);
+                (file.map_err(|why| format!("cannot read {name}: {why}"))?.text, name)
             }
         };
         Ok(Some((text.trim_start_matches('\u{feff}').to_owned(), source)))
@@ -56,7 +57,7 @@ impl AclSettings {
 /// Replaces the ACL file atomically. A new file is readable only by its owner.
 pub(crate) fn write_acl_file(path: &Path, text: &str) -> io::Result<()> {
     OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
-    replace_file(path, text)
+    replace_file(path, text.as_bytes())
 }
 
 /// Parses `acl-pubsub-default`.

@@ -10,23 +10,24 @@ use std::path::Path;
 use toml::de::DeTable;
 
 use super::descriptor::SettingDescriptor;
-use super::encoding::read_text;
+use super::encoding::CommentedText;
 use super::redis_conf;
 
 /// Sets these values in the file at `path`. On an error, which names the reason, the file is
 /// unchanged unless only the last sync has failed.
 pub(crate) fn rewrite(path: &Path, values: &[(&SettingDescriptor, String)]) -> Result<(), String> {
-    let before = read_text(path)?;
-    let after = match redis_conf::is_redis_conf(path, &before) {
-        true => redis_conf::rewrite::with_values(path, &before, values)?,
+    let file = CommentedText::read(path)?;
+    let before = &file.text;
+    let after = match redis_conf::is_redis_conf(path, before) {
+        true => redis_conf::rewrite::with_values(path, before, values)?,
         false => values.iter().try_fold(before.clone(), |text, (descriptor, value)| {
             with_value(text, descriptor, value)
         })?,
     };
-    if after == before {
+    if after == *before {
         return Ok(());
     }
-    replace_file(path, &after).map_err(|why| why.to_string())
+    replace_file(path, &file.encode(&after)).map_err(|why| why.to_string())
 }
 
 /// In TOML, replaces the value of a setting under each of its names, or adds a line for it.
@@ -65,7 +66,7 @@ fn line_start(text: &str, offset: usize) -> usize {
 }
 
 /// Replaces the file that `path` leads to by one with the same permissions.
-pub(super) fn replace_file(path: &Path, text: &str) -> io::Result<()> {
+pub(super) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
     let path = fs::canonicalize(path)?;
     // A rename would also replace a file that the operator has made read-only.
     let old = OpenOptions::new().write(true).open(&path)?.metadata()?;
@@ -75,7 +76,7 @@ pub(super) fn replace_file(path: &Path, text: &str) -> io::Result<()> {
     let _ = fchown(&file, Some(old.uid()), None);
     let _ = fchown(&file, None, Some(old.gid()));
     let written = file
-        .write_all(text.as_bytes())
+        .write_all(content)
         .and_then(|()| file.set_permissions(old.permissions()))
         .and_then(|()| file.sync_all())
         .and_then(|()| fs::rename(&draft, &path));
@@ -125,7 +126,7 @@ mod tests {
         symlink(&real, &link).unwrap();
         let password = "a \"b\" 'c' \\ \n[d]";
         rewrite(&link, &[(setting("requirepass"), password.to_owned())]).unwrap();
-        let read = super::super::file::read(&real, &read_text(&real).unwrap()).unwrap();
+        let read = super::super::file::read(&real, &fs::read_to_string(&real).unwrap()).unwrap();
         assert_eq!(read.iter().map(|one| &one.text[..]).collect::<Vec<_>>(), [password]);
         assert_eq!(fs::metadata(&real).unwrap().mode() & 0o777, 0o640);
         assert!(link.is_symlink() && fs::read_dir(dir.path()).unwrap().count() == 2);

@@ -7,7 +7,7 @@ use std::path::Path;
 use clap::ArgMatches;
 
 use super::descriptor::{SettingDescriptor, find_setting};
-use super::encoding::read_text;
+use super::encoding::CommentedText;
 use super::error::{ConfigError, GivenSetting, SettingSource};
 use super::redis_conf::{self, RedisFiles};
 use super::settings::SETTINGS;
@@ -46,7 +46,8 @@ impl SettingSources {
     }
 
     fn add_file(&mut self, path: &Path) -> Result<(), ConfigError> {
-        let text = read_text(path).map_err(|why| ConfigError::Unreadable(path.into(), why))?;
+        let CommentedText { text, .. } =
+            CommentedText::read(path).map_err(|why| ConfigError::Unreadable(path.into(), why))?;
         if redis_conf::is_redis_conf(path, &text) {
             let has_peers = self.get("members").or(self.get("join")).is_some();
             let conf = redis_conf::read(path, &text, has_peers)?;

@@ -14,6 +14,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
+use crate::config::error::SetupError;
 use crate::config::tls::certificate::CertificateInfo;
 use crate::config::tls::explain::explain;
 use crate::config::tls::files::ServerFiles;
@@ -42,12 +43,14 @@ struct LoadedTls {
     /// The same for the admin port, where probes come without a client certificate.
     admin_config: Arc<ServerConfig>,
     certificate: CertificateInfo,
+    authority_warning: Option<String>,
 }
 
 impl LoadedTls {
     fn build(settings: &TlsSettings, files: ServerFiles) -> Result<LoadedTls, String> {
         let peers = files.build_for_peers()?;
         let (config, certificate) = files.build(settings)?;
+        let authority_warning = files.check_supported(settings)?;
         let auth_clients = match settings.auth_clients {
             ClientAuth::Required | ClientAuth::Optional => ClientAuth::Optional,
             ClientAuth::Off => ClientAuth::Off,
@@ -61,6 +64,7 @@ impl LoadedTls {
             admin_config,
             peers,
             certificate,
+            authority_warning,
         })
     }
 
@@ -81,7 +85,10 @@ impl LoadedTls {
         }
     }
 
-    fn warn_of_missing_names(&self) {
+    fn log_warnings(&self) {
+        if let Some(warning) = &self.authority_warning {
+            warn!("{warning}");
+        }
         if !self.certificate.has_alternative_names && self.settings.port != 0 {
             warn!(
                 "the certificate {} has no subject alternative name, so clients that check the \
@@ -120,8 +127,8 @@ impl TlsAcceptor {
         }
         let loaded =
             ServerFiles::read(settings).and_then(|files| LoadedTls::build(settings, files));
-        let loaded = loaded.map_err(io::Error::other)?;
-        loaded.warn_of_missing_names();
+        let loaded = loaded.map_err(SetupError)?;
+        loaded.log_warnings();
         let acceptor = Arc::new(TlsAcceptor {
             loaded: RwLock::new(Arc::new(loaded)),
             reload_lock: Mutex::default(),
@@ -166,7 +173,7 @@ impl TlsAcceptor {
             next.check_validity()?;
         }
         info!("loaded the TLS certificate {}; new connections use it", next.name());
-        next.warn_of_missing_names();
+        next.log_warnings();
         *self.loaded.write() = Arc::new(next);
         Ok(())
     }

@@ -7,7 +7,7 @@ use std::fmt::Write;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use crate::config::encoding::read_text;
+use crate::config::encoding::CommentedText;
 use crate::config::error::{ConfigError, SettingSource};
 use crate::resp::inline::{self, ArgRanges};
 
@@ -161,7 +161,7 @@ impl IncludeExpander {
             // A device or a pipe may never end.
             let text = match path.metadata() {
                 Ok(file) if !file.is_file() => Err("it is not a regular file".to_owned()),
-                _ => read_text(&path),
+                _ => CommentedText::read(&path).map(|file| file.text),
             };
             let unreadable =
                 |why| directive.error(&format!("cannot read {}: {why}", path.display()));

@@ -182,7 +182,7 @@ fn other_encodings_are_named() {
     let utf32: Vec<u8> =
         "\u{feff}port 1".chars().flat_map(|c| u32::from(c).to_le_bytes()).collect();
     for (bytes, name) in
-        [(utf16, "UTF-16"), (utf32, "UTF-32"), (b"# \xE4\nport 1".into(), "Latin-1")]
+        [(utf16, "UTF-16"), (utf32, "UTF-32"), (b"dir \xE4\nport 1".into(), "Latin-1")]
     {
         assert!(dir.read(bytes).unwrap_err().contains(name), "{name}");
     }

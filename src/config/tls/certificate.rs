@@ -1,5 +1,5 @@
 //! Reads the few fields of an X.509 certificate (RFC 5280) that rustls does not expose. It verifies
-//! nothing: use it only on the node's own certificate, or on one that rustls has accepted.
+//! nothing: use it only on the operator's files, or on a certificate that rustls has accepted.
 
 const ANY: Option<u8> = None;
 const OBJECT_ID: Option<u8> = Some(0x06);
@@ -24,6 +24,10 @@ pub(crate) struct CertificateInfo {
     pub(crate) common_name: Option<Vec<u8>>,
     /// Whether it has subject alternative names.
     pub(crate) has_alternative_names: bool,
+    /// The content of its signature's `AlgorithmIdentifier`.
+    pub(super) signature_algorithm: Vec<u8>,
+    /// The same for its public key.
+    pub(super) key_algorithm: Vec<u8>,
 }
 
 /// Reads consecutive DER values.
@@ -65,7 +69,7 @@ impl CertificateInfo {
     pub(crate) fn parse(der: &[u8]) -> Option<CertificateInfo> {
         let mut fields = DerReader(der).next(SEQUENCE)?.next(SEQUENCE)?;
         let is_version_1 = fields.next(VERSION).is_none();
-        let [_serial, _algorithm, _issuer, mut validity, subject, _key] =
+        let [_serial, algorithm, _issuer, mut validity, subject, key] =
             [(); 6].map(|()| fields.next(ANY));
         let mut time = || seconds_since_1970(validity.as_mut()?.next(ANY)?.0);
         let (not_before_s, not_after_s) = (time()?, time()?);
@@ -81,6 +85,8 @@ impl CertificateInfo {
             common_name: common_name.map(|name| name.0.to_vec()),
             has_alternative_names: extensions
                 .any(|one| one.after_id(ALTERNATIVE_NAMES_ID).is_some()),
+            signature_algorithm: algorithm?.0.to_vec(),
+            key_algorithm: key?.next(SEQUENCE)?.0.to_vec(),
         })
     }
 }
@@ -107,6 +113,7 @@ fn seconds_since_1970(text: &[u8]) -> Option<i64> {
 #[cfg(test)]
 mod tests {
     use rcgen::{CertificateParams, DnType, KeyPair, date_time_ymd};
+    use rustls::pki_types::alg_id;
 
     use super::*;
 
@@ -125,8 +132,11 @@ mod tests {
                 not_after_s: params.not_after.unix_timestamp(),
                 common_name: Some(b"app".into()),
                 has_alternative_names,
+                signature_algorithm: alg_id::ECDSA_SHA256.to_vec(),
+                key_algorithm: alg_id::ECDSA_P256.to_vec(),
             };
-            let der = params.self_signed(&KeyPair::generate().unwrap()).unwrap().der().to_vec();
+            let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+            let der = params.self_signed(&key).unwrap().der().to_vec();
             assert_eq!(CertificateInfo::parse(&der), Some(expected));
             for at in 0..der.len() {
                 assert_eq!(CertificateInfo::parse(&der[..at]), None);

@@ -4,9 +4,7 @@ use std::io;
 
 use rustls::{AlertDescription, CertificateError, Error};
 
-/// The remedy for a certificate of X.509 version 1.
-pub(super) const VERSION_1_ADVICE: &str = "is of X.509 version 1, which is not supported; issue \
-    it again with an extension, such as subjectAltName (openssl x509 -req -extfile)";
+use super::unsupported::UnsupportedCertificate;
 
 /// Rewords an error from TLS. `other` is the other end: "client", "server" or "peer".
 pub(crate) fn explain(error: io::Error, other: &str) -> io::Error {
@@ -47,8 +45,9 @@ fn certificate_fault(why: &CertificateError) -> String {
         BadSignature, Expired, ExpiredContext, InvalidPurpose, InvalidPurposeContext,
         NotValidForName, NotValidForNameContext, NotValidYet, NotValidYetContext, UnknownIssuer,
     };
-    // webpki's own errors are only available as text.
-    let is_webpki = |name: &str| format!("{why:?}").contains(name);
+    if let Some(unsupported) = UnsupportedCertificate::from_error(why) {
+        return unsupported.to_string();
+    }
     match why {
         Expired | ExpiredContext { .. } => "has expired; renew it".to_owned(),
         NotValidYet | NotValidYetContext { .. } => "is not valid yet; check the clocks".to_owned(),
@@ -62,10 +61,6 @@ fn certificate_fault(why: &CertificateError) -> String {
         InvalidPurpose | InvalidPurposeContext { .. } => {
             "is not meant for this use; add serverAuth or clientAuth to its extendedKeyUsage"
                 .to_owned()
-        }
-        _ if is_webpki("UnsupportedCertVersion") => VERSION_1_ADVICE.to_owned(),
-        _ if is_webpki("CaUsedAsEndEntity") => {
-            "is that of an authority; issue one with CA:FALSE".to_owned()
         }
         _ => format!("is not valid: {why}"),
     }

@@ -2,19 +2,21 @@
 //!
 //! Every error names the file and what to do, and never quotes its content.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{env, fs};
 
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, Error, RootCertStore, ServerConfig};
 
+use crate::config::encoding::read_without_marks;
+
 use super::certificate::CertificateInfo;
-use super::explain::VERSION_1_ADVICE;
 use super::peer::{self, CERTIFICATE_PROTOCOL, PeerTlsConfig};
+use super::unsupported::UnsupportedCertificate;
 use super::{ClientAuth, TlsSettings};
 
 /// Maximum size of a file, in bytes; many times that of all public authorities.
@@ -33,12 +35,12 @@ struct PemFile {
 
 impl PemFile {
     fn read(path: &Path) -> Result<PemFile, String> {
-        let unreadable = |why| format!("cannot read {}: {why}", path.display());
-        let file = fs::metadata(path).map_err(unreadable)?;
+        let unreadable = |why: String| format!("cannot read {}: {why}", path.display());
+        let file = fs::metadata(path).map_err(|why| unreadable(why.to_string()))?;
         if !file.is_file() || file.len() > FILE_SIZE_MAX {
             return Err(format!("{} must be a regular file of at most 16 MiB", path.display()));
         }
-        Ok(PemFile { path: path.to_owned(), bytes: fs::read(path).map_err(unreadable)? })
+        Ok(PemFile { path: path.to_owned(), bytes: read_without_marks(path).map_err(unreadable)? })
     }
 
     /// At least one certificate.
@@ -95,9 +97,26 @@ impl IdentityFiles {
         let path = self.chain.path.display();
         match CertificateInfo::parse(&self.chain.certificates()?[0]) {
             None => Err(format!("the first certificate in {path} is damaged")),
-            Some(info) if info.is_version_1 => Err(format!("{path} {VERSION_1_ADVICE}")),
+            Some(info) if info.is_version_1 => {
+                Err(format!("{path} {}", UnsupportedCertificate::Version1))
+            }
             Some(info) => Ok(info),
         }
+    }
+
+    /// Fails if a node that trusts `roots` would reject the certificate as unsupported. Other
+    /// reasons are left to the handshake: they depend on the time and on the other end's files.
+    fn check_supported(&self, roots: Arc<RootCertStore>) -> Result<(), String> {
+        let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider()).build();
+        let verifier = verifier.map_err(|why| why.to_string())?;
+        let chain = self.chain.certificates()?;
+        if let Err(Error::InvalidCertificate(why)) =
+            verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now())
+            && let Some(why) = UnsupportedCertificate::from_error(&why)
+        {
+            return Err(format!("{} {why}", self.chain.path.display()));
+        }
+        Ok(())
     }
 
     /// Passes the chain and the key to `build`, which checks that they match.
@@ -120,20 +139,37 @@ impl IdentityFiles {
     }
 }
 
-/// The files of `tls-ca-cert-file` and `tls-ca-cert-dir`. Files in the directory that hold no
-/// certificate are skipped.
+/// The files of `tls-ca-cert-file` and `tls-ca-cert-dir`.
 fn read_authorities(settings: &TlsSettings) -> Result<Vec<PemFile>, String> {
     let mut files =
         Vec::from_iter(settings.ca_cert_file.as_deref().map(PemFile::read).transpose()?);
     if let Some(dir) = &settings.ca_cert_dir {
-        let entries =
-            fs::read_dir(dir).map_err(|why| format!("cannot read {}: {why}", dir.display()))?;
-        let mut paths: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
-        paths.sort();
-        let readable = paths.iter().filter_map(|path| PemFile::read(path).ok());
-        files.extend(readable.filter(|file| file.certificates().is_ok()));
+        files.extend(certificate_files(list_dir(dir)?));
     }
     Ok(files)
+}
+
+/// The system's authorities, and those that OpenSSL's environment variables name.
+fn read_system_authorities() -> Vec<PemFile> {
+    let bundle = certificate_files(SYSTEM_CA_FILES.map(PathBuf::from)).take(1);
+    let file = env::var_os("SSL_CERT_FILE").map(PathBuf::from);
+    let dirs = env::var_os("SSL_CERT_DIR").unwrap_or_default();
+    let in_dirs = env::split_paths(&dirs).flat_map(|dir| list_dir(&dir).unwrap_or_default());
+    bundle.chain(certificate_files(in_dirs.chain(file))).collect()
+}
+
+fn list_dir(dir: &Path) -> Result<Vec<PathBuf>, String> {
+    let entries =
+        fs::read_dir(dir).map_err(|why| format!("cannot read {}: {why}", dir.display()))?;
+    let mut paths: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
+    paths.sort();
+    Ok(paths)
+}
+
+/// Skips the files that cannot be read or hold no certificate.
+fn certificate_files(paths: impl IntoIterator<Item = PathBuf>) -> impl Iterator<Item = PemFile> {
+    let readable = paths.into_iter().filter_map(|path| PemFile::read(&path).ok());
+    readable.filter(|file| file.certificates().is_ok())
 }
 
 fn root_store(files: &[PemFile]) -> Result<Arc<RootCertStore>, String> {
@@ -176,6 +212,39 @@ impl ServerFiles {
         let peer_identity =
             if settings.is_for_peers { IdentityFiles::read_for_client(settings)? } else { None };
         Ok(ServerFiles { identity, peer_identity, authorities })
+    }
+
+    /// Fails if peers or clients must present certificates that rustls cannot accept. Returns a
+    /// warning if that may hold for some of them.
+    pub(crate) fn check_supported(&self, settings: &TlsSettings) -> Result<Option<String>, String> {
+        let own = self.identity.chain.certificates()?.swap_remove(0);
+        let (mut warning, mut has_usable_key, mut trusts_only_itself) = (None, false, true);
+        for file in &self.authorities {
+            for authority in file.certificates()? {
+                let Some(info) = CertificateInfo::parse(&authority) else { continue };
+                let why = UnsupportedCertificate::issued_by(&info, &provider());
+                has_usable_key |= !matches!(why, Some(UnsupportedCertificate::IssuerKey(_)));
+                trusts_only_itself &= authority == own;
+                let path = file.path.display();
+                warning = warning.or(why.map(|why| {
+                    format!("a certificate from an authority in {path} is rejected if it {why}")
+                }));
+            }
+        }
+        if settings.auth_clients != ClientAuth::Required && !settings.is_for_peers {
+            return Ok(warning);
+        }
+        if let Some(why) = warning.take_if(|_| !has_usable_key) {
+            return Err(why);
+        }
+        // A node that trusts only its own certificate shares it with its clients, unless it has
+        // another for that role.
+        if settings.is_for_peers || trusts_only_itself && settings.client_cert_file.is_none() {
+            for identity in [&self.identity].into_iter().chain(&self.peer_identity) {
+                identity.check_supported(root_store(&self.authorities)?)?;
+            }
+        }
+        Ok(warning)
     }
 
     /// The configuration of the links between nodes; `None` without `tls-cluster`.
@@ -222,8 +291,7 @@ impl ServerFiles {
 pub(crate) fn client_config(settings: &TlsSettings) -> Result<ClientConfig, String> {
     let mut authorities = read_authorities(settings)?;
     if settings.ca_cert_file.is_none() && settings.ca_cert_dir.is_none() {
-        authorities
-            .extend(SYSTEM_CA_FILES.iter().find_map(|path| PemFile::read(path.as_ref()).ok()));
+        authorities = read_system_authorities();
     }
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&settings.protocols.versions())

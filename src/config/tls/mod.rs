@@ -5,6 +5,7 @@ pub(crate) mod connector;
 pub(crate) mod explain;
 pub(crate) mod files;
 pub(crate) mod peer;
+mod unsupported;
 
 use std::path::PathBuf;
 use std::time::Duration;

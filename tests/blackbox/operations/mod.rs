@@ -3,6 +3,7 @@
 pub(crate) mod admin_commands;
 pub(crate) mod admin_port;
 pub(crate) mod backpressure;
+pub(crate) mod certificates;
 pub(crate) mod cli;
 pub(crate) mod config_changes;
 pub(crate) mod console;

@@ -40,3 +40,20 @@ fn node_runs_from_redis_conf_and_rewrites_it_in_the_same_form() {
     fs::write(&path, rewritten + "rename-command FLUSHALL \"\"\r\n").unwrap();
     assert!(start().unwrap_err().contains("redis.conf, line 9: rename-command is not supported"));
 }
+
+#[test]
+fn comments_in_latin_1_are_read_and_rewritten_unchanged() {
+    let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(2));
+    let path = |name| dir.path().join(name);
+    let settings = format!("bind 127.0.0.1\nport {}\ncluster-port {}\n", ports[0], ports[1]);
+    let conf = [b"# \xE4\n", settings.as_bytes(), b"include more\n# \xF6\n  # \xFC"].concat();
+    fs::write(path("redis.conf"), &conf).unwrap();
+    fs::write(path("more"), b"# \xE4\naclfile users.acl\n").unwrap();
+    fs::write(path("users.acl"), b"# \xE4\nuser shop on nopass +@all\n").unwrap();
+    let _node = SingleNode::start(dir.path(), &["--config", "redis.conf"]).unwrap();
+    let mut client = Client::connect(([127, 0, 0, 1], ports[0]).into()).unwrap();
+    for command in ["AUTH shop any", "CONFIG SET timeout 70", "CONFIG REWRITE"] {
+        assert_eq!(client.run(command).unwrap(), Value::ok(), "{command}");
+    }
+    assert_eq!(fs::read(path("redis.conf")).unwrap(), [&conf[..], b"\ntimeout 70\n"].concat());
+}
