@@ -32,8 +32,9 @@ LABEL org.opencontainers.image.title="Kvorum" \
       org.opencontainers.image.licenses="Apache-2.0"
 
 # The preStop hook in scripts/package/kubernetes.yaml uses curl to read the replica count.
+# `kvorum import rediss://…` needs the public certificate authorities.
 RUN apt-get update \
-    && apt-get install -y --no-install-recommends curl \
+    && apt-get install -y --no-install-recommends ca-certificates curl \
     && rm -rf /var/lib/apt/lists/*
 
 # The ids are fixed, so that a volume keeps its owner across images.

@@ -89,6 +89,7 @@ Architecture: $architecture
 Maintainer: The Kvorum developers <kvorum@localhost>
 Installed-Size: $(du -sk --exclude=DEBIAN "$root" | cut -f 1)
 Depends: adduser, libc6 (>= ${libc#GLIBC_}), libgcc-s1
+Recommends: ca-certificates
 Section: database
 Priority: optional
 Description: key-value store without a leader that speaks the Redis protocol

@@ -1,4 +1,5 @@
-# Scales the number of pods by memory use. Requires kubernetes.yaml and metrics-server.
+# Scales the number of pods by the memory that their data takes. Requires kubernetes.yaml, Prometheus
+# and an adapter for custom metrics: see docs/kubernetes.md.
 #
 # Data is spread evenly, so the average is close to the fullest node. Each step rebalances data, so
 # scaling is infrequent, and scaling down is slow.
@@ -12,13 +13,13 @@ spec:
   # Choose: the largest cluster that you want to pay for.
   maxReplicas: 9
   metrics:
-    - type: Resource
-      resource:
-        name: memory
-        # Kubernetes acts 10 % above the target: at 44 % of a pod's request, or 88 % of KVORUM_MAXMEMORY. It
-        # counts cached file pages too, so reading values from disk can add pods. To scale by data alone,
-        # use fullest_memory_perc of INFO as an external metric.
-        target: {type: Utilization, averageUtilization: 40}
+    # The node's own figure. Kubernetes's counts cached file pages, which grow with every read from disk.
+    - type: Pods
+      pods:
+        metric: {name: kvorum_memory_used_bytes}
+        # Choose: two thirds of KVORUM_MAXMEMORY. Kubernetes acts 10 % above the target, and that must be
+        # before values move to disk, which stops the figure from growing.
+        target: {type: AverageValue, averageValue: 680Mi}
   behavior:
     scaleUp:
       stabilizationWindowSeconds: 300

@@ -85,6 +85,7 @@ spec:
   template:
     metadata:
       labels: {app.kubernetes.io/name: kvorum}
+      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "8379"}
     spec:
       serviceAccountName: kvorum
       enableServiceLinks: false
@@ -115,6 +116,7 @@ spec:
           ports:
             - {name: redis, containerPort: 6379}
             - {name: peers, containerPort: 16379}
+            - {name: admin, containerPort: 8379}
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -148,6 +150,11 @@ spec:
             # Choose: half to three quarters of the memory limit below.
             - name: KVORUM_MAXMEMORY
               value: 50%
+            # Metrics for Prometheus and the autoscaler. No Service publishes this port.
+            - name: KVORUM_ADMIN_PORT
+              value: "8379"
+            - name: KVORUM_ADMIN_BIND
+              value: "0.0.0.0 -::"
             # Without this, a pod would start a thread for every core of its machine.
             - name: KVORUM_THREADS
               valueFrom: {resourceFieldRef: {resource: requests.cpu}}

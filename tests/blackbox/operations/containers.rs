@@ -15,7 +15,8 @@ use kvorum::config::source::SettingSources;
 use tempfile::TempDir;
 
 use crate::support::client::Value;
-use crate::support::cluster::{Cluster, Options, program};
+use crate::support::cluster::{Cluster, Options, free_ports, program};
+use crate::support::http;
 use crate::support::poll::until;
 
 const WITHIN: Duration = Duration::from_secs(180);
@@ -233,6 +234,19 @@ fn pods_derive_their_identity_from_the_environment() {
         let hosts = settings.join.map_or(0, |hosts| hosts.split(',').count());
         assert_eq!(hosts, if pod <= 3 { 0 } else { 3 });
     }
+}
+
+#[test]
+fn autoscaler_uses_a_metric_that_the_pods_serve() {
+    let autoscaler = read_repo_file("scripts/package/kubernetes-autoscaler.yaml");
+    let (_, after) = autoscaler.split_once("metric: {name: ").expect("a metric of the node");
+    let (name, _) = after.split_once('}').expect("its end");
+    let port = free_ports(1)[0];
+    let _node = Cluster::with(Options::new(1, 1, 1, 1).args(&format!("--admin-port {port}")));
+    assert!(http::get(port, "/metrics").unwrap().metric(name).is_some(), "{name}");
+    let admin = pod_environment(1).into_iter().find(|(name, _)| name == "KVORUM_ADMIN_PORT");
+    let annotation = format!("prometheus.io/port: {:?}", admin.expect("an admin port").1);
+    assert!(read_repo_file(KUBERNETES).contains(&annotation), "{annotation}");
 }
 
 #[test]
