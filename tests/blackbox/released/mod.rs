@@ -18,7 +18,7 @@ mod stores;
 use std::path::{Path, PathBuf};
 
 /// Every released version, oldest first.
-const RELEASES: [&str; 2] = ["056c764", "32b84df"];
+const RELEASES: [&str; 3] = ["056c764", "32b84df", "7fadfef4"];
 
 /// The fixture directory of version `name`.
 fn release(name: &str) -> PathBuf {

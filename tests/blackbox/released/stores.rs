@@ -118,6 +118,26 @@ fn cluster_of_32b84df_answers_as_before_after_members_change() {
     answers_after_members_change("32b84df");
 }
 
+#[test]
+fn stopped_node_of_7fadfef4_answers_as_before() {
+    answers_as_before("7fadfef4", "one", 1, "alone.txt");
+}
+
+#[test]
+fn killed_node_of_7fadfef4_answers_as_before() {
+    answers_as_before("7fadfef4", "killed", 1, "alone.txt");
+}
+
+#[test]
+fn cluster_of_7fadfef4_answers_as_before() {
+    answers_as_before("7fadfef4", "three", 3, "three.txt");
+}
+
+#[test]
+fn cluster_of_7fadfef4_answers_as_before_after_members_change() {
+    answers_after_members_change("7fadfef4");
+}
+
 /// One node joins and another leaves while clients write, as in a newly created cluster.
 fn answers_after_members_change(version: &str) {
     let ReleaseFixture { mut cluster, transcript, _copy } =
