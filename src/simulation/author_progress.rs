@@ -14,7 +14,7 @@ use super::coordinate::index_of;
 use super::frame::{Frame, KeyRecord};
 use super::mutants::Mutant;
 use super::node::SimNode;
-use super::oracle::Facts;
+use super::oracle::{Facts, iter_writes};
 use super::plan::VNODES;
 use super::run::Simulation;
 
@@ -22,7 +22,6 @@ impl Simulation {
     /// Confirms the reports that `at` has received, and sends its own.
     pub(super) fn poll_author_progress(&mut self, at: usize) {
         let is_hasty = self.is_mutant(Mutant::ProgressDespiteGap);
-        let is_unverified = self.is_mutant(Mutant::ProgressOfOlderDisk);
         let actor = self.nodes[at].actor();
         let SimNode { progress, pending_sync, store, peers, wal_unwritable, .. } =
             &mut self.nodes[at];
@@ -33,13 +32,8 @@ impl Simulation {
         if !peers.iter().any(|peer| peer.incoming.has_pending()) {
             progress.confirm(is_in_step);
         }
-        let own = (0..VNODES).map(VnodeId).map(|vnode| {
-            let mut own = pending_sync.own_progress(vnode, store.hlc(vnode));
-            if is_unverified {
-                (own.sent, own.others_needed) = (store.hlc(vnode), 0);
-            }
-            own
-        });
+        let own =
+            (0..VNODES).map(VnodeId).map(|one| pending_sync.own_progress(one, store.hlc(one)));
         for (peer, report) in progress.on_own_progress(actor, own) {
             self.send(at, index_of(peer), Frame::Progress(report));
         }
@@ -92,12 +86,16 @@ impl Simulation {
             Ok((_, Record::Plain(plain))) => Entry::from_plain(&plain),
             _ => return sent.facts,
         };
-        let writes = self.history.histories[sent.key].writes.iter().enumerate();
-        let named = writes.filter(|(_, write)| entry.context().contains(write.dot));
-        let named = named.fold(0, |all, (number, _)| all | 1 << number);
+        let writes = &self.history.histories[sent.key].writes;
+        let is_named = |write: usize| entry.context().contains(writes[write].dot);
+        let subset = |set, keeps: &dyn Fn(usize) -> bool| {
+            iter_writes(set).filter(|&write| keeps(write)).fold(0, |all, write| all | 1 << write)
+        };
         let Facts { seen, metas, values, increments, metas_removed, values_removed } = sent.facts;
-        let [metas, values, increments, metas_removed, values_removed] =
-            [metas, values, increments, metas_removed, values_removed].map(|set| set & named);
+        let increments =
+            subset(increments, &|write| is_named(write) && is_named(writes[write].base));
+        let [metas, values, metas_removed, values_removed] =
+            [metas, values, metas_removed, values_removed].map(|set| subset(set, &is_named));
         Facts { seen, metas, values, increments, metas_removed, values_removed }
     }
 }

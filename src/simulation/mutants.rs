@@ -85,8 +85,6 @@ pub(super) enum Mutant {
     LocalWatermark,
     /// An author's progress counts although its stream has a gap.
     ProgressDespiteGap,
-    /// An author raises its watermark alone, although its disk may be an older copy.
-    ProgressOfOlderDisk,
     /// The reply to a check does not convey purged removals.
     CheckWithoutWatermark,
     /// A node that is eligible again coordinates at once, even if others still do.
@@ -105,12 +103,7 @@ impl Mutant {
 
     /// Whether the rule applies only where author watermarks are used.
     pub(super) fn is_about_author_watermarks(self) -> bool {
-        matches!(
-            self,
-            Mutant::ProgressDespiteGap
-                | Mutant::ProgressOfOlderDisk
-                | Mutant::CheckWithoutWatermark
-        )
+        matches!(self, Mutant::ProgressDespiteGap | Mutant::CheckWithoutWatermark)
     }
 
     /// Whether this is the disabled rule.

@@ -140,7 +140,6 @@ mutant_tests! {
     watermark_not_adopted: WatermarkNotAdopted, Disks, 0..4_000;
     local_watermark: LocalWatermark, Usual, 0..50;
     progress_despite_gap: ProgressDespiteGap, Removals, 0..400;
-    progress_of_older_disk: ProgressOfOlderDisk, Losses, 0..400;
     check_without_watermark: CheckWithoutWatermark, Removals, 0..400;
     no_handover: NoHandover, Usual, 0..400;
     no_fencing: NoFencing, Usual, 0..4_000;

@@ -98,12 +98,27 @@ mod tests {
     use crate::base::id::Actor;
     use crate::base::time::Dot;
 
-    #[test]
-    fn full_exchange_is_conclusive_once_it_begins_with_the_first_watermark_seen() {
+    fn with_one_peer() -> (PendingSync, VnodeId, NodeId) {
         let (vnode, peer) = (VnodeId(0), NodeId(2));
         let (quorums, recovery) = (RecoveryQuorums { w: 2, r: 1 }, Recovery::new(None, [].into()));
-        let mut pending =
-            PendingSync::new([peer], [(vnode, [peer].into())].into(), quorums, recovery);
+        (PendingSync::new([peer], [(vnode, [peer].into())].into(), quorums, recovery), vnode, peer)
+    }
+
+    #[test]
+    fn node_whose_actor_may_have_lost_writes_reports_none() {
+        let (mut pending, vnode, peer) = with_one_peer();
+        let reported = |pending: &PendingSync| pending.own_progress(vnode, Hlc(5)).sent;
+        assert_eq!(reported(&pending), Hlc::ZERO, "its directory may be an older copy");
+        pending.on_link_up(peer);
+        for (lost, expected) in [(LossExtent::Tail, Hlc(5)), (LossExtent::Anything, Hlc::ZERO)] {
+            pending.on_data_loss(|_| Some(lost), &mut Vec::new());
+            assert_eq!(reported(&pending), expected);
+        }
+    }
+
+    #[test]
+    fn full_exchange_is_conclusive_once_it_begins_with_the_first_watermark_seen() {
+        let (mut pending, vnode, peer) = with_one_peer();
         let exchange = |pending: &mut PendingSync, hlcs: [u64; 2]| {
             let [own, theirs] =
                 hlcs.map(|hlc| Watermark::new(Hlc::ZERO, [Dot::new(Hlc(hlc), Actor(1))]));
