@@ -227,8 +227,7 @@ impl<'a> MessageBatch<'a> {
     }
 
     /// The messages of bare `frames` as produced by [`Message::encode`], after `stream_seq`
-    /// replicated changes. For driving an inbox without a link.
-    #[cfg(test)]
+    /// replicated changes.
     pub const fn from_frames(frames: &'a [u8], stream_seq: u64) -> MessageBatch<'a> {
         let mut batch = MessageBatch::from_envelopes(&[], stream_seq, usize::MAX);
         batch.frames = Cursor::new(frames);

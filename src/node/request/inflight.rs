@@ -19,7 +19,8 @@ use crate::node::common::held_output::{LeaderForward, WaitingRequest};
 use crate::node::common::reply_queue::{COORDINATOR_LOST_REPLY, ReplyBytes, ReplyQueue};
 use crate::node::common::slab::{Slab, SlabKey};
 use crate::node::replication::ack_waiters::{AckOutcomes, AckTarget};
-use crate::peer::message::FwdStatus;
+use crate::peer::frame::MessageBatch;
+use crate::peer::message::{FwdStatus, Message};
 
 use super::Executor;
 
@@ -252,9 +253,33 @@ impl Executor {
             let outgoing = std::mem::take(batch.to(peer));
             if outgoing.reps > 0 {
                 self.replication.break_stream(peer);
+            } else if !outgoing.frames.is_empty() {
+                self.send_without_results(peer, &outgoing.frames);
             }
         }
         batch.grace_guard.leave();
+    }
+
+    /// Sends the forwarded requests among `frames`, and errors in place of the replies. The link
+    /// stays open, so nothing else would end their clients' wait.
+    fn send_without_results(&self, peer: MemberIndex, frames: &[u8]) {
+        let (mut batch, error) = (self.batch(), not_logged_reply());
+        self.begin(&mut batch);
+        let kept = batch.to(peer);
+        for message in MessageBatch::from_frames(frames, 0) {
+            match message {
+                Message::Fwd { .. } | Message::FwdReply { status: FwdStatus::Unserved, .. } => {
+                    kept.send(&message)
+                }
+                Message::FwdReply { id, .. } => kept.send(&Message::FwdReply {
+                    id,
+                    status: FwdStatus::Uncertain,
+                    reply: &error,
+                }),
+                _ => {}
+            }
+        }
+        self.flush(&mut batch);
     }
 
     /// Appends the batch's frames for one peer to its link. Returns `false` on failure.
