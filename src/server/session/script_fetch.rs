@@ -111,8 +111,10 @@ impl Session {
                 (!self.multi.is_open() || self.pause_mode.is_some())
                     && (!executor.scripting.has_fresh_libraries(&self.batch) || !knows(function))
             }
-            [name, ..] if is_keyword(name, "function") => {
-                !self.multi.is_open() && resolve(args).is_ok_and(reads_libraries)
+            [name, ..]
+                if is_keyword(name, "function") && resolve(args).is_ok_and(reads_libraries) =>
+            {
+                !self.multi.is_open()
             }
             [name] if is_keyword(name, "sync") => !self.multi.is_open(),
             [name] if is_keyword(name, "exec") => {
