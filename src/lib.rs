@@ -15,8 +15,8 @@
 //! | 6 | [`peer`]: the framed protocol and the links between nodes · [`transfer`]: import from Redis, and export |
 //! | 5 | [`command`]\*: Redis commands · [`coordinator`]\*: routing and quorums · [`handoff`]\*: hinted handoff · [`linear`]\*: strong consistency · [`storage`]: the write-ahead log and the store |
 //! | 4 | [`value`]\*: the CRDTs |
-//! | 3 | [`config`]: settings · [`meta`]\*: the metadata Raft group · [`script`]\*: Lua |
-//! | 2 | [`anti_entropy`]\*: Merkle repair · [`causality`]\*: version vectors · [`membership`]\*: gossip · [`raft`]\* · [`rdb`]\*: Redis's serialization format · [`resp`]\* · [`ring`]\*: consistent hashing |
+//! | 3 | [`anti_entropy`]\*: Merkle repair · [`config`]: settings · [`meta`]\*: the metadata Raft group · [`script`]\*: Lua |
+//! | 2 | [`causality`]\*: version vectors · [`membership`]\*: gossip · [`raft`]\* · [`rdb`]\*: Redis's serialization format · [`resp`]\* · [`ring`]\*: consistent hashing |
 //! | 1 | [`base`]\*: ids, time, limits and encoding · [`metrics`]\*: counters |
 
 pub mod base;
