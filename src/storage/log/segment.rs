@@ -235,9 +235,12 @@ mod tests {
         let hex: String = HEAD.encode().iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(
             hex,
-            "6b766f72756d73670300010000010200070000000807060504030201887766554433221158abb536"
+            "6b766f72756d7367040001000001020007000000080706050403020188776655443322110b58bc32"
         );
         let mut released = HEAD.encode();
+        released[8] = 3;
+        released[SEGMENT_HEADER_SIZE - 4..].copy_from_slice(&[0x58, 0xab, 0xb5, 0x36]);
+        assert_eq!(SegmentHeader::decode(&released), Ok(HEAD));
         released[8] = 2;
         released[SEGMENT_HEADER_SIZE - 4..].copy_from_slice(&[0x45, 0x56, 0x00, 0x37]);
         assert_eq!(SegmentHeader::decode(&released), Ok(HEAD));

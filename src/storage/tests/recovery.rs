@@ -247,7 +247,7 @@ fn moved_or_newer_format_segment_is_rejected() {
         let crc = crc32fast::hash(&bytes[..SEGMENT_HEADER_SIZE - 4]);
         bytes[SEGMENT_HEADER_SIZE - 4..SEGMENT_HEADER_SIZE].copy_from_slice(&crc.to_le_bytes());
     });
-    assert!(format.contains("format 9") && format.contains("reads formats up to 3"), "{format}");
+    assert!(format.contains("format 9") && format.contains("reads formats up to 4"), "{format}");
 }
 
 #[test]
