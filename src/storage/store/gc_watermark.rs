@@ -26,8 +26,8 @@
 //! outlives its delete in the log.
 
 use std::collections::BTreeMap;
-use std::iter;
 use std::sync::atomic::Ordering;
+use std::{iter, mem};
 
 use smallvec::SmallVec;
 
@@ -72,6 +72,9 @@ pub(super) struct VnodeGc {
     /// Hashes of keys with tombstones or history to purge, by the time slice of their last write or
     /// an earlier one.
     tombstones: BTreeMap<u64, Vec<u64>>,
+    /// Those that the running purge has yet to check. A check may list its key again, even below an
+    /// author watermark, so a purge that took keys from `tombstones` might never end.
+    purging: BTreeMap<u64, Vec<u64>>,
     /// Hashes of fully expired keys, by the time slice of their expiry.
     expired: BTreeMap<u64, Vec<u64>>,
     /// Keys that the author watermarks did not cover, by the actor that they wait for. `None`: they
@@ -140,10 +143,17 @@ impl VnodeGc {
         [slice_of(self.watermark.hlc_max()) + partial, slice_of(self.watermark.common())]
     }
 
-    /// Takes a key whose last write may be below the watermark.
+    /// Starts a purge of the keys whose last write may be below the watermark, unless one runs.
+    fn begin_purge(&mut self) {
+        if self.purging.is_empty() {
+            let [top, _] = self.slice_limits();
+            let later = self.tombstones.split_off(&top);
+            self.purging = mem::replace(&mut self.tombstones, later);
+        }
+    }
+
     fn take_tombstone(&mut self) -> Option<u64> {
-        let [top, _] = self.slice_limits();
-        take_before(&mut self.tombstones, top)
+        take_before(&mut self.purging, u64::MAX)
     }
 
     /// Keeps a key until the watermark of `actor`, or the common one, has reached `hlc`.
@@ -202,7 +212,8 @@ impl VnodeGc {
 
     /// Since when the oldest key has been waiting for the watermark.
     fn waits_since(&self) -> Option<UnixMs> {
-        let firsts = [self.tombstones.first_key_value(), self.expired.first_key_value()];
+        let firsts =
+            [&self.purging, &self.tombstones, &self.expired].map(BTreeMap::first_key_value);
         let listed = firsts.into_iter().flatten().map(|(slice, _)| UnixMs(slice * SLICE_MS));
         listed.chain(self.uncovered.values().map(|keys| keys.oldest.ms())).min()
     }
@@ -319,14 +330,15 @@ impl VnodeWrite<'_> {
     /// Purges tombstones below the watermark, checking at most [`CHECKS_PER_LOCK`] keys. Returns
     /// how many were purged, and whether there may be more.
     pub fn purge_tombstones(&mut self) -> (usize, bool) {
+        self.vnode.gc.begin_purge();
         let mut purged = 0;
         for _ in 0..CHECKS_PER_LOCK / PREFETCH_BATCH {
             let hashes = self.take_batch(VnodeGc::take_tombstone);
-            if hashes.is_empty() {
+            purged += hashes.iter().filter(|&&hash| self.purge_if_tombstone(hash)).count();
+            if self.vnode.gc.purging.is_empty() {
                 self.shrink_if_sparse();
                 return (purged, false);
             }
-            purged += hashes.iter().filter(|&&hash| self.purge_if_tombstone(hash)).count();
         }
         (purged, true)
     }
@@ -496,8 +508,9 @@ impl Store {
     /// repeatedly counts more than once.
     pub fn gc_backlog(&self, vnode: VnodeId) -> usize {
         let state = self.state(vnode);
-        let VnodeGc { tombstones, expired, uncovered, .. } = &state.gc;
-        let listed = tombstones.values().chain(expired.values()).map(Vec::len);
+        let VnodeGc { tombstones, purging, expired, uncovered, .. } = &state.gc;
+        let listed =
+            [tombstones, purging, expired].into_iter().flat_map(BTreeMap::values).map(Vec::len);
         listed.chain(uncovered.values().map(|keys| keys.hashes.len())).sum()
     }
 

@@ -439,3 +439,30 @@ fn author_watermark_purges_only_the_tombstones_that_it_covers() {
     assert_eq!(merged, MergeOutcome::Done);
     assert_eq!((purge(away), store.counts(VNODE).key_count), (1, 0));
 }
+
+#[test]
+fn purge_under_author_watermarks_ends_although_a_large_key_keeps_its_history() {
+    let (store, other) = (Store::new(4, HashSeed(7)), Store::new(4, HashSeed(7)));
+    let (actors, now) = ([1, 2].map(|node| Actor::new(NodeId(node), Boot(1))), UnixMs(1_000));
+    let members: Vec<_> = (0..5_000u32).map(u32::to_le_bytes).collect();
+    let add = Mutation::edit(ValueKind::Set, members.iter().map(|name| Edit::member(name)));
+    let mut bytes = BytesMut::new();
+    for (replica, actor) in [&store, &other].into_iter().zip(actors) {
+        bytes.clear();
+        replica
+            .write(VNODE, now, |keys| keys.apply(b"set", &add, actor, &mut bytes))
+            .expect("room");
+    }
+    let (key, record) = record::decode(&bytes).expect("a record");
+    assert_eq!(
+        store.write(VNODE, now, |keys| keys.merge(key, &record, &bytes)),
+        MergeOutcome::Done
+    );
+    let watermark =
+        Watermark::new(Hlc::ZERO, actors.map(|actor| Dot::new(store.hlc(VNODE), actor)));
+    store.write(VNODE, now, |keys| {
+        keys.raise_watermark(watermark);
+        assert_eq!(keys.purge_tombstones(), (0, false));
+    });
+    assert!(store.has_purge_due(VNODE), "the key is listed again");
+}
