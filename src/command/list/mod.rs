@@ -100,7 +100,9 @@ impl ListEnd {
 pub(super) fn elements<'v, 'b, 'a>(
     view: Option<&'v KeyView<'b>>,
 ) -> Result<Option<Cow<'v, CollectionView<'b>>>, CommandError<'a>> {
-    Ok(view.map(|view| view.collection(ValueKind::List)).transpose()?)
+    let list = view.map(|view| view.collection(ValueKind::List)).transpose()?;
+    // A cold list reads as empty, and the command runs again.
+    Ok(list.filter(|list| !list.is_empty()))
 }
 
 /// The length of a list, or 0 if the key does not exist.

@@ -22,7 +22,7 @@ use crate::value::element::Element;
 use crate::value::entry::Entry;
 use crate::value::mutation::{Amount, Edit, Expire, Mutation};
 use crate::value::number::{add_amounts, format_amount, parse_float};
-use crate::value::view::{KeyReader, KeyView, ValueKind, ViewValue};
+use crate::value::view::{ColdMisses, KeyReader, KeyView, ValueKind, ViewValue};
 
 /// Runs a command line and returns its reply as text.
 pub(in crate::command) fn run(model: &mut Model, line: &str) -> String {
@@ -97,8 +97,49 @@ pub(in crate::command) fn invoke<'a>(
     invoke_with_random(views, now, 4, protocol, handler, args)
 }
 
-/// Like `invoke`, with a given random number.
+/// Shows one key, or all, as if the value were on disk.
+struct ColdViews<'v> {
+    views: &'v dyn KeyReader,
+    only: Option<&'v [u8]>,
+    missing: ColdMisses,
+}
+
+impl KeyReader for ColdViews<'_> {
+    fn view(&self, key: &[u8]) -> Option<KeyView<'_>> {
+        let view = self.views.peek(key)?;
+        if self.only.is_some_and(|only| only != key) {
+            return Some(view);
+        }
+        let raw_len = view.string_len().unwrap_or(0);
+        Some(KeyView {
+            value: ViewValue::Cold { raw_len, key: b"", missing: &self.missing },
+            ..view
+        })
+    }
+}
+
+/// Like `invoke`, with a given random number. A handler first meets a cold value as an empty one,
+/// and must not panic then.
 pub(in crate::command) fn invoke_with_random<'a>(
+    views: &dyn KeyReader,
+    now: UnixMs,
+    random: u64,
+    protocol: Protocol,
+    handler: CommandFn,
+    args: &'a [&'a [u8]],
+) -> (Vec<u8>, Vec<(&'a [u8], Mutation<'a>)>) {
+    let keys = args.iter().copied().take(6).filter(|arg| views.peek(arg).is_some());
+    for only in keys.map(Some).chain([None]) {
+        let cold = ColdViews { views, only, missing: ColdMisses::default() };
+        call_handler(&cold, now, random, protocol, handler, args);
+    }
+    let (reply, changes) = call_handler(views, now, random, protocol, handler, args);
+    assert_eq!(count_replies(&reply), 1, "{reply:?}");
+    assert!(reply[0] != b'-' || changes.is_empty(), "an error reply came with mutations");
+    (reply, changes)
+}
+
+fn call_handler<'a>(
     views: &dyn KeyReader,
     now: UnixMs,
     random: u64,
@@ -118,8 +159,6 @@ pub(in crate::command) fn invoke_with_random<'a>(
         mutations: mutations_out,
         events: &mut events,
     });
-    assert_eq!(count_replies(&reply.bytes), 1, "{:?}", reply.bytes);
-    assert!(reply.bytes[0] != b'-' || changes.is_empty(), "an error reply came with mutations");
     (reply.bytes.to_vec(), changes.into_iter().map(|(key, change, _)| (key, change)).collect())
 }
 
