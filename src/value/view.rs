@@ -139,6 +139,11 @@ pub trait KeyReader {
         false
     }
 
+    /// Whether all members are known to be up, so that this node replaces no other coordinator.
+    fn has_all_members(&self) -> bool {
+        false
+    }
+
     /// Whether keys that are not named in the arguments may be read, in any vnode.
     fn can_read_any_key(&self) -> bool {
         false

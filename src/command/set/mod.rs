@@ -106,11 +106,13 @@ pub fn smove(call: &mut CommandContext<'_, '_>) {
                 Mutation::edit(ValueKind::Set, [Edit::remove(member)]),
                 SREM,
             ));
-            if is_new {
+            // Opposite moves on two sides of a partition must not empty both sets. At least one
+            // side misses a member, and its add wins.
+            if is_new || !(call.views.is_only_replica() || call.views.has_all_members()) {
                 call.mutations.push((
                     to,
                     Mutation::edit(ValueKind::Set, [Edit::member(member)]),
-                    SADD,
+                    if is_new { SADD } else { NO_EVENTS },
                 ));
             }
         }

@@ -52,7 +52,7 @@ fn commands_produce_expected_mutations() {
         ("SREM p none", ":0\r\n", vec![]),
         ("SREM none a", ":0\r\n", vec![]),
         ("SMOVE p q a", ":1\r\n", vec![("p", edit([remove("a")])), ("q", edit([member("a")]))]),
-        ("SMOVE p q b", ":1\r\n", vec![("p", edit([remove("b")]))]),
+        ("SMOVE p q b", ":1\r\n", vec![("p", edit([remove("b")])), ("q", edit([member("b")]))]),
         ("SMOVE p q c", ":0\r\n", vec![]),
         ("SMOVE p p a", ":1\r\n", vec![]),
         ("SPOP o", "$1\r\nz\r\n", vec![("o", edit([remove("z")]))]),

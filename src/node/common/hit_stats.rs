@@ -121,6 +121,10 @@ impl<V: KeyReader> KeyReader for CountingViews<'_, V> {
         self.views.has_outdated_peer()
     }
 
+    fn has_all_members(&self) -> bool {
+        self.views.has_all_members()
+    }
+
     fn allows_siblings(&self) -> bool {
         self.views.allows_siblings()
     }

@@ -10,6 +10,7 @@ use crate::anti_entropy::pending_sync::{Effect, PendingSync};
 use crate::base::id::{MemberIndex, NodeId};
 use crate::base::time::MonotonicMs;
 use crate::coordinator::handover::DeathVote;
+use crate::coordinator::reachability::Reachability;
 use crate::membership::peer_state::{PeerStateMachine, PeerStatus};
 use crate::node::cluster::handshake::HandshakeInfo;
 use crate::peer::message::Message;
@@ -27,6 +28,8 @@ impl RepairService {
         update: impl FnOnce(&mut PeerStateMachine, MonotonicMs),
     ) {
         let changed = self.cluster.update_peer_state(peer, update);
+        let is_up = |peer| self.cluster.routes.reachability(peer) == Reachability::Up;
+        self.engine.store.set_has_all_members(self.cluster.peers().all(is_up));
         if self.cluster.take_step_back_request(peer) {
             self.executor.step_back(peer);
         }

@@ -146,6 +146,7 @@ pub struct Store {
     /// The promised time, in milliseconds: no new write gets a timestamp up to it, and keys that
     /// expired by then stay expired.
     promised_ms: AtomicU64,
+    has_all_members: AtomicBool,
     /// Whether this node is the only one in the cluster: see [`single_node`].
     is_single_node: AtomicBool,
     /// Each vnode's `hlc` after its last change, for callers that must not take a lock.
@@ -445,6 +446,7 @@ impl Store {
                 .map(|index| Mutex::new(VnodeState { index, ..VnodeState::default() }))
                 .collect(),
             promised_ms: AtomicU64::new(0),
+            has_all_members: AtomicBool::new(false),
             is_single_node: AtomicBool::new(false),
             max_hlcs: (0..vnodes).map(|_| AtomicU64::new(0)).collect(),
             seed,
@@ -482,6 +484,15 @@ impl Store {
     /// The cluster's hash seed.
     pub fn seed(&self) -> HashSeed {
         self.seed
+    }
+
+    /// Records whether all members of the cluster are up.
+    pub fn set_has_all_members(&self, has_all: bool) {
+        self.has_all_members.store(has_all, Ordering::Relaxed);
+    }
+
+    fn has_all_members(&self) -> bool {
+        self.has_all_members.load(Ordering::Relaxed)
     }
 
     /// Whether its keys may have siblings: not those of a `linear` group.

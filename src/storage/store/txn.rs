@@ -562,6 +562,10 @@ impl KeyReader for TxnGuard<'_> {
         self.store.has_outdated_peer()
     }
 
+    fn has_all_members(&self) -> bool {
+        self.store.has_all_members()
+    }
+
     fn allows_siblings(&self) -> bool {
         self.store.allows_siblings()
     }

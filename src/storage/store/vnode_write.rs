@@ -140,6 +140,10 @@ impl KeyReader for VnodeWrite<'_> {
         self.store.has_outdated_peer()
     }
 
+    fn has_all_members(&self) -> bool {
+        self.store.has_all_members()
+    }
+
     fn allows_siblings(&self) -> bool {
         self.store.allows_siblings()
     }

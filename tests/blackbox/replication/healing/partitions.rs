@@ -85,3 +85,23 @@ fn sides_of_two_and_three_nodes_keep_writing_at_w2_and_merge() {
         }
     });
 }
+
+#[test]
+fn opposite_moves_in_a_partition_keep_the_member() {
+    let cluster = Cluster::with(Options::new(3, 3, 1, 1).together().cuttable());
+    let run = |node, command: &str| {
+        until(command, HEAL_TIMEOUT, || match cluster.client(node).run(command).expect("up") {
+            Value::Error(error) => Err(error),
+            reply => Ok(reply),
+        })
+    };
+    run(1, "SADD a m");
+    run(1, "SADD b m");
+    await_equal(&cluster);
+    cluster.partition(&[1], &[2, 3]);
+    assert_eq!(run(1, "SMOVE a b m"), Value::Integer(1));
+    assert_eq!(run(2, "SMOVE b a m"), Value::Integer(1));
+    cluster.heal();
+    await_equal(&cluster);
+    assert_eq!(run(3, "SUNION a b"), Value::Array(vec![Value::bulk("m")]));
+}
