@@ -32,6 +32,7 @@ impl Node {
         let groups = self.engine.attached();
         let engines = groups.iter().chain([&self.engine]);
         let stores: Vec<&Arc<Store>> = engines.map(|engine| engine.store()).collect();
+        Store::share_disk(&stores, own.disk);
         let of_keyspaces = topology.keyspaces().all().iter().filter_map(|one| one.policy);
         let policies: Vec<_> = of_keyspaces.chain([self.engine.eviction_policy()]).collect();
         let evicts = own != DataLimits::default() && policies.iter().any(|one| one.evicts());

@@ -38,7 +38,7 @@ const GROUP_ACTOR: Actor = Actor::new(NodeId(0), Boot(1));
 /// cut does. So the end of the log is always taken to be unsynced.
 const AFTER_POWER_CUT: LastShutdown = LastShutdown { clean: false, machine_restarted: true };
 
-/// A WAL may have this size with ordinary compaction, however little is live.
+/// Without `maxdisk`, a WAL may have this size with ordinary compaction, however little is live.
 const COMPACTED_SIZE_MIN: u64 = 80 << 20;
 
 /// Unless `maxdisk` is reached first, a WAL may grow by its compacted size for a follower, and at
@@ -70,8 +70,9 @@ impl GroupStore {
 
     /// Whether the WAL retains too much, on a `node` that has it attached.
     pub(super) fn is_too_large(&self, node: &Engine) -> bool {
-        let live = self.executor.engine.store.stored(|_| true);
-        let compacted = (live * 5 / 2).max(COMPACTED_SIZE_MIN);
+        let store = &self.executor.engine.store;
+        let size_min = COMPACTED_SIZE_MIN.min(store.disk_per_lane() / 4);
+        let compacted = (store.stored(|_| true) * 5 / 2).max(size_min);
         let retained = self.log.lane_bytes(0).saturating_sub(compacted);
         retained > compacted.max(RETAINED_SIZE_MIN) || retained > 0 && spare_disk_bytes(node) == 0
     }

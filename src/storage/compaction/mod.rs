@@ -55,7 +55,9 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 
 use super::load::key_file::key_file_name;
-use super::log::compaction_policy::{LaneBytes, RATE_MIN, lane_size_min, segment_size};
+use super::log::compaction_policy::{
+    LaneBytes, RATE_MIN, lane_size_min, limits_within, segment_size,
+};
 use super::log::disk::remove_if_exists;
 use super::log::segment::{lane_dir, segment_name, temp_name};
 use super::log::{Log, SegmentInfo};
@@ -366,7 +368,13 @@ impl Compactor {
         let all = self.log.lane_bytes(lane);
         let sealed: u64 = self.log.segments(lane).iter().map(|segment| segment.len).sum();
         let (live, active) = (self.lanes[lane].live, all.saturating_sub(sealed));
-        LaneBytes { all, live, active, size_min: self.lane_size_min }
+        let (size_min, _) = limits_within(self.store.disk_per_lane());
+        LaneBytes { all, live, active, size_min: size_min.min(self.lane_size_min) }
+    }
+
+    fn segment_size(&self, lane: usize) -> u32 {
+        let (_, size_max) = limits_within(self.store.disk_per_lane());
+        segment_size(self.lanes[lane].live, size_max.min(self.segment_size))
     }
 
     fn take_request(&mut self) {
@@ -394,8 +402,7 @@ impl Compactor {
             let lane_of = |vnode| self.log.lane(vnode) == number;
             self.lanes[number].update_live(self.store.stored(lane_of));
             self.lanes[number].smoothed_live(Instant::now());
-            let size = segment_size(self.lanes[number].live, self.segment_size);
-            self.log.set_segment_size(number, size);
+            self.log.set_segment_size(number, self.segment_size(number));
             if let Some(size) = self.bytes(number).generation_size() {
                 self.lanes[number].generations.start_next_if_due(
                     &self.log,
@@ -428,7 +435,7 @@ impl Compactor {
         }
         self.end_request();
         let (lane, oldest, _) = most?;
-        let begun = self.lanes[lane].waiting.take().filter(|walk| walk.segment == oldest);
+        let begun = self.lanes[lane].waiting.take().filter(|walk| walk.oldest() == oldest);
         let may_rewrite = begun.is_none() && self.lanes[lane].running;
         let takes_oldest = may_rewrite && self.can_rewrite_oldest(lane);
         let paused = self.lanes[lane].paused.take();
@@ -439,8 +446,23 @@ impl Compactor {
             let begin = || LaneRewrite::of_oldest(&self.log, lane, oldest);
             return Some(CompactionJob::Rewrite(paused.unwrap_or_else(begin)));
         }
-        let walk = begun.unwrap_or_else(|| SegmentScan::new(&self.log, &self.store, lane, oldest));
-        Some(CompactionJob::Scan(walk))
+        Some(CompactionJob::Scan(begun.unwrap_or_else(|| self.begin_scan(lane, oldest))))
+    }
+
+    /// In a group's log each removal waits for a commit. One segment per round trip may be less than
+    /// is written, so a scan covers as many as the lane is behind.
+    fn begin_scan(&self, lane: usize, oldest: SegmentInfo) -> SegmentScan {
+        let mut walk = SegmentScan::new(&self.log, &self.store, lane, oldest);
+        let bytes = self.bytes(lane);
+        let mut left = bytes.excess().min(bytes.all / 4);
+        if self.log.has_entries() && self.has_space(lane, left) {
+            let fits = |next: &SegmentInfo| {
+                left.checked_sub(next.len).inspect(|rest| left = *rest).is_some()
+            };
+            walk.later = self.log.segments(lane).into_iter().skip(1).take_while(fits).collect();
+            walk.later.reverse();
+        }
+        walk
     }
 
     /// Whether rewriting a lane is cheaper than scanning it, or the only option, and there is
@@ -479,7 +501,7 @@ impl Compactor {
 
     /// Whether `bytes` can be appended to a lane before any space is reclaimed.
     fn has_space(&self, lane: usize, bytes: u64) -> bool {
-        let segment = segment_size(self.lanes[lane].live, self.segment_size);
+        let segment = self.segment_size(lane);
         let free = || self.log.disk().free_space(self.log.dir()).unwrap_or(0);
         self.log.write_error().is_none() && free() > bytes + 2 * u64::from(segment)
     }
@@ -577,8 +599,8 @@ impl Compactor {
         }
         // After each segment's worth of data, check again which lane needs compaction most and
         // whether there is space to continue.
+        let segment = u64::from(self.segment_size(rewrite.lane));
         let lane = &mut self.lanes[rewrite.lane];
-        let segment = u64::from(segment_size(lane.live, self.segment_size));
         if rewrite.generation.is_some() && rewrite.moved / segment > before / segment {
             lane.paused = Some(rewrite);
         } else {
@@ -600,26 +622,28 @@ impl Compactor {
     /// Advances the scan. Returns `true` when it is complete.
     fn advance(&mut self, walk: &mut SegmentScan) -> Result<bool, SegmentScanError> {
         let Some(moved) = walk.step(&self.store, &self.log)? else {
-            return Ok(self.finish(walk)?);
+            return Ok(!walk.begin_next(&self.log, &self.store) && self.finish(walk)?);
         };
         self.shared.status.lock().moved += moved as u64;
         Ok(false)
     }
 
-    /// Removes the segment, unless an fsync has failed. In that case the moved frames may be lost,
+    /// Removes the scanned segments, unless an fsync has failed. Then the moved frames may be lost,
     /// and the scan restarts.
     fn finish(&mut self, walk: &mut SegmentScan) -> io::Result<bool> {
         self.store.relocate_watermarks(&self.log, walk.lane, walk.segment.number);
         self.log.sync_lane(walk.lane).map_err(io::Error::other)?;
         if self.log.health().failed_syncs != walk.failed_syncs {
-            *walk = SegmentScan::new(&self.log, &self.store, walk.lane, walk.segment);
+            *walk = SegmentScan::new(&self.log, &self.store, walk.lane, walk.oldest());
             return Ok(false);
         }
-        self.remove(walk.lane, walk.segment, self.log.end_position())?;
-        let number = walk.segment.number;
-        let (last, stored) = self.last_sealed_and_live_bytes(walk.lane, number);
-        self.lanes[walk.lane].record_live_ratio(walk.moved, walk.segment.len);
-        self.lanes[walk.lane].record_removed(number, walk.moved, last, stored);
+        let copies_end = self.log.end_position();
+        for &(segment, moved) in walk.earlier.iter().chain([&(walk.segment, walk.moved)]) {
+            self.remove(walk.lane, segment, copies_end)?;
+            let (last, stored) = self.last_sealed_and_live_bytes(walk.lane, segment.number);
+            self.lanes[walk.lane].record_live_ratio(moved, segment.len);
+            self.lanes[walk.lane].record_removed(segment.number, moved, last, stored);
+        }
         Ok(true)
     }
 

@@ -176,6 +176,10 @@ pub(in crate::storage) struct SegmentScan {
     pub(super) moved: u64,
     /// Number of failed fsyncs before the first frame was moved.
     pub(super) failed_syncs: u64,
+    /// The segments to scan after this one, newest first, before any is removed.
+    pub(super) later: Vec<SegmentInfo>,
+    /// Those scanned before it, oldest first, each with its moved bytes.
+    pub(super) earlier: Vec<(SegmentInfo, u64)>,
 }
 
 /// Why a scan cannot continue.
@@ -211,7 +215,24 @@ impl SegmentScan {
             force_locked: false,
             moved: 0,
             failed_syncs: log.health().failed_syncs,
+            later: Vec::new(),
+            earlier: Vec::new(),
         }
+    }
+
+    /// Continues with the next segment. Returns `false` if there is none.
+    pub(super) fn begin_next(&mut self, log: &Arc<Log>, store: &Store) -> bool {
+        let Some(next) = self.later.pop() else { return false };
+        let SegmentScan { segment, moved, failed_syncs, later, mut earlier, .. } =
+            std::mem::replace(self, SegmentScan::new(log, store, self.lane, next));
+        earlier.push((segment, moved));
+        (self.failed_syncs, self.later, self.earlier) = (failed_syncs, later, earlier);
+        true
+    }
+
+    /// The first segment that it removes.
+    pub(super) fn oldest(&self) -> SegmentInfo {
+        self.earlier.first().map_or(self.segment, |(segment, _)| *segment)
     }
 
     /// Reads the next batch of frames. Returns `false` if none are left.

@@ -5,7 +5,7 @@
 //! of a sixteenth of the live bytes, two of them preallocated and one moved but not yet removed,
 //! space amplification stays within 2.5 for lanes with at least 64 MiB live. Logs up to 64 MiB are
 //! not compacted: if a few keys are overwritten constantly, the later a segment is compacted, the
-//! less of it is live.
+//! less of it is live. Under `maxdisk`, that size and the segments shrink to fit the lane's share.
 //!
 //! On a full disk, every lane that is at least a fifth dead is compacted, however small it is.
 //!
@@ -27,6 +27,9 @@ pub const SEGMENT_SIZE_DEFAULT: u32 = 64 << 20;
 
 /// Segment size of a small store, in bytes.
 const SEGMENT_SIZE_MIN: u32 = 4 << 20;
+
+/// The same under a small `maxdisk`.
+const LIMITED_SEGMENT_SIZE_MIN: u64 = 256 << 10;
 
 /// A lane's live bytes fill this many segments, unless those would exceed the configured size.
 const SEGMENTS_PER_LIVE_SET: u64 = 16;
@@ -71,6 +74,11 @@ impl LaneBytes {
         (self.live * 2).max(self.size_min)
     }
 
+    /// By how much the lane exceeds the size at which compaction starts.
+    pub fn excess(&self) -> u64 {
+        self.all.saturating_sub(self.threshold())
+    }
+
     /// Whether the oldest segment should be compacted. The threshold is lower while `running`
     /// (hysteresis), so that compaction does not restart with every write.
     pub fn needs_compaction(&self, running: bool) -> bool {
@@ -104,8 +112,8 @@ impl LaneBytes {
 
     /// Compaction rate in bytes per second. It rises with the excess until it outpaces any writer.
     pub fn rate(&self) -> u64 {
-        let excess = self.all.saturating_sub(self.threshold()) as f64;
-        let tolerance = (self.live / 5).max(self.size_min.max(LANE_SIZE_MIN) / 4) as f64;
+        let excess = self.excess() as f64;
+        let tolerance = (self.live / 5).max(self.size_min / 4).max(LIMITED_SEGMENT_SIZE_MIN) as f64;
         let doublings = (excess / tolerance).min(1.0) * RATE_DOUBLINGS;
         (RATE_MIN as f64 * doublings.exp2()) as u64
     }
@@ -123,4 +131,11 @@ pub fn segment_size(live: u64, configured: u32) -> u32 {
     // A power of two, so that it seldom changes.
     let rounded = share.checked_ilog2().map_or(0, |log| 1 << log);
     rounded.max(SEGMENT_SIZE_MIN).min(configured)
+}
+
+/// The limits for a lane of a node that has `share` bytes of `maxdisk` per lane: on its
+/// [uncompacted size](lane_size_min), and on its segment size. Compacted lanes take up to three
+/// quarters of `maxdisk`, and these must fit in the rest.
+pub fn limits_within(share: u64) -> (u64, u32) {
+    (share / 8, (share / 32).clamp(LIMITED_SEGMENT_SIZE_MIN, u32::MAX.into()) as u32)
 }

@@ -9,6 +9,7 @@
 //! Eviction need not keep up with a burst, or even succeed: whatever exceeds the budget is
 //! [spilled](super::spill), as without a policy.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicIsize, AtomicUsize, Ordering::Relaxed};
 
 use bytes::BytesMut;
@@ -103,6 +104,8 @@ pub(super) struct EvictionState {
     table_share: AtomicUsize,
     access_table_bytes: AtomicUsize,
     is_over_disk_limit: AtomicBool,
+    /// 0 without `maxdisk`.
+    disk_per_lane: AtomicUsize,
 }
 
 impl EvictionState {
@@ -188,6 +191,21 @@ impl Store {
     /// Records whether the node's data exceeds `maxdisk`.
     pub fn set_over_disk_limit(&self, is_over: bool) {
         self.eviction.is_over_disk_limit.store(is_over, Relaxed);
+    }
+
+    /// Divides `maxdisk` among the lanes of all `stores` of a node.
+    pub fn share_disk(stores: &[&Arc<Store>], maxdisk: u64) {
+        let lanes: usize = stores.iter().flat_map(|store| &store.log).map(|log| log.lanes()).sum();
+        let share = (maxdisk as usize).div_ceil(lanes.max(1));
+        stores.iter().for_each(|store| store.eviction.disk_per_lane.store(share, Relaxed));
+    }
+
+    /// Each lane's share of `maxdisk`, in bytes.
+    pub fn disk_per_lane(&self) -> u64 {
+        match self.eviction.disk_per_lane.load(Relaxed) {
+            0 => u64::MAX,
+            share => share as u64,
+        }
     }
 
     /// Whether the node's data exceeds `maxdisk`, and eviction does not help.

@@ -9,7 +9,7 @@ use fastrand::Rng;
 pub(super) const MAXMEMORY: u64 = 8 << 20;
 
 /// `maxdisk`, if there is a limit.
-const MAXDISK: u64 = 36 << 20;
+pub(super) const MAXDISK: u64 = 36 << 20;
 
 /// The limits that the load reaches. Only keys with a TTL are evicted, by the given policy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

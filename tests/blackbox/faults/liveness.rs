@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use crate::support::bank::env_or;
 use crate::support::client::{Client, Value};
 
-use super::conditions::{Limits, MAXMEMORY};
+use super::conditions::{Limits, MAXDISK, MAXMEMORY};
 use super::nodes::Nodes;
 use super::{PREFIX, eventually};
 
@@ -26,9 +26,6 @@ const MEMORY_MAX: u64 = 2 * MAXMEMORY;
 
 /// The program, its buffers and the allocator's reserves come on top of that.
 const RESIDENT_MAX: u64 = MEMORY_MAX + (160 << 20);
-
-/// A small log is not compacted, so a directory may take this much however low `maxdisk` is.
-const DISK_MAX: u64 = 100 << 20;
 
 /// How soon writes must succeed again. `scripts/faults.sh` requires 5 seconds; the default allows
 /// for a machine that is short of processors.
@@ -72,7 +69,7 @@ pub(super) fn check_limits(nodes: &Nodes, ids: &[usize], within: Duration) -> Re
     let disk_max = match nodes.limits() {
         Limits::None => return Ok(()),
         Limits::Memory(_) => u64::MAX,
-        Limits::MemoryAndDisk(_) => DISK_MAX,
+        Limits::MemoryAndDisk(_) => MAXDISK,
     };
     ids.iter().try_for_each(|&id| {
         eventually(&format!("n{id} is within its limits"), within, || {
