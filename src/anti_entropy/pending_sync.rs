@@ -296,6 +296,9 @@ impl PendingSync {
     pub fn on_wal_writable(&mut self, is_writable: bool, out: &mut Vec<Effect>) {
         self.wal_unwritable = !is_writable;
         self.start_pending_exchanges(out);
+        // No exchange ends the gap of a peer that shares no vnode.
+        let peers: Vec<NodeId> = self.peers.keys().copied().collect();
+        peers.into_iter().for_each(|peer| self.check_gap_repaired(peer, out));
     }
 
     /// Advances the timers.

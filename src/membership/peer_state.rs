@@ -76,6 +76,7 @@ pub struct PeerStateMachine {
     /// Whether it has reported itself ineligible on this link.
     reported_ineligible: bool,
     caught_up: bool,
+    may_have_coordinated: bool,
 }
 
 impl PeerStateMachine {
@@ -93,6 +94,7 @@ impl PeerStateMachine {
             is_eligible: false,
             reported_ineligible: false,
             caught_up: false,
+            may_have_coordinated: false,
         }
     }
 
@@ -107,6 +109,13 @@ impl PeerStateMachine {
         self.linked
     }
 
+    /// Whether going down from `before` to the current status needs a failover. Even a peer that was
+    /// still returning may have sent others writes that this node lacks. But one that has said all
+    /// along that it lacks data has coordinated nothing, and its links may break again and again.
+    pub fn needs_failover(&self, before: PeerStatus) -> bool {
+        before != PeerStatus::Down && self.status == PeerStatus::Down && self.may_have_coordinated
+    }
+
     /// Whether a handshake with this incarnation comes from another process than the awaited one,
     /// or from one that may have lost its data.
     pub fn replaces_awaited_process(&self, incarnation: u64, lossy: bool) -> bool {
@@ -119,6 +128,7 @@ impl PeerStateMachine {
     pub fn on_link_up(&mut self, incarnation: u64, lossy: bool, now: MonotonicMs) {
         let previous = self.incarnation.replace(incarnation);
         let waited_for = self.status == PeerStatus::Up && previous == Some(incarnation);
+        self.may_have_coordinated = self.status != PeerStatus::Down || !lossy;
         self.linked = true;
         self.reported_ineligible = false;
         self.refused = false;
@@ -186,6 +196,7 @@ impl PeerStateMachine {
             self.caught_up |= self.reported_ineligible && is_eligible;
             self.reported_ineligible |= !is_eligible;
             self.is_eligible = is_eligible;
+            self.may_have_coordinated |= is_eligible;
             self.reevaluate(now);
         }
     }
@@ -263,6 +274,19 @@ mod tests {
         peer.on_link_lost(T);
         assert_eq!(peer.status(), Down);
         peer
+    }
+
+    #[test]
+    fn lossy_peer_needs_a_failover_only_once_it_was_eligible() {
+        let (mut peer, now) = (PeerStateMachine::new(0), MonotonicMs(0));
+        for (is_lossy, is_eligible) in [(true, false), (true, true), (false, false), (true, false)]
+        {
+            peer.on_link_up(1, is_lossy, now);
+            peer.on_status(is_eligible, now);
+            let before = peer.status();
+            peer.on_link_lost(now);
+            assert_eq!(peer.needs_failover(before), is_eligible || !is_lossy);
+        }
     }
 
     #[test]

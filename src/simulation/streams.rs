@@ -257,7 +257,7 @@ impl Simulation {
         let before = state.status();
         event(state, now);
         let (status, linked) = (state.status(), state.is_linked());
-        if before != PeerStatus::Down && status == PeerStatus::Down {
+        if state.needs_failover(before) {
             self.begin_failover(at, peer);
         } else if before != PeerStatus::Up && status == PeerStatus::Up {
             self.nodes[at].peers[peer].failover.end();

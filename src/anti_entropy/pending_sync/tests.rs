@@ -494,3 +494,15 @@ fn absorbed_hints_are_kept_until_the_node_serves_the_vnode_and_has_compared_it()
     restarted.sync.set_non_serving(BTreeMap::from([(BOTH, 7)]), BTreeSet::from([BOTH]));
     assert!(!restarted.sync.can_drop(BOTH), "a joining copy may have begun as hints");
 }
+
+#[test]
+fn gap_of_a_peer_without_shared_vnodes_ends_when_the_wal_is_writable_again() {
+    let sync =
+        PendingSync::new([P], BTreeMap::new(), QUORUMS, Recovery::new(None, BTreeSet::new()));
+    let mut node = Fixture { sync, out: Vec::new() };
+    node.apply(|sync, out| sync.on_wal_writable(false, out));
+    node.sync.on_gap(P, 7);
+    node.connect(P);
+    let effects = node.apply(|sync, out| sync.on_wal_writable(true, out));
+    assert_eq!(effects, [Effect::GapRepaired { peer: P, after: 7 }]);
+}

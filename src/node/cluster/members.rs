@@ -249,8 +249,7 @@ impl Cluster {
         update(&mut entry.state, now);
         let (status, linked) = (entry.state.status(), entry.state.is_linked());
         self.members.linked[usize::from(peer)].store(linked, Ordering::Release);
-        // Even a peer that was still returning may have sent others writes that this node lacks.
-        if before != PeerStatus::Down && status == PeerStatus::Down {
+        if entry.state.needs_failover(before) {
             entry.succession.begin(self.followers_of(peer), now);
         } else if before != PeerStatus::Up && status == PeerStatus::Up {
             entry.succession.end();

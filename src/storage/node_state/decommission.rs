@@ -67,6 +67,7 @@ pub fn wipe(dir: &Path) -> io::Result<()> {
         TOGETHER,
     ] {
         ignore_not_found(fs::remove_file(dir.join(name)))?;
+        ignore_not_found(fs::remove_file(dir.join(format!("{name}.new"))))?;
     }
     ignore_not_found(fs::remove_dir_all(dir.join("log")))?;
     ignore_not_found(fs::remove_dir_all(dir.join(GROUPS_DIR)))?;

@@ -9,6 +9,7 @@
 //! Files in the data directory:
 //! - `life` ([`state_file`]): this node's state, replaced atomically.
 //! - `met` ([`peer_incarnations`]): the known incarnations of peers.
+//! - `life.new` and `met.new`: space for their next versions.
 //! - `topology`: present once the topology has changed.
 //! - `users` and `users-source` ([`user_files`]): present once there are ACL users.
 //! - `lock`: locked by the running process, and contains its process id.
@@ -166,6 +167,7 @@ impl NodeState {
             trim_all(&dir.join("log"))?;
             write(dir, &state)?;
         }
+        [FILE, peer_incarnations::FILE].into_iter().for_each(|name| reserve_replacement(dir, name));
         Ok(NodeState {
             dir: dir.to_owned(),
             state_file: Mutex::new(state),
@@ -412,6 +414,7 @@ impl NodeState {
         let mut fresh = NodeStateFile { boot, complete: false, absent_peers, ..state.clone() };
         fresh.starts.restart_after(remembered, start_nonce());
         write(&self.dir, &fresh)?;
+        reserve_replacement(&self.dir, FILE);
         *state = fresh;
         Ok(true)
     }
@@ -461,6 +464,7 @@ impl NodeState {
         let mut fresh = met.clone();
         if fresh.record(node, incarnation) | fresh.merge_indirect(me, reported) {
             peer_incarnations::write(&self.dir, &fresh)?;
+            reserve_replacement(&self.dir, peer_incarnations::FILE);
             *met = fresh;
         }
         Ok(())
@@ -484,6 +488,7 @@ impl NodeState {
         let mut fresh = state.clone();
         change(&mut fresh);
         write(&self.dir, &fresh)?;
+        reserve_replacement(&self.dir, FILE);
         *state = fresh;
         Ok(())
     }
@@ -551,6 +556,13 @@ pub(crate) fn write(dir: &Path, state: &NodeStateFile) -> io::Result<()> {
     replace(dir, FILE, format(state))
 }
 
+/// Keeps space for the next [`replace`] of a file that must be written before a link can be used, so
+/// that a node with a full disk stays connected. The last version has just freed that space.
+fn reserve_replacement(dir: &Path, name: &str) {
+    let size = fs::metadata(dir.join(name)).map_or(1, |file| file.len());
+    let _ = fs::write(dir.join(format!("{name}.new")), vec![b'\n'; size as usize]);
+}
+
 /// Creates `dir` and its missing parents. A new name is durable only once its parent is synced.
 fn create_dir_durably(dir: &Path) -> io::Result<()> {
     let dir = std::path::absolute(dir)?;
@@ -566,8 +578,11 @@ fn create_dir_durably(dir: &Path) -> io::Result<()> {
 /// Atomically and durably replaces the file `name` in `dir`.
 pub(crate) fn replace(dir: &Path, name: &str, text: impl AsRef<[u8]>) -> io::Result<()> {
     let fresh = dir.join(format!("{name}.new"));
-    let mut file = File::create(&fresh).map_err(|error| with_path(&fresh, &error))?;
+    // Not truncated first, which would give away its reserved space.
+    let file = OpenOptions::new().write(true).create(true).truncate(false).open(&fresh);
+    let mut file = file.map_err(|error| with_path(&fresh, &error))?;
     file.write_all(text.as_ref())?;
+    file.set_len(text.as_ref().len() as u64)?;
     file.sync_all()?;
     fs::rename(&fresh, dir.join(name))?;
     File::open(dir)?.sync_all()
@@ -575,7 +590,7 @@ pub(crate) fn replace(dir: &Path, name: &str, text: impl AsRef<[u8]>) -> io::Res
 
 /// As [`replace`], for a file with keys or password hashes, which only its owner may read.
 fn replace_private(dir: &Path, name: &str, text: impl AsRef<[u8]>) -> io::Result<()> {
-    // `replace` truncates this file, which keeps its mode.
+    // `replace` overwrites this file, which keeps its mode.
     let fresh = dir.join(format!("{name}.new"));
     let created = OpenOptions::new().append(true).create(true).mode(0o600).open(&fresh);
     created.map_err(|error| with_path(&fresh, &error))?;
