@@ -25,6 +25,9 @@
 //! since each wakes both ends and costs system calls, WAL writes and a response. So an allowance
 //! below a [`SEND_QUANTUM`] waits for more.
 //!
+//! **Deletes.** A returning peer keeps every tombstone of a vnode until that is repaired. So the
+//! repair keeps pace with the deletes, however busy the peer is.
+//!
 //! Invariant: the rate stays within its bounds, and over any interval the allowance is at most the
 //! maximum rate times that interval, plus one burst. Sending more than the allowance creates a
 //! deficit: a single large entry is sent whole, and followed by a longer pause.
@@ -138,6 +141,8 @@ pub struct RateController {
     base_latency: Option<BaseLatency>,
     round: LatencyRound,
     latency_us: u64,
+    /// The last sample of the count that [`RateController::keep_pace`] follows.
+    pace: (MonotonicMs, u64),
 }
 
 impl RateController {
@@ -157,6 +162,7 @@ impl RateController {
             base_latency: None,
             round: LatencyRound::default(),
             latency_us: 0,
+            pace: (MonotonicMs(0), 0),
         }
     }
 
@@ -237,6 +243,17 @@ impl RateController {
             self.set_rate(self.rate.saturating_add((self.rate / 8).max(1)));
         }
         self.round = LatencyRound { started_at: now, ..LatencyRound::default() };
+    }
+
+    /// Raises the rate to at least `cost` for each increment of `count` since the last sample.
+    pub fn keep_pace(&mut self, count: u64, cost: usize, now: MonotonicMs) {
+        let elapsed_ms = now.since(self.pace.0);
+        if elapsed_ms >= ROUND_MS {
+            let due = count.saturating_sub(self.pace.1).saturating_mul(cost as u64);
+            self.refill(now);
+            self.set_rate(self.rate.max(due.saturating_mul(1_000) / elapsed_ms));
+            self.pace = (now, count);
+        }
     }
 
     /// The time that `cost` takes at the maximum rate, in microseconds.
@@ -330,6 +347,21 @@ mod tests {
         let (arrived, _) = receive(&mut controller, 10_000, 60, 2_000_000);
         let minimum = 60 * OPTIONS.rate_min;
         assert!((minimum * 9 / 10..minimum * 3 / 2).contains(&arrived), "{arrived}");
+    }
+
+    #[test]
+    fn rate_keeps_pace_with_deletes_although_the_receiver_is_busy() {
+        let mut controller = RateController::new(OPTIONS);
+        controller.on_ack(0, 500, MonotonicMs(0));
+        let mut rate_after = |range: std::ops::Range<u64>| {
+            for ms in range {
+                controller.on_ack(0, 15_000, MonotonicMs(ms));
+                controller.keep_pace(10 * ms.min(2_000), 400, MonotonicMs(ms));
+            }
+            controller.rate()
+        };
+        assert_eq!(rate_after(1..2_000), 10_000 * 400);
+        assert_eq!(rate_after(2_000..4_000), OPTIONS.rate_min, "the deletes have ended");
     }
 
     #[test]

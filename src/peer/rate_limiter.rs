@@ -48,6 +48,11 @@ impl PeerRateLimiter {
         Duration::from_millis(self.controller.lock().wait_ms(self.now()).max(1))
     }
 
+    /// See [`RateController::keep_pace`].
+    pub fn keep_pace(&self, count: u64, cost: usize) {
+        self.controller.lock().keep_pace(count, cost, self.now());
+    }
+
     /// Charges for work that gets no acknowledgement.
     pub fn on_spent(&self, cost: usize) {
         self.on_sent(cost);

@@ -828,7 +828,7 @@ impl RepairService {
     }
 
     /// Whether this node or the peer becomes quorum-eligible only when their exchanges finish.
-    fn is_eligibility_pending(&self, peer: MemberIndex) -> bool {
+    pub(super) fn is_eligibility_pending(&self, peer: MemberIndex) -> bool {
         !self.cluster.routes.reachability(peer).is_quorum_eligible()
             || !self.cluster.unsettled.read(PendingSync::is_quorum_eligible)
     }

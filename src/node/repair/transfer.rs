@@ -42,6 +42,9 @@ const ENTRIES_AT_ONCE: usize = 64;
 /// Estimated cost of an entry before any has been measured.
 const INITIAL_ENTRY_COST: usize = 2 << 10;
 
+/// Entries that a returning replica may be sent for each tombstone that it cannot purge meanwhile.
+const ENTRIES_PER_DELETE: usize = 4;
+
 /// Cost factor for key lists, which take more CPU than their size suggests.
 const LIST_COST: usize = 2;
 
@@ -117,6 +120,10 @@ impl RepairService {
     pub(super) fn exchange_wait(&self, session: &ExchangeSession) -> Option<Duration> {
         let wait = self.exchanges.budget.lock().wait_ms(self.exchanges.now());
         let rate_limiter = self.replication.rate_limiter(session.peer);
+        if self.is_eligibility_pending(session.peer) {
+            let purged = self.metrics.removals_forgotten.value();
+            rate_limiter.keep_pace(purged, ENTRIES_PER_DELETE * session.entry_cost.0);
+        }
         if wait > 0 {
             Some(Duration::from_millis(wait))
         } else if session.link.queued_bytes() > LINK_SHARE_BYTES {
