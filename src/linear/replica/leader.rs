@@ -227,10 +227,8 @@ impl<T> Replica<T> {
             }
         }
         self.release_confirmed();
+        let timeout_ms = self.commit_timeout_ms(now);
         let Some(leadership) = &mut self.leadership else { return };
-        // Half a second more per MiB, since a follower merges a collection element by element.
-        let timeout_ms =
-            self.options.request_timeout_ms + (leadership.uncommitted_size >> 11) as u64;
         while let Some(batch) = leadership.held.front()
             && now.since(batch.since.max(leadership.committed_at)) >= timeout_ms
         {
@@ -238,6 +236,15 @@ impl<T> Replica<T> {
                 if batch.may_have_written() { Outcome::Unknown } else { Outcome::NoEffect };
             self.released.extend(leadership.held.pop_front().map(|batch| (batch.output, outcome)));
         }
+    }
+
+    /// How long a batch waits for the next commit. While a majority takes the entries, that is half a
+    /// second more per MiB, since a follower merges a collection element by element.
+    fn commit_timeout_ms(&self, now: MonotonicMs) -> u64 {
+        let merge_ms = self.leadership.as_ref().map_or(0, |own| own.uncommitted_size as u64 >> 11);
+        let takes_entries = |node| self.is_ready(node, now) && !self.is_retaining_for(node);
+        let is_merging = merge_ms > 0 && self.raft.members().is_majority(takes_entries);
+        self.options.request_timeout_ms + if is_merging { merge_ms } else { 0 }
     }
 
     // ---- entries ----

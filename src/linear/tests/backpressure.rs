@@ -1,24 +1,24 @@
-//! The bound on uncommitted bytes, at a leader whose disk has stalled.
-
-use std::collections::BTreeSet;
+//! A leader that cannot commit: the bound on uncommitted bytes, and the timeout of their writes.
 
 use crate::base::id::NodeId;
 use crate::base::time::{MonotonicMs, UnixMs};
+use crate::linear::held::Ticket;
 use crate::linear::lane::Seal;
+use crate::linear::message::{GroupRpc, Message};
 use crate::linear::replica::{Environment, GroupRoute, LoadedLane, Options, Replica, ReplicaState};
 use crate::linear::rules::Rules;
 use crate::raft::config::RaftConfig;
 use crate::raft::log::{LogIndex, Term};
+use crate::raft::message::{self as raft, RaftRpc};
 use crate::raft::state_machine::RaftTiming;
 
 use super::memory_lane::{LaneFiles, MemoryLane};
 use super::store::Frame;
 
-#[test]
-fn commands_wait_while_16_mib_are_uncommitted() {
-    let (me, now, wall) = (NodeId(1), MonotonicMs(1_000), UnixMs(1_000));
+/// Node 1, loaded at `now` with a lane that ends with `seal`.
+pub(super) fn loaded_replica(seal: Seal, now: MonotonicMs) -> (Replica<()>, MemoryLane) {
     let options = Options {
-        me,
+        me: NodeId(1),
         timing: RaftTiming { heartbeat_ms: 100, election_timeout_ms: 600 },
         reserve_ms: 0,
         request_timeout_ms: 2_000,
@@ -26,11 +26,45 @@ fn commands_wait_while_16_mib_are_uncommitted() {
         rules: Rules::default(),
     };
     let state = ReplicaState { has_amnesia: false, ..ReplicaState::default() };
-    let mut replica = Replica::<()>::new(options, state, 1, now);
-    let mut lane = MemoryLane::load(LaneFiles::new(Seal::first(Term(0), RaftConfig::of([me]))));
-    let stored = lane.files.read(LogIndex(1), 0).expect("the first seal");
-    replica.set_plan(BTreeSet::from([me]), BTreeSet::from([me]));
+    let mut replica = Replica::new(options, state, 1, now);
+    let (last, voters) = (seal.id.index, seal.members.voters.clone());
+    let lane = MemoryLane::load(LaneFiles::new(seal));
+    let stored = lane.files.read(last, 0).expect("the seal");
+    replica.set_plan(voters.clone(), voters);
     replica.on_loaded(LoadedLane::Entries(stored, lane.files.end()), now);
+    (replica, lane)
+}
+
+#[test]
+fn large_write_times_out_as_usual_while_no_majority_takes_entries() {
+    let ([me, other], start, wall) = ([1, 2].map(NodeId), MonotonicMs(1_000), UnixMs(1_000));
+    let (mut replica, mut lane) =
+        loaded_replica(Seal::first(Term(0), RaftConfig::of([me, other])), start);
+    let (term, elected_ms) = (Term(1), 3_000);
+    let rpc =
+        |body| Message { wall, amnesia: None, body: GroupRpc::Raft(raft::Message { term, body }) };
+    let env = &mut Environment { now: MonotonicMs(elected_ms), wall, lane: &mut lane };
+    replica.flush(env);
+    for is_pre_vote in [true, false] {
+        replica.on_message(other, rpc(RaftRpc::Vote { is_pre_vote, granted: true }), env);
+    }
+    replica.flush(env);
+    (0..(4 << 20) / Frame::SIZE).for_each(|_| lane.write(Frame::Set(0, 1)));
+    let env = &mut Environment { now: MonotonicMs(elected_ms), wall, lane: &mut lane };
+    replica.hold(Ticket { term, first: LogIndex(3), time: UnixMs(0), has_writes: true }, (), env);
+    let waited_ms = (0..5_000).step_by(100).find(|ms| {
+        env.now = MonotonicMs(elected_ms + ms);
+        replica.on_alive(other, env.now);
+        replica.flush(env);
+        !replica.take_released().is_empty()
+    });
+    assert_eq!((waited_ms, replica.route(env.now)), (Some(2_000), GroupRoute::Serve));
+}
+
+#[test]
+fn commands_wait_while_16_mib_are_uncommitted() {
+    let (me, now, wall) = (NodeId(1), MonotonicMs(1_000), UnixMs(1_000));
+    let (mut replica, mut lane) = loaded_replica(Seal::first(Term(0), RaftConfig::of([me])), now);
     for _ in 0..16 {
         replica.flush(&mut Environment { now, wall, lane: &mut lane });
         assert_eq!(replica.route(now), GroupRoute::Serve);

@@ -4,14 +4,12 @@ use crate::base::id::NodeId;
 use crate::base::time::{MonotonicMs, UnixMs};
 use crate::linear::lane::Seal;
 use crate::linear::message::{GroupRpc, MemberPhase, Message, ReplicaStatus};
-use crate::linear::replica::{Effect, Environment, LoadedLane, Options, Replica, ReplicaState};
-use crate::linear::rules::Rules;
+use crate::linear::replica::{Effect, Environment, LoadedLane};
 use crate::raft::config::RaftConfig;
 use crate::raft::log::{LogId, LogIndex, Term};
 use crate::raft::message::{self as raft, RaftRpc};
-use crate::raft::state_machine::RaftTiming;
 
-use super::memory_lane::{LaneFiles, MemoryLane};
+use super::backpressure::loaded_replica;
 
 #[test]
 fn vacant_replica_votes_as_if_it_had_its_lane() {
@@ -19,21 +17,9 @@ fn vacant_replica_votes_as_if_it_had_its_lane() {
     let (now, wall, term) = (MonotonicMs(1_000), UnixMs(1_000), Term(1));
     let id = |index| LogId { term, index: LogIndex(index) };
     let message = |body| Message { wall, amnesia: None, body };
-    let options = Options {
-        me,
-        timing: RaftTiming { heartbeat_ms: 100, election_timeout_ms: 600 },
-        reserve_ms: 0,
-        request_timeout_ms: 2_000,
-        must_sync: true,
-        rules: Rules::default(),
-    };
-    let state = ReplicaState { has_amnesia: false, ..ReplicaState::default() };
-    let mut replica = Replica::<()>::new(options, state, 1, now);
     let members = RaftConfig::of([me, leader, candidate]);
     let seal = Seal { id: id(5), ..Seal::first(term, members.clone()) };
-    let mut lane = MemoryLane::load(LaneFiles::new(seal));
-    let stored = lane.files.read(LogIndex(5), 0).expect("the seal");
-    replica.on_loaded(LoadedLane::Entries(stored, lane.files.end()), now);
+    let (mut replica, mut lane) = loaded_replica(seal, now);
     let env = &mut Environment { now, wall, lane: &mut lane };
     let (phase, last) = (MemberPhase::Leading, id(9));
     replica.on_message(leader, message(GroupRpc::CopyOffer { term, last }), env);
