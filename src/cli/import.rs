@@ -129,13 +129,14 @@ fn import_once(
     report: &mut TransferReport,
 ) -> io::Result<()> {
     let is_dry_run = flags.get_flag("dry-run");
-    let cluster = match discover_cluster(flags, CLIENT_NAME) {
+    let mut cluster = match discover_cluster(flags, CLIENT_NAME) {
         Err(why) if is_dry_run => {
             report.notice(&format!("assuming the default limits ({why})"));
             None
         }
         cluster => Some(cluster?),
     };
+    cluster.iter_mut().for_each(TargetCluster::begin_import);
     let destination = match &cluster {
         Some(cluster) if !is_dry_run => Destination::Cluster(cluster),
         cluster => Destination::DryRun(cluster.as_ref()),
@@ -143,6 +144,9 @@ fn import_once(
     match live {
         Some(live) => copy_once(live, destination, report)?,
         None => import_path(path, destination, report)?,
+    }
+    if let Destination::Cluster(cluster) = destination {
+        cluster.end_import(report);
     }
     print_result(&report.summary(if is_dry_run { "would import" } else { "imported" }));
     Ok(())
@@ -156,7 +160,9 @@ fn follow_and_verify(
     let mut cluster: TargetCluster = discover_cluster(flags, CLIENT_NAME)?;
     if flags.get_flag("follow") {
         let spool: &PathBuf = flags.get_one("spool").expect("it has a default");
+        cluster.begin_import();
         follow(source, &mut cluster, spool, &*cut_over_on_signal()?, report)?;
+        cluster.end_import(report);
         print_result(&report.summary("imported"));
     }
     if flags.get_flag("verify") {

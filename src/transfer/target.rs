@@ -16,6 +16,7 @@ use super::connection::{
     is_uncertain, successful, tls_required,
 };
 use super::key_scan::call_patiently;
+use super::report::{TransferReport, counted};
 use super::source::cluster_nodes;
 
 /// How long a transfer waits for an unavailable cluster, unless it is told otherwise.
@@ -65,6 +66,7 @@ pub struct TargetCluster {
     /// The index of the member that new connections try first.
     preferred: Cell<usize>,
     databases: u64,
+    evictions_before: Vec<Option<u64>>,
     pub(super) outage_max: Duration,
 }
 
@@ -83,6 +85,7 @@ impl TargetCluster {
             members,
             preferred,
             databases: 1,
+            evictions_before: Vec::new(),
             outage_max,
         };
         target.learn_members().map_err(|why| about(&target.address, why))?;
@@ -210,6 +213,31 @@ impl TargetCluster {
             }
         }
         Ok(true)
+    }
+
+    /// How many keys each member has evicted, if it tells.
+    fn evictions(&self) -> Vec<Option<u64>> {
+        let of = |member| {
+            self.open_member(member).ok()?.info_field("stats", "evicted_keys").ok()??.parse().ok()
+        };
+        self.members.iter().map(of).collect()
+    }
+
+    /// Records the eviction counts before an import.
+    pub fn begin_import(&mut self) {
+        self.evictions_before = self.evictions();
+    }
+
+    /// Warns if keys were evicted since then. That is no error: the operator has chosen the policy.
+    pub fn end_import(&self, report: &mut TransferReport) {
+        let counts = self.evictions().into_iter().zip(&self.evictions_before);
+        let evicted: u64 = counts.filter_map(|(now, before)| now?.checked_sub((*before)?)).sum();
+        if evicted > 0 {
+            report.remark(format!(
+                "warning: the cluster has evicted {} meanwhile; raise its limits to keep all data",
+                counted(evicted, "key")
+            ));
+        }
     }
 
     /// Whether the node that answers misses another member.

@@ -52,6 +52,16 @@ fn rdb_arrives_from_a_file_from_gzipped_standard_input_and_from_a_server() {
 }
 
 #[test]
+fn import_into_a_cache_that_is_too_small_warns_of_evictions() {
+    let (redis, cluster) = (Redis::start(""), Cluster::start(1, 1, 1, 1));
+    let script = "for i = 1, 60000 do redis.call('set', i, redis.sha1hex(i)) end";
+    redis.client().call(&["EVAL", script, "0"]).unwrap();
+    run_all(&mut cluster.client(1), "CONFIG SET maxmemory 4mb maxmemory-policy allkeys-random");
+    let output = succeed(&cluster, &["import", &redis.url()]);
+    assert!(output.contains("warning: the cluster has evicted"), "{output}");
+}
+
+#[test]
 fn large_collections_arrive_in_pieces() {
     let (redis, cluster) = (Redis::start("rdbcompression no"), Cluster::start(1, 1, 1, 1));
     let script = "local short = string.rep('x', 10000) local long = string.rep(short, 105) \
