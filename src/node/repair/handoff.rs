@@ -156,18 +156,22 @@ impl RepairService {
             machine.set_reachable(self.cluster.routes.node(peer), counts, now);
         }
         let (keys, bytes) = machine.stored();
-        let (hint_size, evicts) = (bytes / keys.max(1), self.engine.store.has_eviction_limit());
-        let room = self.engine.data_limits().room_for_hints(hint_size as u64, evicts);
-        let is_full =
-            machine.is_full(self.hints_max.min(room), self.cluster.routes.is_hints_full(me));
-        drop(machine);
         let before = self.metrics.hints_keys.value();
         if before > 0 && keys == 0 {
             info!("all hints have been delivered");
         }
         self.metrics.hints_keys.set(keys as u64);
         self.metrics.hints_bytes.set(bytes as u64);
+        let is_full = machine.is_full(self.hints_limit(), self.cluster.routes.is_hints_full(me));
+        drop(machine);
         self.update_hints_full(is_full, bytes);
+    }
+
+    /// The bytes of hints that this node takes: `hints-max`, or less within its data limits.
+    pub fn hints_limit(&self) -> u64 {
+        let hint_size = self.metrics.hints_bytes.value() / self.metrics.hints_keys.value().max(1);
+        let evicts = self.engine.store.has_eviction_limit();
+        self.hints_max.min(self.engine.data_limits().room_for_hints(hint_size, evicts))
     }
 
     fn update_hints_full(&self, is_full: bool, bytes: usize) {

@@ -148,7 +148,8 @@ fn add_replication(server: &Server, set: &mut MetricSet) {
     let node = &server.node;
     let help = "Vnodes of this node that may have missed writes.";
     set.gauge("unsettled_vnodes", help, node.cluster.vnodes_unsettled());
-    set.gauge("hints_max_bytes", "The setting hints-max.", server.settings().hints_max);
+    let help = "The limit on hints: hints-max, or less under maxmemory and maxdisk.";
+    set.gauge("hints_max_bytes", help, node.repair.hints_limit());
     let backlog = node.repair.tombstone_backlog();
     let (keys, age_ms) = backlog.map_or((0, 0), |backlog| (backlog.keys, backlog.age_ms));
     set.gauge("overdue_tombstones", "Tombstones whose garbage collection is overdue.", keys);
