@@ -86,6 +86,12 @@ impl Watermark {
         other.authors().iter().all(|&dot| self.covers(dot))
     }
 
+    /// Only the author watermarks that `other` does not cover.
+    #[must_use]
+    pub fn authors_above(&self, other: &Watermark) -> Watermark {
+        Watermark::new(Hlc::ZERO, self.authors().iter().copied().filter(|&dot| !other.covers(dot)))
+    }
+
     /// The greatest timestamp that it covers for any actor.
     pub fn hlc_max(&self) -> Hlc {
         self.authors().iter().fold(self.common, |max, dot| max.max(dot.hlc))

@@ -5,7 +5,6 @@ use std::rc::Rc;
 
 use crate::anti_entropy::pending_sync::SyncSeq;
 use crate::base::id::VnodeId;
-use crate::base::time::Hlc;
 use crate::causality::watermark::Watermark;
 use crate::value::entry::Entry;
 use crate::value::record::{self, Record, encode_full_state};
@@ -48,9 +47,7 @@ impl Simulation {
         theirs: &Watermark,
     ) {
         let node = &self.nodes[at];
-        let own = node.store.watermark(vnode);
-        let news = theirs.authors().iter().copied().filter(|&dot| !own.covers(dot));
-        let news = Watermark::new(Hlc::ZERO, news);
+        let news = theirs.authors_above(&node.store.watermark(vnode));
         if news.is_none() || !node.pending_sync.has_all_since(started_at) {
             return;
         }

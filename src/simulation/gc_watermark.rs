@@ -253,21 +253,25 @@ impl Simulation {
     /// A write below the watermark that the store no longer has is removed: updates the oracle, and
     /// checks that some write or expiry did remove it.
     pub(super) fn collect_facts(&mut self, at: usize, key: usize, watermark: &Watermark) {
-        if watermark.is_none() {
+        let highest = self.highest_watermark(self.placement.keys[key].1);
+        if watermark.is_none() && !highest.has_authors() {
             return;
         }
         let entry = self.entry(at, key);
         let held = entry.live_dots();
-        let vnode = self.placement.keys[key].1;
-        let highest = self.highest_watermark(vnode).common();
+        // After an author has purged a key, its next write of it conveys those removals.
+        let is_covered = |dot: Dot| {
+            let is_purged = dot.hlc > highest.common() && highest.covers(dot);
+            watermark.covers(dot) || is_purged && entry.context().contains(dot)
+        };
         let history = &self.history.histories[key];
         let facts = &mut self.nodes[at].facts[key];
         let is_dead = |&write: &usize| {
             let dot = history.writes[write].dot;
-            watermark.covers(dot) && held.binary_search(&dot).is_err()
+            is_covered(dot) && held.binary_search(&dot).is_err()
         };
         let removed = |write: usize| {
-            history.has_expired(write, highest)
+            history.has_expired(write, highest.common())
                 || history.writes.iter().any(|other| other.effects.values_removed >> write & 1 == 1)
         };
         let mut wrong = None;
@@ -281,7 +285,7 @@ impl Simulation {
         let has_meta = |dot| entry.meta().iter().any(|meta| meta.dot == dot);
         for write in iter_writes(facts.metas_alive()) {
             let dot = history.writes[write].dot;
-            if watermark.covers(dot) && !has_meta(dot) {
+            if is_covered(dot) && !has_meta(dot) {
                 facts.metas_removed |= 1 << write;
             }
         }

@@ -154,8 +154,13 @@ impl Simulation {
         let missed = std::mem::take(&mut self.nodes[at].missed);
         for (key, lost) in std::mem::take(&mut self.lost[at]).into_iter().enumerate() {
             let lost = lost | missed[key];
-            let lacks =
-                iter_writes(self.uncollected(key, lost & !self.nodes[at].facts[key].seen)).next();
+            let (history, facts) = (&self.history.histories[key], &self.nodes[at].facts[key]);
+            // An increment is part of its author's later ones.
+            let is_subsumed = |write: usize| {
+                history.writes[write].effects.increments != 0 && history.knows(facts, write)
+            };
+            let lacks = iter_writes(self.uncollected(key, lost & !facts.seen))
+                .find(|&write| !is_subsumed(write));
             // Once a node is eligible without the absent peers, what only they store is missing
             // until they return, also on nodes restored from it. The final checks cover those
             // writes.

@@ -333,9 +333,7 @@ impl RepairService {
         theirs: &Watermark,
     ) {
         let (rising, store) = (self.lock_watermarks(), &self.engine.store);
-        let own = store.watermark(vnode);
-        let news = theirs.authors().iter().copied().filter(|&dot| !own.covers(dot));
-        let news = Watermark::new(Hlc::ZERO, news);
+        let news = theirs.authors_above(&store.watermark(vnode));
         if news.is_none()
             || self.engine.is_ignoring_changes()
             || !self.cluster.unsettled.read(|pending| pending.has_all_since(start_mark))
