@@ -134,6 +134,11 @@ fn cluster_of_7fadfef4_answers_as_before() {
 }
 
 #[test]
+fn grown_cluster_of_7fadfef4_answers_as_before() {
+    answers_as_before("7fadfef4", "grown", 4, "three.txt");
+}
+
+#[test]
 fn cluster_of_7fadfef4_answers_as_before_after_members_change() {
     answers_after_members_change("7fadfef4");
 }
