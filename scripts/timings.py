@@ -4,7 +4,8 @@
 
 FOLDER holds `stages`, and `waits`: the time that end-to-end tests were queued for a permit, which
 is subtracted. The durations of all tests are written to `tests` there. Cargo's result lines are
-held back so that they end the output. The exit status is 1 if no test ran.
+held back so that they end the output, after the start of each panic message. The exit status
+is 1 if no test ran.
 """
 
 import collections
@@ -14,6 +15,7 @@ import sys
 import time
 
 SLOWEST_COUNT = 20
+PANIC_LINES = 6
 TIMED_TEST = re.compile(r"(test (\S+) .*\.\.\. .*) <([\d.]+)s>")
 RESULT = re.compile(r"test result: \S+ (\d+) passed; (\d+) failed")
 
@@ -30,6 +32,7 @@ def main() -> int:
     folder, start = pathlib.Path(sys.argv[1]), time.monotonic()
     durations: list[tuple[str, float]] = []
     results: list[str] = []
+    panics: list[list[str]] = []
     test_count = 0
     for raw in sys.stdin.buffer:
         line = raw.decode(errors="replace").rstrip("\n")
@@ -41,6 +44,10 @@ def main() -> int:
             results.append(line)
         else:
             print(line, flush=True)
+            if " panicked at " in line:
+                panics.append([line])
+            elif panics and len(panics[-1]) < PANIC_LINES:
+                panics[-1].append(line)
 
     waits = read_waits(folder / "waits")
     ranked = sorted(((seconds - waits[name], name) for name, seconds in durations), reverse=True)
@@ -51,7 +58,7 @@ def main() -> int:
     print("== the time of each stage")
     print((folder / "stages").read_text(), end="")
     print(f"{time.monotonic() - start:6.0f} s  cargo test\n")
-    print("\n".join(results))
+    print("\n".join([line for panic in panics for line in panic] + results))
     if test_count == 0:
         print("test.sh: no test ran", file=sys.stderr)
     return int(test_count == 0)
