@@ -761,7 +761,7 @@ impl RepairService {
         over
     }
 
-    pub(super) fn release_lock_of(&self, peer: MemberIndex, active: &ActiveExchange) {
+    fn release_lock_of(&self, peer: MemberIndex, active: &ActiveExchange) {
         if !active.is_dry_run() {
             self.release_exchange_lock(
                 peer,

@@ -4,6 +4,8 @@
 //! sent. Each read of the entry takes the vnode's lock for one range only. A range delta carries
 //! the causal context that was read before the first range was hashed: see
 //! [`crate::value::range_delta`].
+//!
+//! If data cannot be sent, the link is closed. The peer would otherwise wait with its exchange lock.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -19,6 +21,7 @@ use crate::base::wire::{Cursor, WireError};
 use crate::causality::context::CausalContext;
 use crate::node::common::clock;
 use crate::peer::message::Message as Frame;
+use crate::peer::state::DownReason;
 use crate::value::range_delta::RangeDelta;
 use crate::value::record::encode_range_delta;
 use crate::value::view::ValueKind;
@@ -106,7 +109,7 @@ impl RepairService {
                         ranges,
                     }),
                     Ok(false) => None,
-                    Err(()) => return self.abort_exchange(session, own_number),
+                    Err(()) => return session.link.close(DownReason::Aborted),
                 }
             }
             _ => None,
@@ -115,7 +118,7 @@ impl RepairService {
             Some(step) => step,
             None => {
                 if !self.send_entries(session, vnode, &[hash]).await {
-                    return self.abort_exchange(session, own_number);
+                    return session.link.close(DownReason::Aborted);
                 }
                 RangeSyncMessage::RequestAll
             }
@@ -128,14 +131,6 @@ impl RepairService {
         session.last_sent = self.exchanges.now();
     }
 
-    /// Aborts an exchange that could not send everything and would therefore be incomplete. It
-    /// restarts later.
-    fn abort_exchange(&self, session: &mut ExchangeSession, own_number: Option<u32>) {
-        if let Some(active) = session.abandon(own_number) {
-            self.release_lock_of(session.peer, &active);
-        }
-    }
-
     /// Handles a range sync message from the peer.
     pub(super) async fn on_range_sync_message(
         self: &Arc<RepairService>,
@@ -146,11 +141,12 @@ impl RepairService {
         step: &RangeSyncMessage,
     ) {
         if step.is_request() {
-            if let Some(step) = self.answer_range_sync(session, vnode, hash, step).await {
-                let message = Message { exchange, body: ExchangeBody::RangeSync(hash, step) };
-                self.send_exchange_message(session, vnode, &message);
-                session.last_sent = self.exchanges.now();
-            }
+            let Some(step) = self.answer_range_sync(session, vnode, hash, step).await else {
+                return session.link.close(DownReason::Aborted);
+            };
+            let message = Message { exchange, body: ExchangeBody::RangeSync(hash, step) };
+            self.send_exchange_message(session, vnode, &message);
+            session.last_sent = self.exchanges.now();
             return;
         }
         let own_number = Some(exchange);
@@ -167,7 +163,7 @@ impl RepairService {
             }
             RangeSyncMessage::AllSent if active.range_sync.is_some() => {
                 if !self.send_entries(session, vnode, &[hash]).await {
-                    return self.abort_exchange(session, own_number);
+                    return session.link.close(DownReason::Aborted);
                 }
                 self.finish_range_sync(session, vnode, own_number);
             }
@@ -192,8 +188,7 @@ impl RepairService {
         self.apply_exchange_effects(session, vnode, own_number, effects);
     }
 
-    /// Computes the stateless responder's reply. With `None` nothing is sent, and the initiator
-    /// eventually restarts.
+    /// Computes the stateless responder's reply; `None` if its data could not be sent.
     async fn answer_range_sync(
         &self,
         session: &mut ExchangeSession,
@@ -329,7 +324,6 @@ impl RepairService {
         let (Ok(mut known), Ok(base)) = (decode_context(known), decode_context(base)) else {
             return Ok(false);
         };
-        let mut batch = self.executor.batch();
         let reads_parts = self.replication.reads_partial_values(session.peer);
         let record = self.engine.store.read(vnode, clock::now(), |keys| {
             let (key, entry) = keys.range_synced_entry(hash)?;
@@ -349,8 +343,9 @@ impl RepairService {
             );
             Some(record)
         });
-        self.engine.require_commit(&mut batch, vnode);
-        self.executor.commit_batch(&mut batch).await.map_err(|_| ())?;
+        if !self.commit_before_sending(vnode).await {
+            return Err(());
+        }
         let Some(record) = record else { return Ok(false) };
         let mut frame = BytesMut::new();
         let id = self.register_transfer(session.peer, vnode, 0);

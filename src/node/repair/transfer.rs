@@ -222,7 +222,6 @@ impl RepairService {
         hashes: &[u64],
     ) -> bool {
         let mut records = RecordBuffer::default();
-        let mut batch = self.executor.batch();
         let mut gather = |record: &[u8]| match record.len() > FORWARD_SIZE_MAX {
             false => records.push(record),
             true => error!(
@@ -246,13 +245,8 @@ impl RepairService {
                 (watermark, purged, keys.records_of(hashes, &mut take, &mut gather))
             })
         });
-        // Do not wait for an unwritable WAL: the peer knows that this node is not quorum-eligible,
-        // and closing the link each time would leave the node isolated with stale values.
-        if !self.engine.is_ignoring_changes() {
-            self.engine.require_commit(&mut batch, vnode);
-            if self.executor.commit_batch(&mut batch).await.is_err() {
-                return false;
-            }
+        if !self.commit_before_sending(vnode).await {
+            return false;
         }
         if !purged.is_empty() {
             // They had entries when they were listed. No exchange has the number 0.
@@ -284,6 +278,18 @@ impl RepairService {
         self.replication.rate_limiter(session.peer).on_sent(cost);
         session.entry_cost.record(count, cost);
         session.link.append(&frames, 0).is_ok()
+    }
+
+    /// Waits until what was read of `vnode` is in the WAL. Returns whether it may be sent.
+    pub(super) async fn commit_before_sending(&self, vnode: VnodeId) -> bool {
+        // Do not wait for an unwritable WAL: the peer knows that this node is not quorum-eligible,
+        // and closing the link each time would leave the node isolated with stale values.
+        if self.engine.is_ignoring_changes() {
+            return true;
+        }
+        let mut batch = self.executor.batch();
+        self.engine.require_commit(&mut batch, vnode);
+        self.executor.commit_batch(&mut batch).await.is_ok()
     }
 
     /// Registers entries of `vnode` as in flight, and returns the id under which they will be

@@ -276,6 +276,10 @@ impl Executor {
                     status: FwdStatus::Uncertain,
                     reply: &error,
                 }),
+                // The peer's repair window would stay full.
+                Message::PutAck { id, .. } if self.engine.is_ignoring_changes() => {
+                    kept.send(&Message::PutAck { id, ok: false })
+                }
                 _ => {}
             }
         }

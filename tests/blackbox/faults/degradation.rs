@@ -24,6 +24,9 @@ const WARM_UP_REQUESTS: u64 = 300;
 /// Writes, and also deletes, that a member must acknowledge while it is cut off, if it can.
 const LONE_REQUESTS_MIN: usize = 5;
 
+/// Less than the time after which a stalled exchange restarts.
+const SETTLED_WITHIN: Duration = Duration::from_secs(30);
+
 const HOLD_MAX: Duration = Duration::from_secs(240);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -69,6 +72,14 @@ impl Degradation {
             eventually("the majority is ready", WITHIN, || nodes.request(id, "KV.READY"))?;
         }
         self.hold(nodes, observer, self.fault != Fault::FullDisk)?;
+        for &id in &self.healthy {
+            eventually("no exchange is stuck", SETTLED_WITHIN, || {
+                match nodes.number(id, "quorum", "vnodes_unsettled")? {
+                    0 => Ok(()),
+                    count => Err(format!("n{id} has {count} unsettled vnodes")),
+                }
+            })?;
+        }
         nodes.log(&format!("n{} returns", self.member));
         match self.fault {
             Fault::AwayDead => nodes.launch(self.member)?,

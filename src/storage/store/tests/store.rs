@@ -445,7 +445,7 @@ fn purge_under_author_watermarks_ends_although_a_large_key_keeps_its_history() {
     let (store, other) = (Store::new(4, HashSeed(7)), Store::new(4, HashSeed(7)));
     let (actors, now) = ([1, 2].map(|node| Actor::new(NodeId(node), Boot(1))), UnixMs(1_000));
     let members: Vec<_> = (0..5_000u32).map(u32::to_le_bytes).collect();
-    let add = Mutation::edit(ValueKind::Set, members.iter().map(|name| Edit::member(name)));
+    let add = Mutation::edit(ValueKind::Set, members.iter().map(Edit::member));
     let mut bytes = BytesMut::new();
     for (replica, actor) in [&store, &other].into_iter().zip(actors) {
         bytes.clear();
