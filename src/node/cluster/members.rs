@@ -400,6 +400,14 @@ impl Cluster {
         self.gossip_view(node, self.monotonic_now())?.indirect_ms
     }
 
+    /// Whether `peer` last reported more memory in use than its limit.
+    pub(in crate::node) fn reports_excess_memory(&self, peer: MemberIndex) -> bool {
+        let node = self.routes.node(peer);
+        let usage =
+            self.gossip_view(node, self.monotonic_now()).and_then(|view| view.report?.fullness);
+        usage.is_some_and(|usage| usage.memory.is_exceeded())
+    }
+
     /// Whether a peer is alive and reports itself as quorum-eligible.
     pub(super) fn reports_eligible(&self, node: NodeId) -> bool {
         self.gossip_view(node, self.monotonic_now()).is_some_and(|view| {

@@ -787,7 +787,7 @@ impl RepairService {
         let read = |keys: &VnodeRead<'_>| {
             keys.list(scope, span, KEYS_MAX).with_watermark(self.watermark_for(peer, vnode))
         };
-        self.charge_cpu(1, || self.engine.store.read(vnode, clock::now(), read))
+        self.charge_cpu(vnode, 1, || self.engine.store.read(vnode, clock::now(), read))
     }
 
     /// Builds the Merkle tree over a vnode's full states, including causal contexts. It is built
@@ -797,7 +797,7 @@ impl RepairService {
         let mut sums = Box::new([Digest::NONE; BUCKETS]);
         for group in self.engine.store.bucket_groups(vnode) {
             let add = |keys: &VnodeRead<'_>| keys.add_sums(ExchangeScope::Full, group, &mut sums);
-            self.charge_cpu(1, || self.engine.store.read(vnode, clock::now(), add));
+            self.charge_cpu(vnode, 1, || self.engine.store.read(vnode, clock::now(), add));
             match self.cpu_pause(peer) {
                 Some(pause) => sleep(pause).await,
                 None => yield_now().await,
@@ -808,7 +808,11 @@ impl RepairService {
 
     /// Runs `work` and charges the CPU budget `times` its duration, to cover the work that follows
     /// from it.
-    pub(super) fn charge_cpu<T>(&self, times: u32, work: impl FnOnce() -> T) -> T {
+    pub(super) fn charge_cpu<T>(&self, vnode: VnodeId, times: u32, work: impl FnOnce() -> T) -> T {
+        // A replica that is being filled cannot purge, so each pause would add to its work.
+        if !self.cluster.routes.is_serving(vnode, self.cluster.routes.me()) {
+            return work();
+        }
         let began = Instant::now();
         let done = work();
         let (now, took) = (self.exchanges.started_at.elapsed(), began.elapsed() * times);
@@ -816,21 +820,22 @@ impl RepairService {
         done
     }
 
-    /// How long to pause in favor of clients. `None` if no pause is due, or if quorum eligibility
-    /// waits for these exchanges.
+    /// How long to pause in favor of clients. `None` if no pause is due, or the work is urgent.
     pub(super) fn cpu_pause(&self, peer: MemberIndex) -> Option<Duration> {
         let metrics = &self.metrics;
         let served = [&metrics.total_commands_processed, &metrics.deltas_received];
         let served = served.iter().map(|counter| counter.value()).sum();
         let now = self.exchanges.started_at.elapsed().as_micros() as u64;
         let pause = self.exchanges.cpu_budget.lock().pause_us(now, served);
-        (pause > 0 && !self.is_eligibility_pending(peer)).then(|| Duration::from_micros(pause))
+        (pause > 0 && !self.is_urgent(peer)).then(|| Duration::from_micros(pause))
     }
 
-    /// Whether this node or the peer becomes quorum-eligible only when their exchanges finish.
-    pub(super) fn is_eligibility_pending(&self, peer: MemberIndex) -> bool {
+    /// Whether this node or the peer waits for their exchanges: to become quorum-eligible, or, as a
+    /// new replica above its memory limit, to purge tombstones.
+    pub(super) fn is_urgent(&self, peer: MemberIndex) -> bool {
         !self.cluster.routes.reachability(peer).is_quorum_eligible()
             || !self.cluster.unsettled.read(PendingSync::is_quorum_eligible)
+            || self.cluster.routes.is_moving() && self.cluster.reports_excess_memory(peer)
     }
 
     /// Cancels everything that was running on a closed link.

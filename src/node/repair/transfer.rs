@@ -120,7 +120,7 @@ impl RepairService {
     pub(super) fn exchange_wait(&self, session: &ExchangeSession) -> Option<Duration> {
         let wait = self.exchanges.budget.lock().wait_ms(self.exchanges.now());
         let rate_limiter = self.replication.rate_limiter(session.peer);
-        if self.is_eligibility_pending(session.peer) {
+        if self.is_urgent(session.peer) {
             let purged = self.metrics.removals_forgotten.value();
             rate_limiter.keep_pace(purged, ENTRIES_PER_DELETE * session.entry_cost.0);
         }
@@ -237,7 +237,7 @@ impl RepairService {
             very_large.extend(is_taken.then(|| (key.to_vec(), entry.clone())));
             is_taken
         };
-        let (watermark, mut purged, cold) = self.charge_cpu(TRANSFER_COST, || {
+        let (watermark, mut purged, cold) = self.charge_cpu(vnode, TRANSFER_COST, || {
             self.engine.store.read(vnode, clock::now(), |keys| {
                 let watermark = self.watermark_for(session.peer, vnode);
                 let is_purged = |hash: &u64| watermark.has_authors() && !keys.has_entry(*hash);
