@@ -117,7 +117,7 @@ mutant_tests! {
     eligible_before_meeting: EligibleBeforeMeeting, Losses, 0..20;
     recovery_not_persisted: RecoveryNotPersisted, Losses, 0..50;
     recovery_not_restarted: RecoveryNotRestarted, WalFailures, 0..1_000;
-    responder_restores: ResponderRestores, Losses, 1_000..1_100;
+    responder_restores: ResponderRestores, Disks, 900..1_000;
     lossy_peer_eligible: LossyPeerEligible, WalFailures, 0..400;
     absent_awaited: AbsentAwaited, Absence, 0..50;
     absent_before_sync: AbsentBeforeSync, Absence, 14_500..14_600;
