@@ -10,7 +10,7 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How often the relay polls its control flags and its listener.
 const POLL_INTERVAL: Duration = Duration::from_millis(3);
@@ -144,7 +144,11 @@ fn pump(mut from: TcpStream, mut to: TcpStream, control: &RelayControl) {
         }
         let rate = control.rate.load(Ordering::SeqCst);
         if rate > 0 {
-            thread::sleep(Duration::from_secs_f64(len as f64 / rate as f64));
+            // A pause can last seconds, and must end when the limit is lifted.
+            let end = Instant::now() + Duration::from_secs_f64(len as f64 / rate as f64);
+            while Instant::now() < end && control.rate.load(Ordering::SeqCst) == rate {
+                thread::sleep(POLL_INTERVAL.min(end.saturating_duration_since(Instant::now())));
+            }
         }
     }
     let _ = to.shutdown(Shutdown::Write);
