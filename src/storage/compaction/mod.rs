@@ -369,7 +369,8 @@ impl Compactor {
         let sealed: u64 = self.log.segments(lane).iter().map(|segment| segment.len).sum();
         let (live, active) = (self.lanes[lane].live, all.saturating_sub(sealed));
         let (size_min, _) = limits_within(self.store.disk_per_lane());
-        LaneBytes { all, live, active, size_min: size_min.min(self.lane_size_min) }
+        let size_min = size_min.min(self.lane_size_min);
+        LaneBytes { all, live, active, size_min, dead_percent: self.store.dead_percent() }
     }
 
     fn segment_size(&self, lane: usize) -> u32 {

@@ -5,7 +5,8 @@
 //! of a sixteenth of the live bytes, two of them preallocated and one moved but not yet removed,
 //! space amplification stays within 2.5 for lanes with at least 64 MiB live. Logs up to 64 MiB are
 //! not compacted: if a few keys are overwritten constantly, the later a segment is compacted, the
-//! less of it is live. Under `maxdisk`, that size and the segments shrink to fit the lane's share.
+//! less of it is live. Under `maxdisk`, that size and the segments shrink to fit the lane's share,
+//! and [fewer dead bytes](dead_percent_within) are tolerated if the live ones leave too little room.
 //!
 //! On a full disk, every lane that is at least a fifth dead is compacted, however small it is.
 //!
@@ -40,6 +41,12 @@ const LOG_SIZE_MIN: u64 = 64 << 20;
 /// Lanes up to this many bytes are not compacted, however many there are.
 const LANE_SIZE_MIN: u64 = 16 << 20;
 
+/// Compaction starts at this many dead bytes per 100 live ones, if there is room for them.
+pub const DEAD_PERCENT_DEFAULT: u64 = 100;
+
+/// With fewer dead bytes, compaction would move more than four bytes to free one.
+const DEAD_PERCENT_MIN: u64 = 25;
+
 /// Minimum compaction rate, in bytes per second.
 pub(in crate::storage) const RATE_MIN: u64 = 8 << 20;
 
@@ -67,11 +74,17 @@ pub struct LaneBytes {
     pub active: u64,
     /// A lane up to this size is not compacted: see [`lane_size_min`].
     pub size_min: u64,
+    /// The dead bytes per 100 live ones at which compaction starts.
+    pub dead_percent: u64,
 }
 
 impl LaneBytes {
+    fn dead_max(&self) -> u64 {
+        self.live * self.dead_percent / 100
+    }
+
     fn threshold(&self) -> u64 {
-        (self.live * 2).max(self.size_min)
+        (self.live + self.dead_max()).max(self.size_min)
     }
 
     /// By how much the lane exceeds the size at which compaction starts.
@@ -82,8 +95,8 @@ impl LaneBytes {
     /// Whether the oldest segment should be compacted. The threshold is lower while `running`
     /// (hysteresis), so that compaction does not restart with every write.
     pub fn needs_compaction(&self, running: bool) -> bool {
-        let enough =
-            if running { (self.live * 9 / 5).max(self.size_min) } else { self.threshold() };
+        let dead = if running { self.dead_max() * 4 / 5 } else { self.dead_max() };
+        let enough = (self.live + dead).max(self.size_min);
         self.all > enough && self.all > self.active
     }
 
@@ -113,7 +126,8 @@ impl LaneBytes {
     /// Compaction rate in bytes per second. It rises with the excess until it outpaces any writer.
     pub fn rate(&self) -> u64 {
         let excess = self.excess() as f64;
-        let tolerance = (self.live / 5).max(self.size_min / 4).max(LIMITED_SEGMENT_SIZE_MIN) as f64;
+        let tolerance =
+            (self.dead_max() / 5).max(self.size_min / 4).max(LIMITED_SEGMENT_SIZE_MIN) as f64;
         let doublings = (excess / tolerance).min(1.0) * RATE_DOUBLINGS;
         (RATE_MIN as f64 * doublings.exp2()) as u64
     }
@@ -138,4 +152,13 @@ pub fn segment_size(live: u64, configured: u32) -> u32 {
 /// quarters of `maxdisk`, and these must fit in the rest.
 pub fn limits_within(share: u64) -> (u64, u32) {
     (share / 8, (share / 32).clamp(LIMITED_SEGMENT_SIZE_MIN, u32::MAX.into()) as u32)
+}
+
+/// The dead bytes per 100 live ones with which a node's logs fill two thirds of their `room`.
+///
+/// Eviction and admission keep the keys within a third of it, but neither can remove tombstones, or
+/// refuse what peers replicate.
+pub fn dead_percent_within(room: u64, live: u64) -> u64 {
+    let dead = (room / 3 * 2).saturating_sub(live);
+    (dead.saturating_mul(100) / live.max(1)).clamp(DEAD_PERCENT_MIN, DEAD_PERCENT_DEFAULT)
 }

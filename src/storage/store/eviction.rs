@@ -19,6 +19,7 @@ use crate::base::eviction_policy::{EvictionOrder, EvictionPolicy};
 use crate::base::id::{Actor, VnodeId};
 use crate::base::time::UnixMs;
 use crate::ring::database::{Database, flush_marker_scope};
+use crate::storage::log::compaction_policy::{DEAD_PERCENT_DEFAULT, dead_percent_within};
 use crate::value::mutation::Mutation;
 
 use super::Store;
@@ -106,6 +107,8 @@ pub(super) struct EvictionState {
     is_over_disk_limit: AtomicBool,
     /// 0 without `maxdisk`.
     disk_per_lane: AtomicUsize,
+    /// 0 without `maxdisk`.
+    dead_percent: AtomicUsize,
 }
 
 impl EvictionState {
@@ -197,7 +200,23 @@ impl Store {
     pub fn share_disk(stores: &[&Arc<Store>], maxdisk: u64) {
         let lanes: usize = stores.iter().flat_map(|store| &store.log).map(|log| log.lanes()).sum();
         let share = (maxdisk as usize).div_ceil(lanes.max(1));
-        stores.iter().for_each(|store| store.eviction.disk_per_lane.store(share, Relaxed));
+        let dead_percent = (maxdisk > 0).then(|| {
+            let paged = stores.iter().map(|store| store.page_stats().0).sum();
+            let live = stores.iter().map(|store| store.stored(|_| true)).sum();
+            dead_percent_within(maxdisk.saturating_sub(paged), live) as usize
+        });
+        for store in stores {
+            store.eviction.disk_per_lane.store(share, Relaxed);
+            store.eviction.dead_percent.store(dead_percent.unwrap_or(0), Relaxed);
+        }
+    }
+
+    /// The dead bytes that a lane may have per 100 live ones.
+    pub fn dead_percent(&self) -> u64 {
+        match self.eviction.dead_percent.load(Relaxed) {
+            0 => DEAD_PERCENT_DEFAULT,
+            percent => percent as u64,
+        }
     }
 
     /// Each lane's share of `maxdisk`, in bytes.

@@ -16,7 +16,8 @@ use crate::base::id::{Actor, VnodeId};
 use crate::base::time::{Dot, Hlc, UnixMs};
 use crate::storage::load::{RecoveryProgress, recover};
 use crate::storage::log::compaction_policy::{
-    LaneBytes, SEGMENT_SIZE_DEFAULT, lane_size_min, segment_size, smoothed_live_bytes,
+    LaneBytes, SEGMENT_SIZE_DEFAULT, dead_percent_within, lane_size_min, segment_size,
+    smoothed_live_bytes,
 };
 use crate::storage::log::disk::{Disk, RealDisk};
 use crate::storage::log::segment::{lane_dir, segment_name};
@@ -53,6 +54,7 @@ struct LaneModel {
     credit: f64,
     written: u64,
     moved: u64,
+    maxdisk: u64,
 }
 
 impl LaneModel {
@@ -60,8 +62,17 @@ impl LaneModel {
         let segments = VecDeque::from([Vec::new()]);
         let newest = vec![(u64::MAX, 0); keys];
         let (first, scanned, running, credit) = (0, 0, false, 0.0);
-        let mut model =
-            LaneModel { newest, segments, first, scanned, running, credit, written: 0, moved: 0 };
+        let mut model = LaneModel {
+            newest,
+            segments,
+            first,
+            scanned,
+            running,
+            credit,
+            written: 0,
+            moved: 0,
+            maxdisk: u64::MAX,
+        };
         (0..keys).for_each(|key| model.put(key));
         model
     }
@@ -97,7 +108,8 @@ impl LaneModel {
     fn compact(&mut self, all: u64, seconds: f64) {
         let active = self.segments.back().unwrap().len() as u64 * FRAME;
         let all = all - self.scanned as u64 * FRAME;
-        let lane_bytes = LaneBytes { all, live: self.live(), active, size_min: lane_size_min(1) };
+        let (live, dead_percent) = (self.live(), dead_percent_within(self.maxdisk, self.live()));
+        let lane_bytes = LaneBytes { all, live, active, size_min: lane_size_min(1), dead_percent };
         if self.scanned == 0 {
             self.running = lane_bytes.needs_compaction(self.running);
         }
@@ -167,10 +179,23 @@ fn space_amplification_stays_below_two_and_a_half() {
     }
 }
 
+/// Tombstones that wait for a member can take the live bytes beyond a third of `maxdisk`.
+#[test]
+fn lane_stays_within_maxdisk_when_more_than_half_of_it_is_live() {
+    let (mut model, mut rng) = (LaneModel::new(32 << 10), fastrand::Rng::with_seed(1));
+    model.maxdisk = model.live() * 9 / 5;
+    for _ in 0..2_000 {
+        (0..64).for_each(|_| model.put(rng.usize(..model.newest.len())));
+        assert!(model.disk(model.all()) <= model.maxdisk);
+        model.compact(model.all(), 0.005);
+    }
+}
+
 #[test]
 fn small_or_unsealed_lanes_are_not_compacted() {
     let size_min = lane_size_min(8);
-    let lane_bytes = |all, live, active| LaneBytes { all, live, active, size_min };
+    let lane_bytes =
+        |all, live, active| LaneBytes { all, live, active, size_min, dead_percent: 100 };
     assert!(!lane_bytes(16 * MIB, 0, 0).needs_compaction(false));
     assert!(lane_bytes(16 * MIB + 1, 0, 0).needs_compaction(false));
     assert!(!lane_bytes(64 * MIB, 0, 64 * MIB).needs_compaction(true), "nothing is sealed");
@@ -186,8 +211,13 @@ fn small_or_unsealed_lanes_are_not_compacted() {
 fn minimum_log_size_is_split_among_lanes() {
     let least = [1, 2, 4, 5, 100].map(lane_size_min);
     assert_eq!(least, [64 * MIB, 32 * MIB, 16 * MIB, 16 * MIB, 16 * MIB]);
-    let alone =
-        LaneBytes { all: 64 * MIB, live: 10 * MIB, active: MIB, size_min: lane_size_min(1) };
+    let alone = LaneBytes {
+        all: 64 * MIB,
+        live: 10 * MIB,
+        active: MIB,
+        size_min: lane_size_min(1),
+        dead_percent: 100,
+    };
     assert!(!alone.needs_compaction(false) && !alone.needs_compaction(true));
     assert!(LaneBytes { all: 64 * MIB + 1, ..alone }.needs_compaction(false));
 }
@@ -202,7 +232,8 @@ fn segments_are_a_sixteenth_of_the_lane() {
 
 #[test]
 fn lane_with_a_quarter_live_is_scanned() {
-    let lane_bytes = |all, live| LaneBytes { all, live, active: MIB, size_min: 32 * MIB };
+    let lane_bytes =
+        |all, live| LaneBytes { all, live, active: MIB, size_min: 32 * MIB, dead_percent: 100 };
     assert!(!lane_bytes(80 * MIB, 20 * MIB).is_mostly_dead());
     assert!(lane_bytes(80 * MIB + 4, 20 * MIB).is_mostly_dead());
     assert!(lane_bytes(33 * MIB, 0).is_mostly_dead());
@@ -210,8 +241,13 @@ fn lane_with_a_quarter_live_is_scanned() {
 
 #[test]
 fn generation_is_rewritten_only_if_mostly_dead() {
-    let lane_bytes =
-        |all| LaneBytes { all: all * MIB, live: 100 * MIB, active: MIB, size_min: 64 * MIB };
+    let lane_bytes = |all| LaneBytes {
+        all: all * MIB,
+        live: 100 * MIB,
+        active: MIB,
+        size_min: 64 * MIB,
+        dead_percent: 100,
+    };
     assert_eq!(lane_bytes(200).with_moved(25 * MIB), Some(lane_bytes(225)));
     assert_eq!(lane_bytes(240).with_moved(25 * MIB), Some(lane_bytes(265)), "also when behind");
     assert_eq!(
@@ -234,7 +270,7 @@ fn mass_expiry_is_reclaimed_gradually() {
 proptest! {
     #[test]
     fn rate_rises_with_excess_bytes(live in 0u64..1 << 40, all in 0u64..1 << 40, more in 0u64..1 << 40) {
-        let rate = |all| LaneBytes { all, live, active: 0, size_min: 16 * MIB }.rate();
+        let rate = |all| LaneBytes { all, live, active: 0, size_min: 16 * MIB, dead_percent: 100 }.rate();
         prop_assert!(rate(all) <= rate(all + more));
         prop_assert!((8 * MIB..=2 << 30).contains(&rate(all)));
     }
