@@ -1,4 +1,4 @@
-//! Load generator for `scripts/bench_traffic.sh`: replays the operations of a file.
+//! Load generator for `scripts/bench.sh`: replays the operations of a file.
 //!
 //! The file holds commands in RESP. An empty array ends each *operation*, whose commands go to one
 //! connection together. Every client cycles through the operations from its own starting point.

@@ -20,8 +20,8 @@ import sys
 import threading
 import time
 
-import bench
-from bench import disk_bytes
+from bench.client import await_text, try_call
+from bench.servers import Kvorum, disk_bytes, stop_all
 
 MIB = 1 << 20
 # What is a tenth of next to nothing is not measured: an empty node takes some ten MiB.
@@ -37,7 +37,7 @@ class Cluster:
     """Some nodes (N=3, W=2), and what they took when they were empty."""
 
     def __init__(self, options, nodes=3):
-        self.servers = bench.start_kvorum(options, nodes, 3, 1, 2)
+        self.servers = Kvorum("Kvorum", options.kvorum, options.kvorum_args, nodes).start()
         self.commands = [process.args for process in self.servers.processes]
         self.ports = self.servers.ports
         time.sleep(2)
@@ -51,7 +51,7 @@ class Cluster:
         pids = [process.pid for process in self.servers.processes]
         pages = [int(pathlib.Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in pids]
         disks = [disk_bytes(self.folder(node)) / MIB for node in range(len(pids))]
-        return [(rss * bench.PAGE / MIB, disk) for rss, disk in zip(pages, disks)]
+        return [(rss * os.sysconf("SC_PAGE_SIZE") / MIB, disk) for rss, disk in zip(pages, disks)]
 
     def excess(self):
         """What each node takes more than when it was empty: MiB of memory, and of disk."""
@@ -63,7 +63,7 @@ class Cluster:
         return all(m <= mb and d <= db for (m, d), (mb, db) in zip(self.excess(), bounds))
 
     def sizes(self):
-        return [int(bench.ask(port, "DBSIZE") or -1) for port in self.ports]
+        return [int(try_call(port, "DBSIZE") or -1) for port in self.ports]
 
     def settle(self, seconds, keys=0):
         """Waits until nothing is left but so many keys; after how many seconds that was, or None."""
@@ -212,7 +212,7 @@ def benchmark(cluster, count, *command):
 
 
 def errors_of(cluster):
-    info = bench.ask(cluster.ports[0], "INFO", "stats")
+    info = try_call(cluster.ports[0], "INFO", "stats")
     return int(re.search(r"total_error_replies:(\d+)", info)[1])
 
 
@@ -233,7 +233,7 @@ def expiry(options):
         else:
             row(*cells, "-", cluster.sizes(), *sizes(cluster.excess()))
             began = time.monotonic()
-            reply = bench.ask(cluster.ports[0], "FLUSHALL")
+            reply = try_call(cluster.ports[0], "FLUSHALL")
             took = time.monotonic() - began
             settled = cluster.settle(options.patience)
             row(f"FLUSHALL: {reply} in {took:.2f} s", "", "", "", "", shown(settled), cluster.sizes(), *sizes(cluster.excess()))
@@ -316,14 +316,14 @@ def away(options):
             shutil.rmtree(cluster.folder(2))
         began = time.monotonic()
         cluster.begin(2)
-        bench.await_word(port, "member_n3:state=up", "INFO", "replication", seconds=300)
+        await_text(port, "member_n3:state=up", "INFO", "replication", seconds=300)
         up = time.monotonic() - began
         settled = cluster.settle(options.patience, count // 10)
         cells = [cluster.sizes(), *sizes(cluster.excess())]
         # Alone it can only answer what it holds itself.
         cluster.end(0), cluster.end(1)
         for gone in ("n1", "n2"):
-            bench.await_word(cluster.ports[2], f"member_{gone}:state=down", "INFO", "replication", seconds=60)
+            await_text(cluster.ports[2], f"member_{gone}:state=down", "INFO", "replication", seconds=60)
         back, lost = held(cluster.ports[2], count, "gone:KEY"), count // 10 - held(cluster.ports[2], count // 10, "live:KEY")
         back += held(cluster.ports[2], count, "flushed:KEY", database=1)
         row(state, f"{up:.1f}", back, lost, shown(settled), *cells)
@@ -336,7 +336,7 @@ def away(options):
 
 def held(port, count, key, database=0):
     """How many of these keys a node that is alone holds."""
-    bench.await_word(port, "cluster_state:ok", "CLUSTER", "INFO", seconds=60)
+    await_text(port, "cluster_state:ok", "CLUSTER", "INFO", seconds=60)
     found = []
     _, errors = pipe(port, each_key(count, "EXISTS", key), database=database, replies=found)
     if errors:
@@ -410,7 +410,7 @@ def rounds(options):
 
 
 def traffic(cluster):
-    infos = [bench.ask(port, "INFO", "peers") for port in cluster.ports]
+    infos = [try_call(port, "INFO", "peers") for port in cluster.ports]
     return sum(int(sent) for info in infos for sent in re.findall(r"bytes_out=(\d+)", info))
 
 
@@ -439,4 +439,4 @@ if __name__ == "__main__":
     try:
         sys.exit(main())
     finally:
-        bench.stop_all()
+        stop_all()

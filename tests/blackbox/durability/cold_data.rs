@@ -14,8 +14,7 @@ const MAXMEMORY: u64 = 4 << 20;
 const KEYS: usize = 40 << 10;
 
 /// Limit on the growth of resident memory: the budget, plus what the allocator and a few
-/// connections need at this small scale. `scripts/bench_storage.sh tiers` measures it at full
-/// scale.
+/// connections need at this small scale. `scripts/bench.sh tiers` measures it at full scale.
 const GROWTH_MAX: u64 = MAXMEMORY + (24 << 20);
 
 fn key(i: usize) -> String {

@@ -2,9 +2,9 @@
 
 import random
 
-from traffic.load import VALUE, Load, sha
-
-KEY = "key:__key_index_"
+from bench.measure import Rows
+from bench.options import Options
+from bench.replay import KEY, VALUE, Load, beside_valkey, replay, sha
 
 LIMITER = """
 local used = redis.call('INCR', KEYS[1])
@@ -21,8 +21,6 @@ redis.call('LREM', KEYS[4], -1, id)
 return redis.call('DEL', KEYS[2])
 """
 
-SCRIPTS = (LIMITER, JOB)
-
 FIELDS = [word for number in range(5) for word in (f"field{number}", VALUE)]
 PUSH = ["RPUSH", KEY, *[VALUE] * 100]
 BIT_OFFSETS = random.Random(1).sample(range(8 * 10**6), 5_000)
@@ -34,9 +32,9 @@ READ_GROUP = ["XREADGROUP", "GROUP", "g", "c", "COUNT", "1", "STREAMS", STREAM, 
 
 PATTERNS = (
     Load("SET … EX", [[["SET", KEY, VALUE, "EX", "600"]]]),
-    Load("a rate limiter (EVALSHA)", [[["EVALSHA", sha(LIMITER), "1", KEY, "60000"]]]),
+    Load("a rate limiter (EVALSHA)", [[["EVALSHA", sha(LIMITER), "1", KEY, "60000"]]], [LIMITER]),
     Load("HSET of 5 fields", [[["HSET", KEY, *FIELDS]]]),
-    Load("a job through a queue (EVALSHA)", [[["EVALSHA", sha(JOB), "4", *JOB_KEYS, VALUE]]]),
+    Load("a job through a queue (EVALSHA)", [[["EVALSHA", sha(JOB), 4, *JOB_KEYS, VALUE]]], [JOB]),
     Load(
         "MULTI: SADD, LPUSH, HINCRBY",
         [
@@ -78,3 +76,9 @@ PATTERNS = (
         count_max=2_000,
     ),
 )
+
+
+def run(options: Options) -> Rows:
+    """Common transactions, scripts and stream commands, beside Valkey with AOF."""
+    for load in PATTERNS:
+        yield from replay(options, beside_valkey(options), [load])

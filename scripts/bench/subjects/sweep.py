@@ -10,12 +10,16 @@ removes, or remove what it adds. In these words, a bracket is repeated for each 
     W       a string of the shape's size    FILL, as AFTER, creates all keys again
 """
 
+import functools
 import random
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from traffic.load import VALUE, Command, Load
+from bench.client import Command
+from bench.measure import Rows
+from bench.options import Options
+from bench.replay import VALUE, Load, beside_valkey, replay
 
 STRINGS = """
 GET K; STRLEN K; GETEX K EX 600; GETRANGE K 10 29; SUBSTR K 10 29; SET K W; SETEX K 600 W
@@ -131,6 +135,7 @@ def expand(text: str, shape: Shape, count: int, rng: random.Random | None) -> Co
     return words + [word_of(word, nth) for nth in range(count) for word in repeated]
 
 
+@functools.cache
 def fill_of(shape: Shape) -> list[Command]:
     texts = (shape.fill, shape.fill.replace("K", "L"))
     return [expand(text, shape, shape.size, None) for text in texts]
@@ -147,7 +152,7 @@ def load_of(case: str, shape: Shape, count: int) -> Load:
         return [expand(text, shape, count, rng)] if text and text != "FILL" else []
 
     return Load(
-        name=f"{measured} × {count}" if count > 1 else measured,
+        name=measured + (f" × {count}" if count > 1 else "") + f", {shape.name}",
         operations=[[expand(measured, shape, count, rng)] for _ in range(variants)],
         fill=fill_of(shape),
         before=unmeasured(before),
@@ -164,3 +169,9 @@ def loads(shape: Shape) -> Iterator[Load]:
         has_elements = re.search(r"\[|\b[CJ]\b", case)
         for count in (1, 100) if has_elements else (1,):
             yield load_of(case, shape, count)
+
+
+def run(options: Options) -> Rows:
+    """Every data command on small and large values, beside Valkey with AOF."""
+    for shape in shapes():
+        yield from replay(options, beside_valkey(options), loads(shape), round_seconds=0.1)

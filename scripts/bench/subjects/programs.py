@@ -8,17 +8,19 @@ non-blocking forms.
 import codecs
 import pathlib
 import re
-import socket
-import subprocess
 import sys
 import threading
 from collections import defaultdict
 from collections.abc import Iterator
 
-from chaos.resp import encode
-from traffic.load import Command, Load, Operation
+from bench.client import Client, Command, call
+from bench.generators import LOAD_SECONDS_MAX, run
+from bench.measure import Rows, progress
+from bench.options import Options
+from bench.replay import Load, Operation, beside_valkey, replay
+from bench.servers import Servers, peer
 
-# Name of the mix: its job.
+# The job that runs each program.
 JOBS = {
     "Sidekiq": "sidekiq",
     "Celery": "celery-results",
@@ -40,26 +42,22 @@ QUOTED = re.compile(rb'"((?:[^"\\]|\\.)*)"')
 END = b"end of the recording"
 
 
-def record(job: str, port: int) -> bytes:
-    """Runs a job against the server on `port`, and returns the output of MONITOR."""
+def record(job: str, servers: Servers) -> bytes:
+    """Runs a job, and returns the output of MONITOR."""
     lines: list[bytes] = []
-    with socket.create_connection(("127.0.0.1", port)) as monitor:
-        monitor.sendall(b"MONITOR\r\n")
-        stream = monitor.makefile("rb")
-        stream.readline()
 
-        def read() -> None:
-            while END not in (line := stream.readline() or END):
-                lines.append(line)
+    def read() -> None:
+        while END not in (line := monitor.input.readline() or END):
+            lines.append(line)
 
+    with servers, Client(servers.port, LOAD_SECONDS_MAX) as monitor:
+        monitor.call("MONITOR")
         reader = threading.Thread(target=read, daemon=True)
         reader.start()
-        command = [sys.executable, "scripts/jobs.py", "--port", str(port), "--flush", job]
-        done = subprocess.run(command, capture_output=True, text=True)
-        if done.returncode:
-            raise RuntimeError(f"the job {job} failed:\n{done.stdout}{done.stderr}")
-        with socket.create_connection(("127.0.0.1", port)) as marker:
-            marker.sendall(encode([b"ECHO", END]))
+        try:
+            run(servers, sys.executable, f"scripts/jobs.py --port {servers.port} --flush {job}")
+        finally:
+            call(servers.port, "ECHO", END)
             reader.join()
     return b"".join(lines)
 
@@ -104,3 +102,23 @@ def load_of(name: str, path: pathlib.Path) -> Load:
         elif words[0] != b"SCRIPT":
             operations.append([without_blocking(words)])
     return Load(name, operations, fill=list(scripts.values()), keys=1, allows_errors=True)
+
+
+def replay_programs(options: Options, nodes: int) -> Rows:
+    options.recordings.mkdir(parents=True, exist_ok=True)
+    for name in filter(options.match.search, JOBS):
+        path = options.recordings / f"{JOBS[name]}.monitor"
+        if not path.exists():
+            progress.show(f"installing and recording {name}")
+            path.write_bytes(record(JOBS[name], peer(options, "valkey")))
+        yield from replay(options, beside_valkey(options, nodes), [load_of(name, path)])
+
+
+def one_node(options: Options) -> Rows:
+    """The replayed traffic of Sidekiq, Celery, RQ and others, beside Valkey with AOF."""
+    return replay_programs(options, 1)
+
+
+def three_nodes(options: Options) -> Rows:
+    """The replayed programs on three nodes, beside Valkey with two replicas and WAIT."""
+    return replay_programs(options, 3)

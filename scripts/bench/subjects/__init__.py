@@ -1,0 +1,79 @@
+"""The subjects. The first line of a subject's docstring appears in --help and in the report."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from bench.measure import PER_CPU, PER_SECOND, Rows
+from bench.options import Options
+from bench.subjects import (
+    builtin,
+    cache,
+    etcd,
+    failover,
+    large,
+    linear,
+    log,
+    memory,
+    one,
+    patterns,
+    programs,
+    publish,
+    restart,
+    security,
+    sweep,
+    three,
+    tiers,
+    transactions,
+)
+
+
+@dataclass(frozen=True)
+class Subject:
+    run: Callable[[Options], Rows]
+    # What it needs besides Kvorum, as `find_programs` names them.
+    programs: str
+    is_documented: bool = True
+    # The metrics that docs/performance.md leaves out.
+    hidden_in_docs: Sequence[str] = ()
+
+    @property
+    def summary(self) -> str:
+        return (self.run.__doc__ or "").partition("\n")[0]
+
+
+SUBJECTS = {
+    "one": Subject(one.commands, "redis-benchmark bare_server", hidden_in_docs=[PER_SECOND]),
+    "linger": Subject(
+        one.linger, "redis-benchmark steady_load", hidden_in_docs=[PER_SECOND, "p99, µs"]
+    ),
+    "patterns": Subject(patterns.run, "valkey replay_load"),
+    "programs": Subject(programs.one_node, "valkey replay_load"),
+    "programs-three": Subject(programs.three_nodes, "valkey replay_load"),
+    "sweep": Subject(sweep.run, "valkey replay_load"),
+    "transactions": Subject(transactions.run, "valkey valkey-benchmark", is_documented=False),
+    "collections": Subject(builtin.collections, "redis redis-benchmark", is_documented=False),
+    "builds": Subject(builtin.builds, "redis-benchmark", is_documented=False),
+    "publish": Subject(publish.run, "valkey publish_load", hidden_in_docs=[PER_SECOND]),
+    "three": Subject(three.two_copies, "redis redis-benchmark wait_load"),
+    "quorum": Subject(three.quorum, "redis-benchmark replay_load", hidden_in_docs=[PER_SECOND]),
+    "linear": Subject(linear.run, "redis-benchmark"),
+    "etcd": Subject(etcd.run, "redis-benchmark etcd etcdctl h2load"),
+    "failover": Subject(failover.run, ""),
+    "security": Subject(
+        security.run, "valkey redis-benchmark openssl", hidden_in_docs=[PER_SECOND]
+    ),
+    "memory": Subject(memory.strings, "redis", hidden_in_docs=[memory.USED]),
+    "elements": Subject(memory.elements, "redis", hidden_in_docs=[memory.USED]),
+    "stream": Subject(memory.stream, "valkey replay_load"),
+    "hits": Subject(cache.hits, "valkey"),
+    "eviction": Subject(cache.eviction, "replay_load", is_documented=False),
+    "waits": Subject(large.waits, "redis"),
+    "deltas": Subject(large.deltas, "", is_documented=False),
+    "large": Subject(large.paging, ""),
+    "tiers": Subject(tiers.run, "redis storage_load", hidden_in_docs=[PER_CPU]),
+    "writes": Subject(log.writes, "redis redis-benchmark", hidden_in_docs=[PER_SECOND]),
+    "compaction": Subject(log.compaction, "storage_load"),
+    "tail": Subject(log.tail, "valkey storage_load"),
+    "restart": Subject(restart.restart, "redis storage_load", hidden_in_docs=["CPU seconds"]),
+    "import": Subject(restart.import_rdb, "redis"),
+}

@@ -1,0 +1,44 @@
+"""Replicated writes and reads on three nodes."""
+
+from bench.generators import CLIENTS, KEYS, benchmark, run_counted
+from bench.measure import PER_CPU, PER_SECOND, Comparison, Rows, Sample
+from bench.options import Options
+from bench.replay import KEY, VALUE, Load, replay
+from bench.servers import Redis, Servers, kvorum, lineup, peer, running
+from bench.subjects.builtin import run_tests
+
+
+def two_copies(options: Options) -> Rows:
+    """SET on three nodes with W=2, beside Redis with two replicas and WAIT."""
+
+    def with_wait(servers: Servers, routing: str, depth: int, requests: int) -> Sample:
+        arguments = f"--ports {servers.port} --clients {CLIENTS} --pipeline {depth} --size 64"
+        arguments += f" --requests {requests} --keyspace {KEYS} "
+        arguments += "--wait 1" if isinstance(servers, Redis) else routing
+        per_cpu, output = run_counted(servers, options.programs["wait_load"], arguments, requests)
+        return {PER_CPU: per_cpu, PER_SECOND: float(output.split()[0])}
+
+    def without_wait(servers: Servers, routing: str, depth: int, requests: int) -> Sample:
+        routing = "" if isinstance(servers, Redis) else routing
+        return benchmark(servers, f"-t set -d 64 {routing}", depth, requests)
+
+    for layout, flags, routing in (
+        ("`together`, at one node", "", ""),
+        ("`spread`, cluster clients", "--layout spread", "--cluster"),
+    ):
+        group = lineup(options, peer(options, "redis", nodes=3), flags=flags, nodes=3)
+        with running(group):
+            if not routing:
+                for servers in group:
+                    servers.place_clients()
+            for depth, count in ((1, 100_000), (16, 400_000)):
+                for label, load in (("", with_wait), (", Redis without WAIT", without_wait)):
+                    name, requests = f"-P {depth}, {layout}{label}", options.size(count)
+                    yield from Comparison(options, group).row(name, load, routing, depth, requests)
+
+
+def quorum(options: Options) -> Rows:
+    """Level `quorum` beside `eventual`."""
+    group = lineup(options, kvorum(options, "eventual", nodes=3), flags="--r 2", nodes=3)
+    yield from replay(options, group, [Load("pipelined SET, 64 bytes", [[["SET", KEY, VALUE]]])])
+    yield from run_tests(Comparison(options, group), "3 bytes", "set get", 1, 16)

@@ -1,1 +1,0 @@
-"""The loads of scripts/bench_traffic.sh."""
