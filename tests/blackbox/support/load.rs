@@ -79,17 +79,16 @@ impl KeyModel {
 
     fn acknowledge(&mut self, write: Write, judge: Guarantee) {
         let at = self.in_doubt.iter().position(|&sent| sent == write).expect("it was sent");
-        let earlier: Vec<Write> = self.in_doubt.drain(..=at).collect();
-        if judge == Guarantee::Eventual {
-            self.concurrent[0].push(self.acknowledged);
-            self.concurrent[0].extend(&earlier);
+        let unanswered = self.in_doubt.drain(..=at).take(at);
+        match judge {
+            Guarantee::SingleNode => drop(unanswered),
+            // A write without a reply may still arrive, when a dead coordinator returns.
+            Guarantee::Quorum => self.concurrent[0].extend(unanswered),
+            Guarantee::Eventual => self.concurrent[0].extend(unanswered.chain([self.acknowledged])),
         }
-        match (write, judge) {
-            (Write::Set(_), _) => self.unseen.clear(),
-            // A write without a reply may still arrive, when a dead coordinator returns. A SET wins
-            // over it.
-            (Write::Delete(_), Guarantee::Quorum) => self.unseen.extend(&earlier),
-            (Write::Delete(_), _) => self.unseen = self.concurrent.concat(),
+        match write {
+            Write::Set(_) => self.unseen.clear(),
+            Write::Delete(_) => self.unseen = self.concurrent.concat(),
         }
         self.acknowledged = write;
     }
@@ -442,6 +441,19 @@ mod tests {
             .record_reply(LoadOp::Write(0, Write::Set(3)), &Value::Error("NOQUORUM no".to_owned()));
         assert!(writer.judge(0, &value_of(3), &Value::Integer(-1)).is_some(), "it was refused");
         assert_eq!(writer.judge(0, &value_of(4), &Value::Integer(-1)), None);
+    }
+
+    #[test]
+    fn unanswered_write_may_arrive_after_a_later_set_was_deleted() {
+        let mut writer = interrupted_writer(Guarantee::Quorum);
+        for (write, reply) in [(Write::Set(5), Value::ok()), (Write::Delete(6), Value::Integer(1))]
+        {
+            writer.record_request(LoadOp::Write(0, write), &mut Vec::new());
+            writer.record_reply(LoadOp::Write(0, write), &reply);
+        }
+        let is_allowed =
+            |&number: &u64| writer.judge(0, &value_of(number), &Value::Integer(-1)).is_none();
+        assert_eq!((2..=5).filter(is_allowed).collect::<Vec<_>>(), [3, 4]);
     }
 
     #[test]
