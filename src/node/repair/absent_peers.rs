@@ -170,7 +170,14 @@ impl RepairService {
         reply_to: impl FnOnce() -> ReplyTo,
     ) -> RequestOutcome {
         let gone = match self.validate_give_up(request.args) {
-            Ok(gone) => gone,
+            Ok((gone, 0)) => gone,
+            Ok((gone, grace_ms)) => {
+                let seconds = grace_ms.div_ceil(1_000);
+                let why = format!(
+                    "ERR {gone} may still be starting: wait for another {seconds} s, nothing was done"
+                );
+                return reply_error(out, why);
+            }
             Err(why) => return reply_error(out, why),
         };
         let linked = self.cluster.peers().filter(|&peer| self.cluster.has_link(peer));
@@ -190,9 +197,9 @@ impl RepairService {
         RequestOutcome::Pending
     }
 
-    /// Parses the member named by KV.GIVEUP, and checks that it has been unreachable for long
-    /// enough.
-    fn validate_give_up(&self, args: &[&[u8]]) -> Result<NodeId, String> {
+    /// Parses the member named by KV.GIVEUP, and checks that it is unreachable. Also returns the
+    /// milliseconds that it still has to start.
+    fn validate_give_up(&self, args: &[&[u8]]) -> Result<(NodeId, u64), String> {
         let unknown = || "ERR there is no such member".to_owned();
         let number = args.get(1).and_then(|name| std::str::from_utf8(name).ok());
         let number = number.map(|name| name.strip_prefix(['n', 'N']).unwrap_or(name));
@@ -207,11 +214,7 @@ impl RepairService {
         let is_seen =
             self.cluster.seen_by_others_ms(gone).is_some_and(|ms| ms < ABSENCE_TIMEOUT_MS);
         match late_in_ms {
-            Some(0) if !is_seen => Ok(gone),
-            Some(ms @ 1..) if !is_seen => Err(format!(
-                "ERR {gone} may still be starting: wait for another {} s, nothing was done",
-                ms.div_ceil(1_000)
-            )),
+            Some(grace_ms) if !is_seen => Ok((gone, grace_ms)),
             _ => Err(format!("ERR {gone} is reachable and need not be given up, nothing was done")),
         }
     }
@@ -257,7 +260,8 @@ impl RepairService {
     /// Runs this node's part of a KV.GIVEUP that a peer received.
     pub(in crate::node) fn give_up_part(&self, args: &[&[u8]], out: &mut Reply) -> RequestOutcome {
         match self.validate_give_up(args) {
-            Ok(gone) => self.give_up_locally(gone, out),
+            // The peer has waited for the member, however recently this node started.
+            Ok((gone, _)) => self.give_up_locally(gone, out),
             // A node that can still see the member keeps waiting for it.
             Err(_) => {
                 out.integer(0);

@@ -112,6 +112,9 @@ fn give_up_restores_service_at_quorum_when_a_node_stays_down() {
         let output = log.contains("not ready: this node waits for n2");
         if output { Ok(()) } else { Err("it does not".to_owned()) }
     });
+    // The command also applies to a node that has only just started.
+    cluster.kill(3);
+    cluster.launch(3);
     until("the status says so", READY_TIMEOUT, || {
         let (_, status) = cluster.tool(3, &["status"]);
         if status.contains("n3 is not ready: it waits for n2") { Ok(()) } else { Err(status) }
