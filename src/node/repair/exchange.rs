@@ -51,6 +51,10 @@ use super::transfer::{EntryCost, EntryTransfer, ExchangeWork};
 /// causes.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// An idle task checks for work this often. Not everything that holds an exchange back wakes the
+/// task when it ends: the merge of another peer's large record does not.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
 /// How long exchange locks are held, and the backoff for a vnode that a peer reported as busy.
 const LOCK_TIMEOUTS: ExchangeLockTimeouts =
     ExchangeLockTimeouts { stall_ms: STALL_TIMEOUT.as_millis() as u64, backoff_ms: 500 };
@@ -436,7 +440,7 @@ impl RepairService {
     /// How long the task can sleep unless a message arrives.
     fn idle_timeout(&self, session: &ExchangeSession) -> Duration {
         let now = self.exchanges.now();
-        let mut max_wait = Duration::from_secs(3600);
+        let mut max_wait = IDLE_POLL_INTERVAL;
         let due = self.exchanges.schedule.lock().due_at(self.cluster.routes.node(session.peer));
         let open = session.has_capacity(false)
             && session.work_queue.is_empty()
@@ -453,9 +457,7 @@ impl RepairService {
         if let Some(backoff_end) = backoff_end {
             max_wait = max_wait.min(Duration::from_millis(backoff_end.since(now)));
         }
-        if !session.running.is_empty() {
-            max_wait = max_wait.min(STALL_TIMEOUT);
-        }
+
         if !session.work_queue.is_empty() {
             max_wait = max_wait.min(self.exchange_wait(session).unwrap_or_default());
         }

@@ -73,12 +73,7 @@ impl Degradation {
         }
         self.hold(nodes, observer, self.fault != Fault::FullDisk)?;
         for &id in &self.healthy {
-            eventually("no exchange is stuck", SETTLED_WITHIN, || {
-                match nodes.number(id, "quorum", "vnodes_unsettled")? {
-                    0 => Ok(()),
-                    count => Err(format!("n{id} has {count} unsettled vnodes")),
-                }
-            })?;
+            await_settled(nodes, id)?;
         }
         nodes.log(&format!("n{} returns", self.member));
         match self.fault {
@@ -125,4 +120,18 @@ impl Degradation {
             sleep(CHECK_INTERVAL);
         }
     }
+}
+
+/// Repair yields to the load, so its duration depends on the machine. It must keep settling vnodes.
+fn await_settled(nodes: &Nodes, id: usize) -> Result<(), String> {
+    let mut fewest = u64::MAX;
+    while fewest > 0 {
+        fewest = eventually("no exchange is stuck", SETTLED_WITHIN, || {
+            match nodes.number(id, "quorum", "vnodes_unsettled")? {
+                count if count < fewest => Ok(count),
+                count => Err(format!("n{id} has {count} unsettled vnodes")),
+            }
+        })?;
+    }
+    Ok(())
 }
