@@ -84,6 +84,15 @@ impl WireWrite for Vec<u8> {
         self.push(value);
     }
 
+    #[inline(never)]
+    fn put_varint(&mut self, mut value: u64) {
+        while value >= 0x80 {
+            self.push(value as u8 | 0x80);
+            value >>= 7;
+        }
+        self.push(value as u8);
+    }
+
     fn reserve_hint(&mut self, more: usize) {
         self.reserve(more);
     }
@@ -111,7 +120,7 @@ pub(crate) struct StackBuffer {
 }
 
 /// Capacity of [`StackBuffer`] in bytes.
-pub(crate) const STACK_BUFFER_SIZE: usize = 256;
+const STACK_BUFFER_SIZE: usize = 64;
 
 impl StackBuffer {
     /// An empty buffer.
@@ -145,9 +154,21 @@ impl WireWrite for StackBuffer {
         self.bytes[self.len] = value;
         self.len += 1;
     }
+
+    #[inline(never)]
+    fn put_varint(&mut self, mut value: u64) {
+        let mut at = self.len;
+        while value >= 0x80 {
+            self.bytes[at] = value as u8 | 0x80;
+            (at, value) = (at + 1, value >> 7);
+        }
+        self.bytes[at] = value as u8;
+        self.len = at + 1;
+    }
 }
 
 /// Appends a multi-byte varint, with a single store if there is enough spare capacity.
+#[inline(never)]
 fn put_long_varint(out: &mut bytes::BytesMut, mut value: u64) {
     if value < 1 << 56 && out.capacity() - out.len() >= 8 {
         let (len, more) = (out.len(), value.ilog2() / 7);
@@ -268,6 +289,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
+    #[inline(never)]
     fn long_varint(&mut self) -> Result<u64, WireError> {
         let mut value = 0u64;
         for shift in (0..64).step_by(7) {

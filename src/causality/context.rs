@@ -120,6 +120,28 @@ impl CausalContext {
         CausalContext { cloud, ..CausalContext::default() }
     }
 
+    /// Forgets all writes, and keeps the allocations.
+    #[inline]
+    pub fn clear(&mut self) {
+        self.vector.clear();
+        self.cloud.clear();
+        self.out_of_order.clear();
+    }
+
+    /// Adds a component to the vector. Its actor is greater than all others.
+    #[inline]
+    pub fn push_component(&mut self, mark: CountedDot) {
+        debug_assert!(self.vector.last().is_none_or(|last| last.dot.actor < mark.dot.actor));
+        self.vector.push(mark);
+    }
+
+    /// The component of `actor`, unless any write is known out of order.
+    #[inline]
+    fn gapless_component(&mut self, actor: Actor) -> Option<&mut CountedDot> {
+        let has_gaps = !self.cloud.is_empty() || !self.out_of_order.is_empty();
+        self.vector.iter_mut().find(|last| last.dot.actor == actor).filter(|_| !has_gaps)
+    }
+
     /// Whether no write is known.
     pub fn is_empty(&self) -> bool {
         self.vector.is_empty() && self.cloud.is_empty()
@@ -233,8 +255,12 @@ impl CausalContext {
     }
 
     /// The greatest timestamp of any known write. A coordinator must advance its clock past it.
+    #[inline(never)]
     pub fn hlc_max(&self) -> Hlc {
-        let held = self.vector.iter().map(|mark| mark.dot.hlc).max().unwrap_or(Hlc::ZERO);
+        let held = match &self.vector[..] {
+            [only] => only.dot.hlc,
+            all => all.iter().map(|mark| mark.dot.hlc).max().unwrap_or(Hlc::ZERO),
+        };
         self.cloud.last().map_or(held, |mark| held.max(mark.dot.hlc))
     }
 
@@ -257,7 +283,17 @@ impl CausalContext {
     ///
     /// The vector advances only if it already covers `prev`; otherwise the dot waits in the cloud.
     pub fn advance(&mut self, dot: Dot, n: u32, prev: Option<Hlc>) {
-        let Some(prev) = prev else { return self.insert(dot, n) };
+        match (self.gapless_component(dot.actor), prev) {
+            (Some(last), Some(prev)) if prev <= last.dot.hlc => {
+                *last = CountedDot { dot, n }.max(*last)
+            }
+            (_, Some(prev)) => self.advance_run(dot, n, prev),
+            (_, None) => self.insert(dot, n),
+        }
+    }
+
+    #[inline(never)]
+    fn advance_run(&mut self, dot: Dot, n: u32, prev: Hlc) {
         let mut run = OutOfOrderRun { prev, last: CountedDot { dot, n } };
         self.out_of_order.retain(|other| {
             let is_joined = other.last.dot.actor == dot.actor
@@ -281,20 +317,20 @@ impl CausalContext {
 
     /// Adds the next write of an author whose earlier writes are all known. Returns its write count
     /// and the previous write's timestamp. `dot` must be greater than all known dots.
-    #[inline]
+    #[inline(never)]
     pub fn record_next_write(&mut self, dot: Dot) -> (u32, Hlc) {
-        // Common case: no single or out-of-order dots.
-        if self.cloud.is_empty()
-            && self.out_of_order.is_empty()
-            && let Some(last) = self.vector.iter_mut().find(|last| last.dot.actor == dot.actor)
-        {
-            let (n, prev) =
-                (last.n.saturating_add(1), last.dot.hlc.max(self.gc_watermark.of(dot.actor)));
+        let covered = self.gc_watermark.of(dot.actor);
+        if let Some(last) = self.gapless_component(dot.actor) {
+            let (n, prev) = (last.n.saturating_add(1), last.dot.hlc.max(covered));
             *last = CountedDot { dot, n };
             return (n, prev);
         }
+        if self.is_empty() {
+            self.push_component(CountedDot { dot, n: 1 });
+            return (1, covered);
+        }
         let (n, prev) = (self.n(dot.actor).saturating_add(1), self.known_up_to(dot.actor));
-        self.advance(dot, n, Some(prev));
+        self.advance_run(dot, n, prev);
         (n, prev)
     }
 

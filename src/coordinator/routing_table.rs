@@ -141,6 +141,11 @@ const fn reachability_code(reach: Reachability) -> u8 {
 }
 
 impl ReplicaSet {
+    /// Whether writes need a quorum of the future replicas too.
+    pub const fn is_joint(&self) -> bool {
+        self.joint != 0
+    }
+
     /// The members of the other replica list.
     fn other_list(&self) -> impl Iterator<Item = MemberIndex> + '_ {
         let replica_set = (0u8..).zip(self.replicas.iter().chain(&self.non_serving));

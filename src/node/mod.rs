@@ -64,7 +64,7 @@ use crate::value::context_token::TokenSigner;
 use access::AccessControl;
 use cluster::Cluster;
 use cluster::apply_topology::peer_addresses;
-use common::batch::{Batch, ReplyTo};
+use common::batch::{Batch, ReplyTo, take_once};
 use common::options::Options;
 use common::reply_queue::ReplyQueue;
 use common::watched_keys::WatchedKeys;
@@ -316,7 +316,7 @@ impl Node {
             ExecKind::Admin(AdminCommand::Keyspace) => self.execute_keyspace(request, out, place),
             ExecKind::Admin(AdminCommand::Linear) => self.execute_linear(request, out, place),
             ExecKind::Admin(what) => self.repair.execute(batch, request, what, out, place),
-            _ => self.executor.execute(batch, request, out, place),
+            _ => self.executor.execute(batch, request, out, &mut { place }),
         };
         if !batch.slow.is_empty() {
             self.executor.report_slow(batch, &RequestOrigin::Session(replies.clone()));
@@ -341,7 +341,7 @@ impl Node {
             let reply_to = Box::new(ReplyTo::Session { replies, position });
             ReplyTo::Watch { watched: watched.clone(), from, reply_to }
         };
-        let outcome = self.executor.execute(batch, request, out, reply_to);
+        let outcome = self.executor.execute(batch, request, out, &mut take_once(reply_to));
         if let RequestOutcome::Replied(_) = outcome {
             let reply = watched.on_digests(from, &out.bytes[mark..]);
             out.bytes.truncate(mark);

@@ -32,12 +32,27 @@ pub const VNODES_MANY: u16 = 1_024;
 const _: () = assert!(SLOTS.is_power_of_two() && VNODES_MANY <= VNODES_MAX);
 
 /// The slot of `key`.
+#[inline(never)]
 pub fn slot_of(key: &[u8]) -> Slot {
-    Slot(CRC16.checksum(hashed_part(key)) & (SLOTS - 1))
+    // Most keys are short and have no hash tag, so that one pass does it.
+    let [of_second, of_first, ..] = CRC16.table();
+    let ((pairs, rest), mut crc) = (key.as_chunks::<2>(), 0);
+    for &pair in pairs {
+        if matches!(pair, [b'{', _] | [_, b'{']) {
+            return Slot(CRC16.checksum(hashed_part(key)) & (SLOTS - 1));
+        }
+        let [first, second] = (crc ^ u16::from_be_bytes(pair)).to_be_bytes();
+        crc = of_first[usize::from(first)] ^ of_second[usize::from(second)];
+    }
+    if let [last] = rest {
+        crc = crc << 8 ^ of_second[usize::from((crc >> 8) as u8 ^ last)];
+    }
+    Slot(crc & (SLOTS - 1))
 }
 
 /// The part of a key that determines its slot: the hash tag between the first `{` and the next `}`,
 /// or the whole key if there is no tag or it is empty.
+#[inline(never)]
 fn hashed_part(key: &[u8]) -> &[u8] {
     let Some(open) = memchr::memchr(b'{', key) else { return key };
     let rest = &key[open + 1..];

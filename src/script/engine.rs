@@ -12,10 +12,9 @@ use super::error_report::until_nul;
 use super::flags::{RunConditions, ScriptFlags};
 use super::host::LuaHost;
 use super::library::{FunctionInfo, FunctionLibrary, load};
-use super::run::{AbortReason, NO_MEMORY, UnlimitedMemoryGuard, with_run};
+use super::run::{AbortReason, NO_MEMORY, with_run};
 use super::source::{ScriptSha, ScriptSource};
 use super::state::LuaSandbox;
-use super::to_reply::write;
 use crate::base::hash::IdentityHasher;
 use crate::resp::reply::Reply;
 
@@ -252,19 +251,12 @@ impl ScriptEngine {
         request: &ScriptRequest<'_>,
         reply: &mut Reply,
     ) -> Result<(), String> {
-        let state = &self.state;
-        let _unbounded = UnlimitedMemoryGuard::new(&state.lua);
-        let ended = match ready.name {
-            ScriptName::Script(_) => state.eval(&ready.function, request.keys, request.args),
-            ScriptName::Function(_) => state.call(&ready.function, request.keys, request.args),
-        };
-        match ended.map_err(|error| error_message(&error))? {
-            (true, value) => {
-                let protocol = state.run.protocol.get();
-                write(&state.lua, &value, protocol, reply).map_err(|error| error_message(&error))
-            }
-            (false, Value::String(text)) => Err(text.to_string_lossy()),
-            (false, _) => Err("execution failure".to_owned()),
+        let code = (&ready.function, matches!(ready.name, ScriptName::Function(_)));
+        match self.state.enter(code, [request.keys, request.args], reply) {
+            Ok(None) => Ok(()),
+            Ok(Some(Value::String(text))) => Err(text.to_string_lossy()),
+            Ok(Some(_)) => Err("execution failure".to_owned()),
+            Err(error) => Err(error_message(&error)),
         }
     }
 
@@ -308,6 +300,7 @@ impl fmt::Display for ScriptName<'_> {
 }
 
 /// The error reply's text for a script that failed.
+#[cold]
 fn error_reply_text(name: &ScriptName<'_>, failure: Option<ScriptFailure>, error: &str) -> Vec<u8> {
     let Some(ScriptFailure { mut text, location }) = failure.filter(|_| error != NO_MEMORY) else {
         return format!("ERR Error running script {name}, {error}").into_bytes();

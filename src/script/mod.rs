@@ -15,6 +15,7 @@ mod base;
 mod bits;
 mod dump;
 pub mod engine;
+mod entry_call;
 mod error;
 mod error_report;
 pub mod flags;

@@ -158,9 +158,4 @@ function own.note(caught)
   return note(caught)
 end
 
--- Binds a library function to its keys and arguments, so that it can be called without any.
-function own.bind(f, keys, args)
-  return function() return f(keys, args) end
-end
-
 return own

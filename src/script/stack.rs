@@ -12,7 +12,6 @@ use std::ffi::{c_char, c_int};
 use std::slice;
 
 use mlua::ffi::{self, lua_State};
-use mlua::{Lua, Table};
 
 /// The bytes of the string at `index`. They stay valid while the string is on the stack.
 ///
@@ -45,26 +44,17 @@ pub(in crate::script) unsafe fn pop(state: *mut lua_State) {
     unsafe { ffi::lua_settop(state, -2) };
 }
 
-/// Sets fields of `table` to new tables of strings.
-pub(in crate::script) fn set_string_tables(
-    lua: &Lua,
-    table: &Table,
-    fields: [(&str, &[&[u8]]); 2],
-) -> mlua::Result<()> {
-    // SAFETY: the closure runs in a protected call with `table` at index 1. It pushes at most three
-    // values at a time, and holds nothing that needs a drop.
+/// Pushes a table of strings.
+///
+/// # Safety
+///
+/// The stack has room for two values, and this runs in a protected call.
+pub(in crate::script) unsafe fn push_string_table(state: *mut lua_State, strings: &[&[u8]]) {
     unsafe {
-        lua.exec_raw(table, |state| {
-            for (name, strings) in fields {
-                push_string(state, name.as_bytes());
-                ffi::lua_createtable(state, strings.len() as c_int, 0);
-                for (index, string) in (1..).zip(strings) {
-                    push_string(state, string);
-                    ffi::lua_rawseti(state, -2, index);
-                }
-                ffi::lua_rawset(state, 1);
-            }
-            ffi::lua_settop(state, 0);
-        })
+        ffi::lua_createtable(state, strings.len() as c_int, 0);
+        for (index, string) in (1..).zip(strings) {
+            push_string(state, string);
+            ffi::lua_rawseti(state, -2, index);
+        }
     }
 }

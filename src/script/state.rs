@@ -11,9 +11,7 @@
 
 use std::rc::Rc;
 
-use mlua::{BString, Function, HookTriggers, Lua, LuaOptions, StdLib, Table, Value, VmState};
-
-use smallvec::SmallVec;
+use mlua::{Function, HookTriggers, Lua, LuaOptions, StdLib, Table, Value, VmState};
 
 use super::api::{SandboxKind, redis_table};
 use super::args::{LuaArgs, lua_function};
@@ -22,7 +20,6 @@ use super::error::{PRELUDE, lua_error};
 use super::error_report::until_nul;
 use super::library::{FunctionRegistry, register_function};
 use super::run::{RunContext, with_host};
-use super::stack::set_string_tables;
 use super::{bits, json, math_random, msgpack, strings, structs};
 
 /// Number of Lua instructions between two interrupt polls: some tens of microseconds.
@@ -36,7 +33,7 @@ pub(in crate::script) struct LuaSandbox {
     /// The read-only proxy of the globals of EVAL scripts.
     pub(in crate::script) eval: Table,
     /// The real table behind that proxy. KEYS and ARGV are set here.
-    eval_real: Table,
+    pub(in crate::script) eval_real: Table,
     /// The read-only proxy of the globals of library functions.
     pub(in crate::script) functions: Table,
     /// The metatable of `functions`, which selects the real table behind it.
@@ -45,21 +42,8 @@ pub(in crate::script) struct LuaSandbox {
     /// Collects the functions that a library registers while it is loaded.
     pub(in crate::script) registry: FunctionRegistry,
     loading_real: Table,
-    /// Lua's own `xpcall`, and the message handler that records the error that ends a script.
-    xpcall: Function,
-    error_handler: Function,
-    /// Binds a library function to its two arguments, giving a function without arguments.
-    bind: Function,
-}
-
-/// Builds a table of strings. Valid UTF-8, the common case, takes a cheaper path.
-fn string_table(lua: &Lua, strings: &[&[u8]]) -> mlua::Result<Table> {
-    let texts: Result<SmallVec<[&str; 16]>, _> =
-        strings.iter().map(|string| std::str::from_utf8(string)).collect();
-    match texts {
-        Ok(texts) => lua.create_sequence_from(texts),
-        Err(_) => lua.create_sequence_from(strings.iter().map(|&string| BString::from(string))),
-    }
+    /// The message handler that records the error that ends a script.
+    pub(in crate::script) error_handler: Function,
 }
 
 /// The error for reading a global that does not exist.
@@ -171,11 +155,7 @@ impl LuaSandbox {
         lua.set_global_hook(triggers, move |_, _| {
             hook_run.poll_interrupt().map(|()| VmState::Continue)
         })?;
-        let (xpcall, error_handler, bind) = (
-            globals.raw_get("xpcall")?,
-            prelude_exports.raw_get("note")?,
-            prelude_exports.raw_get("bind")?,
-        );
+        let error_handler = prelude_exports.raw_get("note")?;
         lua.gc_collect()?;
         lua.set_memory_limit(memory_max)?;
         Ok(LuaSandbox {
@@ -188,41 +168,8 @@ impl LuaSandbox {
             functions_real,
             registry,
             loading_real,
-            xpcall,
             error_handler,
-            bind,
         })
-    }
-
-    /// Runs a script with `KEYS` and `ARGV`. Returns whether it succeeded, and its first result.
-    pub(in crate::script) fn eval(
-        &self,
-        script: &Function,
-        keys: &[&[u8]],
-        args: &[&[u8]],
-    ) -> mlua::Result<(bool, Value)> {
-        set_string_tables(&self.lua, &self.eval_real, [("KEYS", keys), ("ARGV", args)])?;
-        self.call_with_limit(script)
-    }
-
-    /// Runs a library's function.
-    pub(in crate::script) fn call(
-        &self,
-        function: &Function,
-        keys: &[&[u8]],
-        args: &[&[u8]],
-    ) -> mlua::Result<(bool, Value)> {
-        let (keys, args) = (string_table(&self.lua, keys)?, string_table(&self.lua, args)?);
-        let bound: Function = self.bind.call((function, keys, args))?;
-        self.call_with_limit(&bound)
-    }
-
-    /// Runs script code under the memory limit.
-    fn call_with_limit(&self, script: &Function) -> mlua::Result<(bool, Value)> {
-        let previous_limit = self.lua.set_memory_limit(self.run.memory_max)?;
-        let ended = self.xpcall.call((script, &self.error_handler));
-        self.lua.set_memory_limit(previous_limit)?;
-        ended
     }
 
     /// Runs `work`, which loads a library, with the restricted globals of the loading phase.

@@ -5,7 +5,6 @@
 use std::ffi::c_int;
 
 use mlua::ffi::{self, lua_State};
-use mlua::{Lua, Value};
 
 use super::error_report::until_nul;
 use super::number::to_c_integer;
@@ -16,27 +15,14 @@ use crate::resp::reply::{Protocol, Reply};
 /// any client reads.
 const DEPTH_MAX: usize = 256;
 
-/// Writes `value` as one reply. `script` is the protocol that the script selected, which determines
-/// how booleans are converted.
-pub(in crate::script) fn write(
-    lua: &Lua,
-    value: &Value,
-    script: Protocol,
-    reply: &mut Reply,
-) -> mlua::Result<()> {
-    match value {
-        Value::String(text) => reply.bulk(&text.as_bytes()),
-        Value::Integer(number) => reply.integer(*number),
-        Value::Number(number) => reply.integer(to_c_integer(*number)),
-        Value::Boolean(flag) => boolean(*flag, script, reply),
-        Value::Table(table) => {
-            let mut writer = LuaReplyWriter { script, reply };
-            // SAFETY: the table is on top of the stack, as `value` requires.
-            return unsafe { lua.exec_raw(table, |state| writer.value(state, 0)) };
-        }
-        _ => reply.null(),
-    }
-    Ok(())
+/// Writes the value on top of the stack as one reply, and pops it. `script` is the protocol that
+/// the script selected, which determines how booleans are converted.
+///
+/// # Safety
+///
+/// `state` has a value on top and is inside a protected call.
+pub(in crate::script) unsafe fn write(state: *mut lua_State, script: Protocol, reply: &mut Reply) {
+    unsafe { LuaReplyWriter { script, reply }.value(state, 0) }
 }
 
 fn boolean(flag: bool, script: Protocol, reply: &mut Reply) {
@@ -94,6 +80,7 @@ impl LuaReplyWriter<'_> {
 
     /// Writes the table on top of the stack if one of its fields marks it as a reply type other
     /// than array. May leave extra values above it.
+    #[inline(never)]
     unsafe fn write_typed_table(&mut self, state: *mut lua_State, depth: usize) -> bool {
         unsafe {
             let top = ffi::lua_gettop(state);
@@ -174,6 +161,7 @@ impl LuaReplyWriter<'_> {
     }
 
     /// Writes the values of the table on top of the stack, from 1 up to the first nil.
+    #[inline(never)]
     unsafe fn array(&mut self, state: *mut lua_State, depth: usize) {
         // Lua's length is correct unless the table has holes. In that case the header is rewritten.
         let start = self.reply.bytes.len();

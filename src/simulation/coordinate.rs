@@ -424,7 +424,8 @@ impl Simulation {
     /// The facts that the record of a new write conveys.
     fn facts_of_record(&self, at: usize, key: usize, write: usize, bytes: &[u8]) -> Facts {
         let known = self.nodes[at].facts[key];
-        let (_, Record::Delta(fragment)) = record::decode(bytes).expect("what was encoded") else {
+        let (_, record) = record::decode(bytes).expect("what was encoded");
+        let Record::Delta(fragment) = record.expanded() else {
             return known;
         };
         let history = &self.history.histories[key];
@@ -586,10 +587,11 @@ impl Simulation {
 
     /// A received record after the active mutant has modified it.
     pub(super) fn mutate_record<'a>(&self, record: Record<'a>) -> Record<'a> {
-        match record {
-            Record::Delta(fragment) if self.is_mutant(Mutant::NoPrev) => {
-                Record::Delta(fragment.without_prev())
-            }
+        if !self.is_mutant(Mutant::NoPrev) {
+            return record;
+        }
+        match record.expanded() {
+            Record::Delta(fragment) => Record::Delta(fragment.without_prev()),
             record => record,
         }
     }

@@ -19,8 +19,6 @@
 
 use std::borrow::Cow;
 
-use smallvec::SmallVec;
-
 use crate::base::limits::{
     COLLECTION_SIZE_MAX, SIBLINGS_MAX, VALUE_SIZE_MAX, WHOLE_COLLECTION_SIZE_MAX,
 };
@@ -44,23 +42,6 @@ pub enum Delta {
     FullState,
     /// Only the changed part.
     Fragment(Fragment),
-    /// A fragment, already encoded as a compact delta.
-    Compact(SmallVec<[u8; 128]>),
-}
-
-#[cfg(test)]
-impl Delta {
-    /// Decodes a compact delta into a fragment; other deltas are unchanged.
-    pub(crate) fn decoded(self) -> Delta {
-        match self {
-            Delta::Compact(bytes) => {
-                let short = super::compact_delta::CompactDelta::decode(&bytes)
-                    .expect("a valid compact delta");
-                Delta::Fragment(short.into_fragment())
-            }
-            delta => delta,
-        }
-    }
 }
 
 /// A fallback replica rejects non-overwriting writes once a key's context has this many single
@@ -223,6 +204,7 @@ impl Entry {
         self.write(mutation, dot, now, author)
     }
 
+    #[inline(never)]
     fn write(
         &mut self,
         mutation: &Mutation<'_>,
@@ -442,6 +424,7 @@ impl Entry {
     }
 
     /// Removes all live data.
+    #[inline(never)]
     pub(super) fn clear(&mut self) {
         self.meta.clear();
         self.string = Register::default();

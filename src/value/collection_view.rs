@@ -20,6 +20,7 @@ use super::collection::cell::is_cell_visible;
 use super::collection::score_index::compare_members;
 use super::collection::{Collection, SCAN_SHIFT, ScoreOrder};
 use super::element::Element;
+use super::packed_entry::PackedElements;
 use super::view::ValueKind;
 
 /// The visible elements of a collection.
@@ -29,7 +30,13 @@ pub struct CollectionView<'a> {
     source: ElementSource<'a>,
     /// Elements that have expired by this time are invisible.
     now: UnixMs,
-    /// The members of a small sorted set, sorted by score on first use.
+    cache: OnceCell<Box<OrderCache>>,
+}
+
+/// What a view computes on first use to find elements by index.
+#[derive(Clone, Debug, Default)]
+struct OrderCache {
+    /// The members of a small sorted set, sorted by score.
     sorted: OnceCell<Vec<(f64, Range<usize>)>>,
     /// The stored indexes of the expired elements.
     expired: OnceCell<Vec<usize>>,
@@ -57,8 +64,16 @@ const fn hash_to_cursor(hash: u64) -> u64 {
 enum ElementSource<'a> {
     /// In the type's order.
     List(Vec<Element<'a>>),
+    Packed(PackedElements<'a>),
     Borrowed(&'a Collection),
     Owned(Box<Collection>),
+}
+
+/// An [`ElementSource`], whoever owns it.
+enum Elements<'v> {
+    Listed(&'v [Element<'v>]),
+    Packed(PackedElements<'v>),
+    Stored(&'v Collection),
 }
 
 /// How a view finds its elements by index.
@@ -70,6 +85,7 @@ enum ElementOrder<'v> {
     Indexed(ScoreOrder<'v>),
     /// Storage order.
     Stored(&'v Collection),
+    Packed(PackedElements<'v>),
 }
 
 impl PartialEq for CollectionView<'_> {
@@ -80,12 +96,16 @@ impl PartialEq for CollectionView<'_> {
 
 impl<'a> CollectionView<'a> {
     const fn new(kind: ValueKind, source: ElementSource<'a>, now: UnixMs) -> CollectionView<'a> {
-        CollectionView { kind, source, now, sorted: OnceCell::new(), expired: OnceCell::new() }
+        CollectionView { kind, source, now, cache: OnceCell::new() }
     }
 
     /// An empty view of the given type.
     pub const fn empty(kind: ValueKind) -> CollectionView<'a> {
-        CollectionView::new(kind, ElementSource::List(Vec::new()), UnixMs(0))
+        CollectionView::packed(kind, PackedElements::new(kind, &[], 0))
+    }
+
+    pub(super) const fn packed(kind: ValueKind, elements: PackedElements<'a>) -> Self {
+        CollectionView::new(kind, ElementSource::Packed(elements), UnixMs(0))
     }
 
     /// A view of these elements. Those of a sorted set may be in any order.
@@ -117,23 +137,39 @@ impl<'a> CollectionView<'a> {
         CollectionView::new(collection.kind(), ElementSource::Owned(Box::new(collection)), now)
     }
 
-    pub(super) fn collection(&self) -> Result<&Collection, &[Element<'a>]> {
+    #[inline]
+    fn elements(&self) -> Elements<'_> {
         match &self.source {
-            ElementSource::List(elements) => Err(elements),
-            ElementSource::Borrowed(collection) => Ok(collection),
-            ElementSource::Owned(collection) => Ok(collection),
+            ElementSource::List(elements) => Elements::Listed(elements),
+            ElementSource::Packed(elements) => Elements::Packed(*elements),
+            ElementSource::Borrowed(collection) => Elements::Stored(collection),
+            ElementSource::Owned(collection) => Elements::Stored(collection),
         }
     }
 
+    /// The decoded collection, which a stream always has.
+    pub(super) fn collection(&self) -> Option<&Collection> {
+        if let Elements::Stored(collection) = self.elements() { Some(collection) } else { None }
+    }
+
+    fn cache(&self) -> &OrderCache {
+        self.cache.get_or_init(Box::default)
+    }
+
     fn order(&self) -> ElementOrder<'_> {
-        let collection = match self.collection() {
-            Ok(collection) => collection,
-            Err(listed) => return ElementOrder::Listed(listed),
+        let collection = match self.elements() {
+            Elements::Stored(collection) => collection,
+            Elements::Listed(listed) => return ElementOrder::Listed(listed),
+            Elements::Packed(packed) if self.kind == ValueKind::Zset => {
+                let sorted = self.cache().sorted.get_or_init(|| packed.sorted_members());
+                return ElementOrder::Sorted(sorted, packed.bytes);
+            }
+            Elements::Packed(packed) => return ElementOrder::Packed(packed),
         };
         match collection.score_index() {
             Some(ranks) => ElementOrder::Indexed(ranks),
             None if self.kind == ValueKind::Zset => {
-                let sorted = self.sorted.get_or_init(|| collection.sorted_members());
+                let sorted = self.cache().sorted.get_or_init(|| collection.sorted_members());
                 ElementOrder::Sorted(sorted, collection.small_bytes())
             }
             None => ElementOrder::Stored(collection),
@@ -145,7 +181,7 @@ impl<'a> CollectionView<'a> {
     pub(super) fn copy_without_dots(&self) -> Option<Collection> {
         let is_whole =
             |collection: &&Collection| collection.is_large() && !collection.has_expired(self.now);
-        self.collection().ok().filter(is_whole).map(Collection::copy_without_dots)
+        self.collection().filter(is_whole).map(Collection::copy_without_dots)
     }
 
     /// Maps the index of a visible element to its index among the stored elements.
@@ -153,7 +189,7 @@ impl<'a> CollectionView<'a> {
         if index == 0 || !collection.has_expired(self.now) {
             return index;
         }
-        let expired = self.expired.get_or_init(|| collection.expired_indexes(self.now));
+        let expired = self.cache().expired.get_or_init(|| collection.expired_indexes(self.now));
         // The number of visible elements before an expired one is its index minus the expired ones
         // before it.
         let (mut from, mut to) = (0, expired.len());
@@ -176,7 +212,11 @@ impl<'a> CollectionView<'a> {
 
     /// Approximate bytes of a stored collection; 0 for a view of a list of elements.
     pub fn stored_size(&self) -> usize {
-        self.collection().map_or(0, Collection::size)
+        match self.elements() {
+            Elements::Listed(_) => 0,
+            Elements::Packed(packed) => packed.bytes.len(),
+            Elements::Stored(collection) => collection.size(),
+        }
     }
 
     /// The type.
@@ -186,32 +226,41 @@ impl<'a> CollectionView<'a> {
 
     /// Number of visible elements.
     pub fn len(&self) -> usize {
-        self.collection().map_or_else(<[_]>::len, |collection| {
-            collection.len() - collection.expired_len(self.now)
-        })
+        match self.elements() {
+            Elements::Listed(listed) => listed.len(),
+            Elements::Packed(packed) => packed.len(),
+            Elements::Stored(collection) if !collection.has_expired(self.now) => collection.len(),
+            Elements::Stored(collection) => collection.len() - collection.expired_len(self.now),
+        }
     }
 
     /// Whether no element is visible. Never true for an existing key.
     pub fn is_empty(&self) -> bool {
         self.collection()
-            .map_or_else(<[_]>::is_empty, |collection| !collection.is_visible(self.now))
+            .map_or_else(|| self.len() == 0, |collection| !collection.is_visible(self.now))
     }
 
     /// The field or member of that name; not for lists.
     pub fn get(&self, name: &[u8]) -> Option<Element<'_>> {
-        match self.collection() {
-            Ok(collection) => collection.element(name).filter(self.unexpired_filter()),
-            Err(listed) => listed.iter().find(|element| *element.name == *name).cloned(),
+        match self.elements() {
+            Elements::Packed(packed) => packed.get(name),
+            Elements::Stored(collection) => {
+                collection.element(name).filter(self.unexpired_filter())
+            }
+            Elements::Listed(listed) => {
+                listed.iter().find(|element| *element.name == *name).cloned()
+            }
         }
     }
 
     /// Whether there is a field or member of that name.
     pub fn contains(&self, name: &[u8]) -> bool {
-        match self.collection() {
-            Ok(collection) => {
+        match self.elements() {
+            Elements::Packed(packed) => packed.contains(name),
+            Elements::Stored(collection) => {
                 collection.cell(name).is_some_and(|cell| is_cell_visible(&cell, self.now))
             }
-            Err(listed) => listed.iter().any(|element| *element.name == *name),
+            Elements::Listed(listed) => listed.iter().any(|element| *element.name == *name),
         }
     }
 
@@ -235,6 +284,7 @@ impl<'a> CollectionView<'a> {
     pub fn at(&self, index: usize) -> Option<Element<'_>> {
         match self.order() {
             ElementOrder::Listed(all) => all.get(index).cloned(),
+            ElementOrder::Packed(packed) => packed.iter_from(index).next(),
             ElementOrder::Sorted(all, bytes) => all.get(index).map(|one| member_of(one, bytes)),
             ElementOrder::Indexed(ranks) => {
                 ranks.iter_from(index).next().map(|(score, name)| Element::scored(name, score))
@@ -256,6 +306,9 @@ impl<'a> CollectionView<'a> {
         let indexes = self.clamp(indexes);
         ElementIter(match self.order() {
             ElementOrder::Listed(all) => Box::new(all[indexes].iter().cloned()),
+            ElementOrder::Packed(packed) => {
+                Box::new(packed.iter_from(indexes.start).take(indexes.len()))
+            }
             ElementOrder::Sorted(all, bytes) => {
                 Box::new(all[indexes].iter().map(|one| member_of(one, bytes)))
             }
@@ -274,8 +327,9 @@ impl<'a> CollectionView<'a> {
     /// ignored.
     pub fn for_each_value(&self, indexes: Range<usize>, mut visit: impl FnMut(&[u8])) {
         let indexes = self.clamp(indexes);
-        match self.order() {
-            ElementOrder::Stored(collection) if !collection.has_expired(self.now) => {
+        match self.elements() {
+            Elements::Packed(packed) => packed.for_each_value(indexes, visit),
+            Elements::Stored(collection) if !collection.has_expired(self.now) => {
                 collection.for_each_value(indexes.start, indexes.len(), visit)
             }
             _ => self.range(indexes).for_each(|element| visit(&element.value)),
@@ -287,6 +341,9 @@ impl<'a> CollectionView<'a> {
         let indexes = self.clamp(indexes);
         ElementIter(match self.order() {
             ElementOrder::Listed(all) => Box::new(all[indexes].iter().rev().cloned()),
+            ElementOrder::Packed(_) => {
+                Box::new(self.range(indexes).collect::<Vec<_>>().into_iter().rev())
+            }
             ElementOrder::Sorted(all, bytes) => {
                 Box::new(all[indexes].iter().rev().map(|one| member_of(one, bytes)))
             }
@@ -313,7 +370,7 @@ impl<'a> CollectionView<'a> {
                 all.partition_point(|(score, name)| is_below(*score, &bytes[name.clone()]))
             }
             ElementOrder::Indexed(ranks) => ranks.count_below(is_below),
-            ElementOrder::Stored(_) => 0,
+            ElementOrder::Stored(_) | ElementOrder::Packed(_) => 0,
         }
     }
 
@@ -337,7 +394,7 @@ impl<'a> CollectionView<'a> {
     /// throughout. A small collection is returned in one page.
     pub fn scan(&self, cursor: u64, count: usize) -> (Vec<Element<'_>>, u64) {
         match self.collection() {
-            Ok(collection) if collection.is_large() && !self.kind.is_ordered_by_name() => {
+            Some(collection) if collection.is_large() && !self.kind.is_ordered_by_name() => {
                 let (mut found, next) = collection.scan(cursor_to_hash(cursor), count.max(1));
                 found.retain(self.unexpired_filter());
                 (found, next.map_or(0, hash_to_cursor))

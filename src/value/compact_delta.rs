@@ -28,9 +28,10 @@ use smallvec::SmallVec;
 
 use crate::base::id::Actor;
 use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::base::wire::{Cursor, STACK_BUFFER_SIZE, StackBuffer, WireError, WireWrite};
+use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::causality::context::{CountedDot, decode_n};
 
+use super::collection::cell::for_each_cell_dot;
 use super::collection::leaf::{CellUpdate, unzigzag, zigzag};
 use super::compressed::PackedBytes;
 use super::element::{BASIC_NAME_SIZE, FIRST_STEP, kind_of, list_name, split_list_name, tag};
@@ -49,18 +50,11 @@ const NAME_IS_POSITION: u8 = 8;
 const KIND_SHIFT: u8 = 4;
 const SAME_ACTOR: u8 = 128;
 
-/// Maximum size without replaced writes, name and value: head, dot, n, previous write, five
-/// lengths, position, expiry.
-const FIXED_SIZE_MAX: usize = 1 + 12 + 5 + 10 + 5 * 5 + 10 + 10;
-
-/// Maximum encoded size of one replaced write.
-const REPLACED_DOT_SIZE_MAX: usize = 10 + 4 + 5;
-
 const MALFORMED: WireError = WireError::Malformed("element's write");
 
 /// A fragment that changes one element, borrowed from its encoded bytes.
 #[derive(Clone, PartialEq, Debug)]
-pub(super) struct CompactDelta<'a, Marks = SmallVec<[CountedDot; 2]>, Name = SmallVec<[u8; 32]>> {
+pub struct CompactDelta<'a, Marks = SmallVec<[CountedDot; 2]>, Name = SmallVec<[u8; 32]>> {
     /// The write, and its author's count of writes on the key.
     pub(super) dot: Dot,
     pub(super) n: u32,
@@ -101,21 +95,6 @@ impl<Marks: Deref<Target = [CountedDot]>, Name: Deref<Target = [u8]>>
     fn replaces_only_own_writes(&self) -> bool {
         !self.replaced.is_empty()
             && self.replaced.iter().all(|mark| mark.dot.actor == self.dot.actor)
-    }
-
-    /// Encodes the delta into a new buffer.
-    pub(super) fn to_bytes(&self) -> SmallVec<[u8; 128]> {
-        let value = self.value.map_or(0, |(value, _)| value.bytes.len());
-        let size_max =
-            FIXED_SIZE_MAX + REPLACED_DOT_SIZE_MAX * self.replaced.len() + self.name.len() + value;
-        if size_max <= STACK_BUFFER_SIZE {
-            let mut buffer = StackBuffer::new();
-            self.encode(&mut buffer);
-            return SmallVec::from_slice(buffer.bytes());
-        }
-        let mut out = SmallVec::with_capacity(size_max);
-        self.encode(&mut out);
-        out
     }
 
     /// Appends the bytes.
@@ -214,8 +193,40 @@ impl<'a> CompactDelta<'a> {
         if is_canonical && has_valid_name { Ok(delta) } else { Err(MALFORMED) }
     }
 
-    /// Converts into the equivalent fragment, which is how it is merged.
-    pub(super) fn into_fragment(self) -> Fragment {
+    /// Merges it into `entry`, if that takes no more than replacing its element: the write is new,
+    /// and has seen all values of the element. Otherwise returns `false`, and changes nothing.
+    pub(super) fn replace_element(&self, entry: &mut Entry) -> bool {
+        let is_replaced = |dot: Dot| self.replaced.iter().any(|mark| mark.dot == dot);
+        let mut is_simple = entry.only_collection().is_some_and(|(meta, collection)| {
+            meta.kind == self.kind
+                && !is_replaced(meta.dot)
+                && (self.value.is_some() || collection.len() > 1)
+                && !entry.context.contains(self.dot)
+        });
+        if is_simple {
+            entry.collections[0].update(&self.name, |current| {
+                if let Some(current) = current {
+                    for_each_cell_dot(current, |dot| is_simple &= is_replaced(dot));
+                }
+                match self.value {
+                    _ if !is_simple => CellUpdate::Keep,
+                    Some((value, expire_at)) => {
+                        CellUpdate::Single { dot: self.dot, value, expire_at }
+                    }
+                    None => CellUpdate::Remove,
+                }
+            });
+        }
+        if is_simple {
+            entry.context.advance(self.dot, self.n, Some(self.prev));
+            self.replaced.iter().for_each(|mark| entry.context.insert(mark.dot, mark.n));
+        }
+        is_simple
+    }
+
+    /// The equivalent fragment.
+    #[inline(never)]
+    pub fn to_fragment(&self) -> Fragment {
         let mut part = Entry::new();
         for mark in &self.replaced {
             part.context.insert(mark.dot, mark.n);
@@ -227,7 +238,7 @@ impl<'a> CompactDelta<'a> {
                 let new = CellUpdate::Single { dot: self.dot, value, expire_at };
                 part.collection_mut(self.kind).append(&self.name, &new);
             }
-            None => gone.push((self.kind, self.name)),
+            None => gone.push((self.kind, self.name.clone())),
         }
         Fragment::new(self.dot, Some(self.prev), part, gone)
     }
@@ -296,7 +307,7 @@ mod tests {
                     let mut again = Vec::new();
                     read.encode(&mut again);
                     prop_assert_eq!(&again, &flipped);
-                    let fragment = read.into_fragment();
+                    let fragment = read.to_fragment();
                     let mut long = Vec::new();
                     fragment.encode(&mut long);
                     prop_assert_eq!(Fragment::decode(&long, HashSeed(0)), Ok(fragment));
@@ -306,7 +317,7 @@ mod tests {
 
         #[test]
         fn garbage_does_not_panic(bytes in vec(prop_oneof![0u8..4, any::<u8>()], 0..60)) {
-            let _ = CompactDelta::decode(&bytes).map(CompactDelta::into_fragment);
+            let _ = CompactDelta::decode(&bytes).map(|delta| delta.to_fragment());
         }
     }
 

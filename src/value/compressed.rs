@@ -32,13 +32,16 @@ impl<'a> PackedBytes<'a> {
 
     /// Decompresses the string. Returns `None` if the block does not decompress to `raw_len` bytes;
     /// untrusted input is checked this way before it is stored.
+    #[inline]
     pub fn unpack(&self) -> Option<Cow<'a, [u8]>> {
-        if !self.lz4 {
-            return Some(Cow::Borrowed(self.bytes));
-        }
+        if self.lz4 { self.decompress().map(Cow::Owned) } else { Some(Cow::Borrowed(self.bytes)) }
+    }
+
+    #[inline(never)]
+    fn decompress(&self) -> Option<Vec<u8>> {
         let mut out = vec![0; self.len()];
         let written = lz4_flex::block::decompress_into(self.bytes, &mut out).ok()?;
-        (written == out.len()).then_some(Cow::Owned(out))
+        (written == out.len()).then_some(out)
     }
 }
 
@@ -52,6 +55,7 @@ pub fn pack<'a>(raw: &'a [u8], scratch: &'a mut Vec<u8>) -> PackedBytes<'a> {
     pack_long(raw, scratch)
 }
 
+#[inline(never)]
 fn pack_long<'a>(raw: &'a [u8], scratch: &'a mut Vec<u8>) -> PackedBytes<'a> {
     // A HyperLogLog changes often, and is too close to random for LZ4.
     if raw.starts_with(b"HYLL") {

@@ -1,4 +1,5 @@
-//! Applies collection edits to an entry and produces the delta to replicate.
+//! Applies collection edits to any entry and produces the delta to replicate. The
+//! [editor](super::editor) does the same faster for entries without conflicts.
 //!
 //! ```text
 //! Edit    sets, removes, increments or pushes elements, a new dot for each  ─> Fragment
@@ -19,11 +20,11 @@ use super::collection::Collection;
 use super::collection::cell::{for_each_cell_dot, register_of};
 use super::collection::leaf::CellUpdate;
 use super::compressed::pack;
-use super::element::{NameTooLong, name_between};
+use super::element::{NameTooLong, OwnedName, name_between};
 use super::entry::{Entry, KeyMeta};
 use super::expiry::ExpiredData;
 use super::fragment::RemovedElements;
-use super::fragment_builder::{FragmentBuilder, FragmentDots};
+use super::fragment_builder::FragmentDots;
 use super::mutation::{Amount, Edit, EditBatch, NewCollection, PrebuiltCollection};
 use super::register::Sibling;
 use super::stream::name::with_dot;
@@ -36,7 +37,7 @@ impl From<NameTooLong> for ApplyError {
 }
 
 /// Smaller list removals are always replicated element by element.
-const BULK_REMOVAL_MIN: usize = 1_000;
+pub(super) const BULK_REMOVAL_MIN: usize = 1_000;
 
 /// The dot `count` timestamps later.
 const fn offset_dot(dot: Dot, count: usize) -> Dot {
@@ -65,7 +66,8 @@ struct EditRun<'w> {
     dots: DotAllocator,
     /// Writes that were removed or built on.
     referenced: Vec<Dot>,
-    fragment: FragmentBuilder,
+    /// The elements that the edits wrote or removed.
+    touched: Vec<OwnedName>,
     /// Removed elements outside the edits: expired, invisible or of other types.
     other_removed: RemovedElements,
     /// So much was removed that the full state is smaller than a fragment.
@@ -75,24 +77,6 @@ struct EditRun<'w> {
 }
 
 impl Entry {
-    /// Applies `edits`; `dot` is the first of the new writes.
-    pub(super) fn edit(
-        &mut self,
-        edits: &EditBatch<'_>,
-        dot: Dot,
-        now: UnixMs,
-        author: AuthorRole,
-        expired: ExpiredData,
-    ) -> Result<Delta, ApplyError> {
-        if author.knows_own_writes()
-            && expired.dots.is_empty()
-            && let Some(delta) = self.edit_single(edits, dot, now)
-        {
-            return Ok(delta);
-        }
-        self.edit_general(edits, dot, now, author, expired)
-    }
-
     /// Whether the collection stays within its size limit after the edits. Pure removals are always
     /// allowed.
     pub(super) fn has_room_for(&self, edits: &EditBatch<'_>) -> bool {
@@ -101,8 +85,8 @@ impl Entry {
         added == 0 || held + added <= COLLECTION_SIZE_MAX
     }
 
-    /// The general path of `Entry::edit`, for any edits.
-    pub(super) fn edit_general(
+    /// Applies `edits`; `dot` is the first of the new writes.
+    pub(super) fn edit(
         &mut self,
         edits: &EditBatch<'_>,
         dot: Dot,
@@ -124,7 +108,7 @@ impl Entry {
         let n = self.context.n(dot.actor).saturating_add(1);
         let held = self.context.known_up_to(dot.actor);
         let mut run = EditRun {
-            fragment: FragmentBuilder::new(edits.kind, self.seed, edits.size()),
+            touched: Vec::new(),
             entry: self,
             kind: edits.kind,
             dots: DotAllocator { next: dot, last: None },
@@ -147,7 +131,7 @@ impl Entry {
             Some(last) => last,
             None => run.dots.allocate(),
         };
-        let EditRun { mut referenced, fragment, other_removed, sends_full_state, .. } = run;
+        let EditRun { mut referenced, touched, other_removed, sends_full_state, .. } = run;
         referenced.sort_unstable();
         let dots = FragmentDots { first: dot, last, n, referenced };
         let prev = author.knows_own_writes().then_some(held);
@@ -155,7 +139,7 @@ impl Entry {
         if sends_full_state {
             return Ok(Delta::FullState);
         }
-        Ok(Delta::Fragment(fragment.finish(self, &dots, prev, other_removed)))
+        Ok(Delta::Fragment(self.look_up_fragment(edits.kind, &dots, prev, touched, other_removed)))
     }
 
     /// Checks that a name is available for a list element inserted before index `index`.
@@ -273,7 +257,7 @@ impl EditRun<'_> {
     fn apply_edit(&mut self, edit: &Edit<'_>) -> Result<(), ApplyError> {
         match edit {
             Edit::Set { name, value, expire_at } => self.set(name, value, *expire_at),
-            Edit::Remove { name } => self.remove(name),
+            Edit::Remove { name } => self.replace(name, &CellUpdate::Remove),
             Edit::Add { name, amount } => self.add(name, *amount),
             Edit::PushLeft(value) => self.insert(0, value)?,
             Edit::PushRight(value) => self.insert(usize::MAX, value)?,
@@ -293,7 +277,7 @@ impl EditRun<'_> {
                 let indexes = *index..index.saturating_add(*count);
                 self.entry.collection_mut(self.kind).remove_ranked(indexes, |name, cell| {
                     for_each_cell_dot(cell, |dot| self.referenced.push(dot));
-                    self.fragment.remove(name);
+                    self.touched.push(name.into());
                 });
             }
         }
@@ -321,53 +305,35 @@ impl EditRun<'_> {
         let (dot, value) = (self.dots.allocate(), pack(value, &mut scratch));
         let in_stream = (self.kind == ValueKind::Stream).then(|| with_dot(name, dot));
         let name = in_stream.as_deref().unwrap_or(name);
-        self.replace(name, CellUpdate::Single { dot, value, expire_at });
-        self.fragment.write(name, &CellUpdate::Single { dot, value, expire_at });
+        self.replace(name, &CellUpdate::Single { dot, value, expire_at });
     }
 
-    fn remove(&mut self, name: &[u8]) {
-        self.replace(name, CellUpdate::Remove);
-        self.fragment.remove(name);
-    }
-
-    fn replace(&mut self, name: &[u8], new: CellUpdate<'_>) {
-        self.entry.collection_mut(self.kind).update(name, |held| {
-            if let Some(held) = held {
-                for_each_cell_dot(held, |dot| self.referenced.push(dot));
-            }
-            new
-        });
+    fn replace(&mut self, name: &[u8], new: &CellUpdate<'_>) {
+        self.entry.collection_mut(self.kind).replace(name, new, &mut self.referenced);
+        self.touched.push(name.into());
     }
 
     /// Adds to the element's winning base, or to a new zero base if the element is not visible.
     fn add(&mut self, name: &[u8], amount: Amount) {
         let dot = self.dots.allocate();
-        let known = std::mem::take(&mut self.entry.context);
+        self.touched.push(name.into());
         self.entry.collection_mut(self.kind).update(name, |held| {
             let mut register = held.map(register_of).unwrap_or_default();
             if !register.is_visible(self.now) {
                 self.referenced.extend(register.siblings().iter().map(|value| value.dot));
                 register = Default::default();
             }
-            let base = match register.winner_mut() {
+            match register.winner_mut() {
                 Some(winner) if self.author.knows_sum(winner.dot, dot) => {
                     winner.add(dot, amount);
                     self.referenced.push(winner.dot);
-                    winner.dot
                 }
                 // No base, or one on which this fallback replica does not know its own sum: add a
                 // zero base.
-                _ => {
-                    register.push(Sibling::zero_base(dot, amount));
-                    dot
-                }
-            };
-            let increments = &mut self.fragment.increments;
-            let carried = register.filter(|one| one == base, |one| one == dot, &known, increments);
-            self.fragment.write(name, &CellUpdate::Register(carried));
+                _ => register.push(Sibling::zero_base(dot, amount)),
+            }
             CellUpdate::Register(register)
         });
-        self.entry.context = known;
     }
 
     fn insert(&mut self, index: usize, value: &[u8]) -> Result<(), ApplyError> {
@@ -376,19 +342,19 @@ impl EditRun<'_> {
         let new = CellUpdate::Single { dot, value, expire_at: None };
         let list = self.entry.collection_mut(self.kind);
         let is_at_end = index == 0 || index >= list.len();
-        let name = match list.len() {
-            0 => name_between(None, None, dot)?,
-            _ if is_at_end => list.name_for_push(index == 0, dot)?,
-            _ => {
+        let name = match is_at_end {
+            true => list.name_for_push(index == 0, dot)?,
+            false => {
                 let neighbours = list.names(index - 1, 2);
                 name_between(Some(&neighbours[0]), Some(&neighbours[1]), dot)?
             }
         };
-        self.fragment.write(&name, &new);
+
         match is_at_end {
             true => list.push(index == 0, &name, &new),
             false => list.update(&name, |_| new),
         }
+        self.touched.push(name);
         Ok(())
     }
 
@@ -429,7 +395,7 @@ mod tests {
 
     /// Applies a mutation and returns the encoded record of its fragment.
     fn apply(entry: &mut Entry, change: &Mutation<'_>, dot: Dot) -> Vec<u8> {
-        let delta = entry.apply(change, dot, NOW).expect("room").decoded();
+        let delta = entry.apply(change, dot, NOW).expect("room");
         let Delta::Fragment(fragment) = delta else { panic!("whole") };
         let mut bytes = Vec::new();
         encode_delta(&mut bytes, b"k", &fragment);

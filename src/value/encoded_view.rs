@@ -16,7 +16,7 @@ use super::view::{KeyView, ValueKind, ViewValue};
 ///
 /// # Panics
 /// As [`Entry::decode_trusted`].
-#[inline]
+#[inline(never)]
 pub fn view_encoded(bytes: &[u8], now: UnixMs) -> Option<KeyView<'_>> {
     view_single_version(bytes, now).or_else(|| Entry::decode_trusted(bytes).into_view(now))
 }
@@ -30,12 +30,18 @@ fn view_single_version(bytes: &[u8], now: UnixMs) -> Option<KeyView<'_>> {
         return None;
     }
     let meta = decode_meta(cursor).ok()?;
-    let expire_at = meta.expire_at.filter(|_| meta.specifies_ttl());
+    let expire_at = meta.specified_expiry();
     if expire_at.is_some_and(|at| at <= now) {
         return None;
     }
     let value = match (cursor.u8().ok()?, meta.kind) {
-        (HAS_STRING, ValueKind::String) => ViewValue::Stored(Register::decode_single(cursor)?),
+        (HAS_STRING, ValueKind::String) => match Register::decode_single(&mut { *cursor }) {
+            Some(value) => ViewValue::Stored(value),
+            None => match Register::decode(cursor).ok()?.view_value()? {
+                ViewValue::Computed(sum) => ViewValue::Computed(sum),
+                _ => return None,
+            },
+        },
         (1, kind) => {
             let collection = Collection::decode(cursor, HashSeed(0), Trust::Trusted).ok()?;
             if collection.kind() != kind || !collection.is_visible(now) {

@@ -54,7 +54,7 @@ pub(super) const HAS_STRING: u8 = 128;
 
 /// A collection above either limit is kept decoded in memory instead of as bytes.
 const SMALL_SIZE_MAX: usize = 3_072;
-pub(super) const SMALL_LEN_MAX: usize = 128;
+const SMALL_LEN_MAX: usize = 128;
 
 /// One version of a key's metadata: its type and TTL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -75,6 +75,11 @@ impl KeyMeta {
 
     pub(super) fn specifies_ttl(&self) -> bool {
         self.expire_at != KeyMeta::TTL_UNSPECIFIED
+    }
+
+    /// The key's expiry if this is its only metadata.
+    pub(super) fn specified_expiry(&self) -> Option<UnixMs> {
+        self.expire_at.filter(|_| self.specifies_ttl())
     }
 }
 
@@ -152,10 +157,10 @@ impl Entry {
         }
     }
 
-    /// Prefetches the memory that looking up these elements will touch.
-    pub fn prefetch<'n>(&self, names: impl Iterator<Item = &'n [u8]>) {
+    /// Prefetches the memory that writing these elements will touch. Only a sorted set has scores.
+    pub fn prefetch(&self, elements: &[(f64, &[u8])]) {
         if let [collection] = &self.collections[..] {
-            collection.prefetch(names);
+            collection.prefetch_scored(elements);
         }
     }
 
@@ -241,10 +246,15 @@ impl Entry {
     /// What commands see at `now`; `None` for an absent, deleted or expired key.
     pub fn view(&self, now: UnixMs) -> Option<KeyView<'_>> {
         if let Some((meta, collection)) = self.only_visible_collection(now) {
-            let (kind, expire_at) = (meta.kind, self.effective_expiry(meta));
+            let (kind, expire_at) = (meta.kind, meta.specified_expiry());
             let collection = ViewValue::Collection(CollectionView::borrowed(collection, now));
             return Some(KeyView { kind, expire_at, memory: 0, value: collection });
         }
+        self.view_of_winner(now)
+    }
+
+    #[inline(never)]
+    fn view_of_winner(&self, now: UnixMs) -> Option<KeyView<'_>> {
         if self.is_partly_expired(now) {
             return self.clone().into_view(now);
         }
@@ -343,6 +353,7 @@ impl Entry {
 
     /// Whether the entry is kept decoded in memory: encoding it on every change would cost too
     /// much, or forget the order of the writes that wait for an earlier one.
+    #[inline(never)]
     pub fn is_large(&self) -> bool {
         self.has_large_collection()
             || self.context.has_out_of_order_writes()
@@ -357,19 +368,20 @@ impl Entry {
         self.collections.iter().any(large)
     }
 
+    /// Whether it has no string, and at most `size` bytes of elements in a small collection.
+    #[inline]
+    pub fn is_within(&self, size: usize) -> bool {
+        let size = size.min(SMALL_SIZE_MAX);
+        self.string.is_empty() && self.collections.iter().all(|all| all.size() <= size)
+    }
+
     /// Estimates the size that [`Entry::encode`] gives a large entry, without encoding it.
     pub fn size(&self) -> usize {
         self.sizes().0
     }
 
-    /// Returns the digest of the elements with [`Entry::size`], and [`Entry::sizes`].
-    pub fn measure(&self, seed: HashSeed, key_hash: u64) -> ((Digest, usize), (usize, usize)) {
-        let sizes = self.sizes();
-        ((self.elements_digest(seed, key_hash), sizes.0), sizes)
-    }
-
     /// [`Entry::size`] and [`Entry::memory`] in one pass.
-    #[inline]
+    #[inline(never)]
     pub fn sizes(&self) -> (usize, usize) {
         let (vector, cloud) = (self.context.vector(), self.context.cloud());
         let string = self.string.memory();
@@ -385,6 +397,20 @@ impl Entry {
     pub fn set_seed(&mut self, seed: HashSeed) {
         self.seed = seed;
         self.collections.iter_mut().for_each(|collection| collection.set_seed(seed));
+    }
+
+    /// Makes this the entry of a key that was never written.
+    pub fn reset(&mut self, seed: HashSeed) {
+        self.clear();
+        self.context.clear();
+        self.seed = seed;
+    }
+
+    /// Takes the entry out of a reused one, without its spare capacity or relative digest.
+    pub fn take_fitted(&mut self) -> Entry {
+        self.end_relative_digest();
+        self.collections.iter_mut().for_each(Collection::shrink_to_fit);
+        std::mem::take(self)
     }
 
     /// Maintains the digest incrementally from now on, so that [`Entry::digest`] with these
@@ -427,24 +453,37 @@ impl Entry {
         }
     }
 
-    /// The common case: the entry is one visible collection with one metadata version and nothing
+    /// The common case: the entry is one collection with one metadata version and nothing
     /// concurrent.
+    #[inline]
+    pub(super) fn only_collection(&self) -> Option<(&KeyMeta, &Collection)> {
+        match (&self.meta[..], &self.collections[..], self.string.is_empty()) {
+            ([meta], [all], true) if meta.kind == all.kind() => Some((meta, all)),
+            _ => None,
+        }
+    }
+
+    /// The same, if it is visible at `now`.
+    #[inline(never)]
     pub(super) fn only_visible_collection(&self, now: UnixMs) -> Option<(&KeyMeta, &Collection)> {
-        let ([meta], [collection], true) =
-            (&self.meta[..], &self.collections[..], self.string.is_empty())
-        else {
-            return None;
-        };
-        let is_visible = meta.kind == collection.kind()
-            && meta.expire_at.is_none_or(|at| at > now)
-            && collection.is_visible(now);
+        let (meta, collection) = self.only_collection()?;
+        let is_visible = meta.expire_at.is_none_or(|at| at > now) && collection.is_visible(now);
         is_visible.then_some((meta, collection))
     }
 
     /// The key's type and expiry, if it is visible at `now`. They come from the greatest metadata
     /// version whose type has a value. If there is none (a concurrent write removed the metadata
     /// without seeing the value), the key has no TTL and the type of the greatest write.
+    #[inline]
     pub fn visible(&self, now: UnixMs) -> Option<(ValueKind, Option<UnixMs>)> {
+        match self.only_visible_collection(now) {
+            Some((meta, _)) => Some((meta.kind, meta.specified_expiry())),
+            None => self.visible_winner(now),
+        }
+    }
+
+    #[inline(never)]
+    fn visible_winner(&self, now: UnixMs) -> Option<(ValueKind, Option<UnixMs>)> {
         if self.is_partly_expired(now) {
             return self.clone().without_expired(now).visible(now);
         }
@@ -595,7 +634,9 @@ impl Entry {
         let (our, part) = (std::mem::take(&mut self.context), fragment.entry());
         let their = &part.context;
         merge_dots(&mut self.meta, &our, &part.meta, their, |_, _| {});
-        self.string.merge(&our, &part.string, their);
+        if !self.string.is_empty() || !part.string.is_empty() {
+            self.string.merge(&our, &part.string, their);
+        }
         // A fragment names all its elements, including removed ones, so no others need a visit.
         for theirs in &part.collections {
             let ours = self.collection_mut(theirs.kind());
@@ -619,10 +660,10 @@ impl Entry {
         }
         self.drop_empty();
         self.context = our;
-        self.context.merge(their);
         // The fragment has its own dot as a single dot; the version vector absorbs it if it covers
         // `prev`.
         self.context.advance(fragment.dot(), fragment.n(), fragment.prev());
+        self.context.merge(their);
         has_registers
     }
 
@@ -658,6 +699,12 @@ impl Entry {
 
     /// The digest of all live data; [`Digest::NONE`] for a tombstone.
     pub fn digest(&self, seed: HashSeed, key_hash: u64) -> Digest {
+        self.head_digest(seed, key_hash).plus(self.elements_digest(seed, key_hash))
+    }
+
+    /// The part of [`Entry::digest`] that covers the metadata and the string.
+    #[inline(never)]
+    pub fn head_digest(&self, seed: HashSeed, key_hash: u64) -> Digest {
         let terms = TermHasher { seed, key_hash };
         let mut sum = Digest::NONE;
         for meta in &self.meta {
@@ -669,7 +716,7 @@ impl Entry {
                 sum = sum.plus(terms.increment(sibling.dot, inc.dot()));
             }
         }
-        sum.plus(self.elements_digest(seed, key_hash))
+        sum
     }
 
     /// The part of [`Entry::digest`] that covers collection elements.
@@ -706,14 +753,7 @@ impl Entry {
     /// Appends the live data, without the context.
     pub(super) fn encode_store(&self, out: &mut impl WireWrite) {
         out.put_varint(self.meta.len() as u64);
-        for meta in &self.meta {
-            encode_dot(out, meta.dot);
-            let kind = ValueKind::ALL.iter().position(|kind| *kind == meta.kind).unwrap_or(0) as u8;
-            out.put_u8(kind | u8::from(meta.expire_at.is_some()) << 7);
-            if let Some(at) = meta.expire_at {
-                out.put_varint(at.0);
-            }
-        }
+        self.meta.iter().for_each(|meta| encode_meta(out, meta));
         let string = if self.string.is_empty() { 0 } else { HAS_STRING };
         out.put_u8(self.collections.len() as u8 | string);
         if string > 0 {
@@ -866,6 +906,14 @@ fn prune_cell(cell: &Cell<'_>) -> CellUpdate<'static> {
     let mut winners = register.clone();
     winners.prune_losers();
     if winners == register { CellUpdate::Keep } else { CellUpdate::Register(winners) }
+}
+
+pub(super) fn encode_meta(out: &mut impl WireWrite, meta: &KeyMeta) {
+    encode_dot(out, meta.dot);
+    out.put_u8(tag(meta.kind) | u8::from(meta.expire_at.is_some()) << 7);
+    if let Some(at) = meta.expire_at {
+        out.put_varint(at.0);
+    }
 }
 
 pub(super) fn decode_meta(cursor: &mut Cursor<'_>) -> Result<KeyMeta, WireError> {

@@ -113,6 +113,7 @@ impl Record<'_> {
             Record::FullState(whole) => whole.has_live_dot(|dot| seen.contains(dot)),
             Record::Delta(fragment) => fragment.entry().has_live_dot(|dot| seen.contains(dot)),
             Record::RangeDelta(part) => part.entry().has_live_dot(|dot| seen.contains(dot)),
+            Record::Compact(delta) => delta.value.is_some() && seen.contains(delta.dot),
             Record::Patch(patch) => seen.contains(patch.dot),
             Record::RangeRemoval(_) => false,
         }
@@ -127,6 +128,9 @@ impl Record<'_> {
             Record::FullState(whole) => whole.context(),
             Record::Delta(fragment) => fragment.entry().context(),
             Record::RangeDelta(part) => part.entry().context(),
+            Record::Compact(delta) => {
+                return is_match(delta.dot) || delta.replaced.iter().any(|mark| is_match(mark.dot));
+            }
             Record::Patch(patch) => &patch.context,
             Record::RangeRemoval(removal) => return is_match(removal.dot),
         };
@@ -151,6 +155,11 @@ impl Record<'_> {
         let is_insufficient = match self {
             Record::Plain(plain) => {
                 watermark.covers(plain.dot) && !entry.context().contains(plain.dot)
+            }
+            Record::Compact(delta) => {
+                delta.value.is_some()
+                    && watermark.covers(delta.dot)
+                    && !entry.context().contains(delta.dot)
             }
             Record::FullState(whole) => has_unknown(whole),
             Record::Delta(fragment) => has_unknown(fragment.entry()),

@@ -75,26 +75,19 @@ pub struct EditBatch<'a> {
     pub kind: ValueKind,
     first: Edit<'a>,
     rest: Vec<Edit<'a>>,
+    size: usize,
 }
 
 impl<'a> EditBatch<'a> {
     /// The edits in order; at least one.
     pub fn iter(&self) -> impl Iterator<Item = &Edit<'a>> {
-        std::iter::once(&self.first).chain(&self.rest)
+        let (mut first, mut rest) = (Some(&self.first), self.rest.iter());
+        std::iter::from_fn(move || first.take().or_else(|| rest.next()))
     }
 
     /// Approximate number of bytes the edits may add; 0 if they only remove.
-    pub fn size(&self) -> usize {
-        let size = |edit: &Edit<'_>| match edit {
-            Edit::Set { name, value, .. } => name.len() + value.len() + ELEMENT_OVERHEAD,
-            Edit::Add { name, .. } => name.len() + ELEMENT_OVERHEAD,
-            Edit::PushLeft(value)
-            | Edit::PushRight(value)
-            | Edit::Insert { value, .. }
-            | Edit::SetAt { value, .. } => value.len() + ELEMENT_OVERHEAD,
-            Edit::Remove { .. } | Edit::RemoveRange { .. } => 0,
-        };
-        self.iter().map(size).sum()
+    pub const fn size(&self) -> usize {
+        self.size
     }
 
     /// The edit, if there is exactly one.
@@ -176,6 +169,18 @@ impl<'a> Edit<'a> {
     /// Removes a field or member.
     pub fn remove(name: impl Into<Cow<'a, [u8]>>) -> Edit<'a> {
         Edit::Remove { name: name.into() }
+    }
+
+    fn size(&self) -> usize {
+        match self {
+            Edit::Set { name, value, .. } => name.len() + value.len() + ELEMENT_OVERHEAD,
+            Edit::Add { name, .. } => name.len() + ELEMENT_OVERHEAD,
+            Edit::PushLeft(value)
+            | Edit::PushRight(value)
+            | Edit::Insert { value, .. }
+            | Edit::SetAt { value, .. } => value.len() + ELEMENT_OVERHEAD,
+            Edit::Remove { .. } | Edit::RemoveRange { .. } => 0,
+        }
     }
 }
 
@@ -288,13 +293,22 @@ impl<'a> Mutation<'a> {
     /// If there are none: a command that changes nothing must not produce a mutation.
     pub fn edit(kind: ValueKind, list: impl IntoIterator<Item = Edit<'a>>) -> Mutation<'a> {
         let mut list = list.into_iter();
-        let first = list.next().expect("at least one edit");
-        Mutation::Edit(Box::new(EditBatch { kind, first, rest: list.collect() }))
+        let mut mutation = Mutation::edit_one(kind, list.next().expect("at least one edit"));
+        if let (Mutation::Edit(batch), None | Some(1..)) = (&mut mutation, list.size_hint().1) {
+            batch.rest.extend(list.inspect(|edit| batch.size += edit.size()));
+        }
+        mutation
     }
 
     /// One edit of a collection.
+    #[inline(never)]
     pub fn edit_one(kind: ValueKind, edit: Edit<'a>) -> Mutation<'a> {
-        Mutation::Edit(Box::new(EditBatch { kind, first: edit, rest: Vec::new() }))
+        Mutation::Edit(Box::new(EditBatch {
+            kind,
+            size: edit.size(),
+            first: edit,
+            rest: Vec::new(),
+        }))
     }
 
     /// Replaces the key's value with a collection; a delete if there are no elements.

@@ -237,7 +237,7 @@ pub(super) fn is_canonical(hi: f64, lo: f64) -> bool {
 /// The amount as text: an integer's digits, or what INCRBYFLOAT prints.
 pub fn format_amount(amount: Amount) -> Vec<u8> {
     match amount {
-        Amount::Int(sum) => sum.to_string().into_bytes(),
+        Amount::Int(sum) => itoa::Buffer::new().format(sum).as_bytes().to_vec(),
         Amount::Float(hi, lo) => format_float(hi, lo),
     }
 }

@@ -34,8 +34,9 @@ use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::causality::context::decode_n;
 use crate::causality::summary::EntrySummary;
 
+#[cfg(test)]
 use super::apply::Delta;
-use super::compact_delta::{CompactDelta, CompactDeltaRef};
+use super::compact_delta::CompactDelta;
 use super::entry::Entry;
 use super::fragment::Fragment;
 use super::plain_string::PlainString;
@@ -46,8 +47,8 @@ use super::string_patch::StringPatch;
 
 const PLAIN: u8 = 1;
 const FULL_STATE: u8 = 2;
-const DELTA: u8 = 3;
-const COMPACT_DELTA: u8 = 4;
+pub(super) const DELTA: u8 = 3;
+pub(super) const COMPACT_DELTA: u8 = 4;
 const RANGE_DELTA: u8 = 5;
 const TXN: u8 = 6;
 pub(super) const STATE_PART: u8 = 7;
@@ -68,6 +69,8 @@ pub enum Record<'a> {
     FullState(Entry),
     /// What one write changed.
     Delta(Fragment),
+    /// The same for a write of one element.
+    Compact(CompactDelta<'a>),
     /// Some ranges of a large collection.
     RangeDelta(Box<RangeDelta>),
     /// A write to some bytes of a long string.
@@ -83,6 +86,7 @@ impl Record<'_> {
             Record::Plain(plain) => !plain.value.lz4 || plain.value.unpack().is_some(),
             Record::FullState(entry) => entry.verify(),
             Record::Delta(fragment) => fragment.verify(),
+            Record::Compact(delta) => delta.value.is_none_or(|(value, _)| value.unpack().is_some()),
             Record::RangeDelta(part) => part.verify(),
             Record::Patch(_) | Record::RangeRemoval(_) => true,
         }
@@ -91,6 +95,21 @@ impl Record<'_> {
     /// Whether the record carries a key's full state.
     pub const fn is_state(&self) -> bool {
         matches!(self, Record::Plain(_) | Record::FullState(_))
+    }
+
+    /// The write of a fragment.
+    pub const fn delta_dot(&self) -> Option<Dot> {
+        match self {
+            Record::Delta(fragment) => Some(fragment.dot()),
+            Record::Compact(delta) => Some(delta.dot),
+            _ => None,
+        }
+    }
+
+    /// The same record, with a compact delta as a fragment.
+    #[cfg(test)]
+    pub(crate) fn expanded(self) -> Self {
+        if let Record::Compact(delta) = &self { Record::Delta(delta.to_fragment()) } else { self }
     }
 
     /// Whether this is a dependent record that `entry` lacks, although it has been merged.
@@ -118,6 +137,7 @@ impl Record<'_> {
             Record::Plain(plain) => plain.hlc_max(),
             Record::FullState(entry) => entry.hlc_max(),
             Record::Delta(fragment) => fragment.hlc_max(),
+            Record::Compact(delta) => delta.dot.hlc,
             Record::RangeDelta(part) => part.hlc_max(),
             Record::Patch(patch) => patch.context.hlc_max(),
             Record::RangeRemoval(removal) => removal.dot.hlc,
@@ -164,11 +184,9 @@ impl Record<'_> {
                 }
                 return !entry.prune_losers() && is_replaced && entry.context() == whole.context();
             }
-            Record::Delta(fragment) => {
-                if entry.merge_delta(fragment) {
-                    entry.prune_losers_among(fragment.entry());
-                }
-            }
+            Record::Delta(fragment) => merge_fragment(entry, fragment),
+            Record::Compact(delta) if delta.replace_element(entry) => {}
+            Record::Compact(delta) => merge_fragment(entry, &delta.to_fragment()),
             // If the delta cannot be merged, the next exchange finds what is missing.
             Record::RangeDelta(part) => {
                 if entry.merge_range_delta(part) {
@@ -179,6 +197,13 @@ impl Record<'_> {
             Record::RangeRemoval(removal) => entry.merge_range_removal(removal),
         }
         false
+    }
+}
+
+#[inline(never)]
+fn merge_fragment(entry: &mut Entry, fragment: &Fragment) {
+    if entry.merge_delta(fragment) {
+        entry.prune_losers_among(fragment.entry());
     }
 }
 
@@ -248,24 +273,6 @@ pub fn encode_delta(out: &mut impl WireWrite, key: &[u8], fragment: &Fragment) {
     fragment.encode(out);
 }
 
-/// Appends the record of an already encoded compact delta.
-fn encode_compact_bytes(out: &mut impl WireWrite, key: &[u8], compact: &[u8]) {
-    out.put_u8(COMPACT_DELTA);
-    out.put_bytes(key);
-    out.put(compact);
-}
-
-/// Appends the record of a compact delta.
-#[inline]
-pub(super) fn encode_compact_delta(
-    out: &mut impl WireWrite,
-    key: &[u8],
-    compact: &CompactDeltaRef<'_>,
-) {
-    encode_compact_bytes(out, key, &[]);
-    compact.encode(out);
-}
-
 /// Appends the record of a range delta.
 pub fn encode_range_delta(out: &mut impl WireWrite, key: &[u8], part: &RangeDelta) {
     out.put_u8(RANGE_DELTA);
@@ -274,11 +281,11 @@ pub fn encode_range_delta(out: &mut impl WireWrite, key: &[u8], part: &RangeDelt
 }
 
 /// Appends the record that replicates a write to `entry`.
+#[cfg(test)]
 pub fn encode_write(out: &mut impl WireWrite, key: &[u8], delta: &Delta, entry: &Entry) {
     match delta {
         Delta::FullState => encode_full_state(out, key, entry),
         Delta::Fragment(fragment) => encode_delta(out, key, fragment),
-        Delta::Compact(compact) => encode_compact_bytes(out, key, compact),
     }
 }
 
@@ -293,6 +300,11 @@ pub fn encode_txn<'r>(out: &mut impl WireWrite, records: impl Iterator<Item = &'
 /// Whether `bytes` is a transaction of several records.
 pub fn is_txn(bytes: &[u8]) -> bool {
     bytes.first() == Some(&TXN)
+}
+
+/// Whether `bytes` is a fragment.
+pub fn is_fragment(bytes: &[u8]) -> bool {
+    matches!(bytes.first(), Some(&(DELTA | COMPACT_DELTA)))
 }
 
 /// Whether `bytes` is a dependent record.
@@ -366,7 +378,7 @@ pub fn decode_with_seed(bytes: &[u8], seed: HashSeed) -> Result<(&[u8], Record<'
         FULL_STATE => Record::FullState(Entry::decode_with_seed(cursor.rest(), seed)?),
         DELTA => Record::Delta(Fragment::decode(cursor.rest(), seed)?),
         RANGE_DELTA => Record::RangeDelta(Box::new(RangeDelta::decode(cursor.rest(), seed)?)),
-        COMPACT_DELTA => Record::Delta(CompactDelta::decode(cursor.rest())?.into_fragment()),
+        COMPACT_DELTA => Record::Compact(CompactDelta::decode(cursor.rest())?),
         STRING_PATCH => Record::Patch(StringPatch::decode(cursor.rest())?),
         RANGE_REMOVAL => Record::RangeRemoval(RangeRemoval::decode(cursor.rest())?),
         _ if tag & !(EXPIRES | LZ4) == PLAIN => Record::Plain(read_plain(cursor, tag)?),

@@ -162,6 +162,20 @@ impl Sibling {
         context.contains(self.dot) && added()
     }
 
+    /// A copy with the increments that a fragment carries: its own, and on a zero base those of the
+    /// actor that created it.
+    pub(super) fn for_fragment(&self, is_own: impl Fn(Dot) -> bool) -> Sibling {
+        let creator = (self.base == CounterBase::Zero).then_some(self.dot.actor);
+        let mut copy =
+            Sibling { expire_at: self.expire_at, ..Sibling::new(self.dot, self.base.clone()) };
+        for inc in
+            self.increments.iter().filter(|inc| is_own(inc.dot()) || Some(inc.actor) == creator)
+        {
+            copy.increments.push(*inc);
+        }
+        copy
+    }
+
     /// The sum of all increments; `None` if there are none.
     fn increment_sum(&self) -> Option<Amount> {
         self.increments.iter().map(|inc| inc.sum).reduce(add_amounts)
@@ -364,9 +378,8 @@ impl Register {
         merge_dots(&mut self.siblings, our, &theirs.siblings, their, Sibling::merge);
     }
 
-    /// Selects the siblings that a fragment carries. Of their increments it keeps the fragment's
-    /// own, and on a zero base those of the actor that created it. The dots of these increments are
-    /// added to `context`, with the write counts that `known` has.
+    /// Selects the siblings that a [fragment carries](Sibling::for_fragment). The dots of their
+    /// increments are added to `context`, with the write counts that `known` has.
     pub(super) fn filter(
         &self,
         is_included: impl Fn(Dot) -> bool,
@@ -376,9 +389,7 @@ impl Register {
     ) -> Register {
         let mut filtered = Register::default();
         for sibling in self.siblings.iter().filter(|sibling| is_included(sibling.dot)) {
-            let mut sibling = sibling.clone();
-            let (base, zero) = (sibling.dot, sibling.base == CounterBase::Zero);
-            sibling.increments.retain(|inc| is_own(inc.dot()) || (zero && inc.actor == base.actor));
+            let sibling = sibling.for_fragment(&is_own);
             for inc in &sibling.increments {
                 context.insert(inc.dot(), known.n_at(inc.dot()));
             }
@@ -429,6 +440,7 @@ impl Register {
     }
 
     /// Appends the register's bytes.
+    #[inline(never)]
     pub(super) fn encode(&self, out: &mut impl WireWrite) {
         out.put_varint(self.siblings.len() as u64);
         for sibling in &self.siblings {
@@ -536,6 +548,9 @@ pub(super) fn merge_dots<T: HasDot>(
 ) where
     [T; 1]: smallvec::Array<Item = T>,
 {
+    if theirs.is_empty() {
+        return ours.retain(|item| !their.contains(item.dot()));
+    }
     let find = |items: &[T], dot: Dot| items.binary_search_by_key(&dot, T::dot);
     let incoming: SmallVec<[&T; 4]> = theirs
         .iter()
@@ -556,8 +571,8 @@ pub(super) fn merge_dots<T: HasDot>(
 
 /// Appends a dot: hlc u64, actor u32.
 pub(super) fn encode_dot(out: &mut impl WireWrite, dot: Dot) {
-    out.put_u64(dot.hlc.0);
-    out.put_u32(dot.actor.0);
+    let both = u128::from(dot.actor.0) << u64::BITS | u128::from(dot.hlc.0);
+    out.put(&both.to_le_bytes()[..size_of::<u64>() + size_of::<u32>()]);
 }
 
 /// Reads a dot.

@@ -139,6 +139,12 @@ pub trait KeyReader {
         false
     }
 
+    /// Whether it is also the only node. No increment can then be concurrent, so a sum may be
+    /// stored as a value.
+    fn is_single_node(&self) -> bool {
+        false
+    }
+
     /// Whether all members are known to be up, so that this node replaces no other coordinator.
     fn has_all_members(&self) -> bool {
         false
@@ -192,7 +198,7 @@ pub struct ColdMisses(RefCell<SmallVec<[Vec<u8>; 1]>>);
 
 impl ColdMisses {
     /// Whether there were no misses.
-    #[cfg(test)]
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.0.borrow().is_empty()
     }

@@ -57,6 +57,18 @@ pub(in crate::command) fn distinct<'a>(
     names.filter(move |name| seen.insert(name))
 }
 
+/// How many distinct names are not among the elements. Every `stride`-th argument is a name.
+pub(in crate::command) fn count_absent(
+    elements: &CollectionView<'_>,
+    args: &[&[u8]],
+    stride: usize,
+) -> usize {
+    if args.len() == stride {
+        return usize::from(!elements.contains(args[0]));
+    }
+    distinct(args.iter().step_by(stride).copied().filter(|name| !elements.contains(name))).count()
+}
+
 /// Removes the named elements and replies with the number that existed (HDEL, SREM, ZREM).
 pub(in crate::command) fn remove_named<'a>(
     call: &mut CommandContext<'a, '_>,

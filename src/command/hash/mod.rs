@@ -22,7 +22,8 @@ use crate::value::number::{is_finite, parse_float, parse_strict_integer};
 use crate::value::view::ValueKind;
 
 use super::args::collection::{
-    distinct, elements, parse_sample_count, remove_named, reply_contains, reply_len, sample_indices,
+    count_absent, elements, parse_sample_count, remove_named, reply_contains, reply_len,
+    sample_indices,
 };
 use super::spec::CommandContext;
 use super::spec::error::{CommandError, reply_or_error};
@@ -46,18 +47,8 @@ fn set_fields<'a>(
     }
     let view = call.views.view(key);
     let fields = elements(view.as_ref(), ValueKind::Hash)?;
-    if let [field, value] = pairs {
-        let created = usize::from(!fields.contains(field));
-        call.mutations.push((
-            key,
-            Mutation::edit_one(ValueKind::Hash, Edit::field(*field, *value)),
-            HSET,
-        ));
-        return Ok(created);
-    }
     let pairs = pairs.chunks_exact(2);
-    let named = distinct(pairs.clone().map(|pair| pair[0]));
-    let created = named.filter(|field| !fields.contains(field)).count();
+    let created = count_absent(&fields, &call.args[2..], 2);
     let edits = pairs.map(|pair| Edit::field(pair[0], pair[1]));
     call.mutations.push((key, Mutation::edit(ValueKind::Hash, edits), HSET));
     Ok(created)
@@ -188,10 +179,19 @@ pub fn hvals(call: &mut CommandContext<'_, '_>) {
     });
 }
 
-/// Records an increment of the field `call.args[2]`.
-fn push_increment<'a>(call: &mut CommandContext<'a, '_>, amount: Amount, events: KeyEvents) {
-    let edit = Edit::Add { name: call.args[2].into(), amount };
-    call.mutations.push((call.args[1], Mutation::edit(ValueKind::Hash, [edit]), events));
+/// Records an increment of the field `call.args[2]`, which was `old` and is now `sum`.
+fn push_increment(
+    call: &mut CommandContext<'_, '_>,
+    old: Option<&Element<'_>>,
+    (amount, sum): (Amount, &[u8]),
+    events: KeyEvents,
+) {
+    let (name, expire_at) = (call.args[2].into(), old.and_then(|old| old.expire_at));
+    let edit = match call.views.is_single_node() {
+        true => Edit::Set { name, value: sum.to_vec().into(), expire_at },
+        false => Edit::Add { name, amount },
+    };
+    call.mutations.push((call.args[1], Mutation::edit_one(ValueKind::Hash, edit), events));
 }
 
 /// `HINCRBY key field increment`.
@@ -200,14 +200,17 @@ pub fn hincrby(call: &mut CommandContext<'_, '_>) {
         let by = parse_i64(call.args[3])?;
         let view = call.views.view(call.args[1]);
         let fields = elements(view.as_ref(), ValueKind::Hash)?;
-        let number = match fields.get(call.args[2]) {
+        let old = fields.get(call.args[2]);
+        let number = match &old {
             Some(field) => {
                 parse_strict_integer(&field.value).ok_or(CommandError::FieldNotInteger)?
             }
             None => 0,
         };
         let sum = number.checked_add(by).ok_or(CommandError::Overflow)?;
-        push_increment(call, Amount::Int(by.into()), HINCRBY);
+        let mut digits = itoa::Buffer::new();
+        let increment = (Amount::Int(by.into()), digits.format(sum).as_bytes());
+        push_increment(call, old.as_ref(), increment, HINCRBY);
         call.reply.integer(sum);
         Ok(())
     });
@@ -222,12 +225,13 @@ pub fn hincrbyfloat(call: &mut CommandContext<'_, '_>) {
         }
         let view = call.views.view(call.args[1]);
         let fields = elements(view.as_ref(), ValueKind::Hash)?;
-        let number = match fields.get(call.args[2]) {
+        let old = fields.get(call.args[2]);
+        let number = match &old {
             Some(field) => parse_float(&field.value).ok_or(CommandError::FieldNotFloat)?,
             None => Amount::Int(0),
         };
         let (amount, text) = float_increment(number, increment)?;
-        push_increment(call, amount, HINCRBYFLOAT);
+        push_increment(call, old.as_ref(), (amount, &text), HINCRBYFLOAT);
         call.reply.bulk(&text);
         Ok(())
     });

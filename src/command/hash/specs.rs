@@ -9,7 +9,6 @@ use crate::command::spec::docs::{Arg, CommandGroup};
 use crate::command::spec::flags::{Access, AclCategory, Flag};
 use crate::command::spec::keyspec::KeySpec;
 use crate::command::spec::{CommandFn, ExecKind, Spec};
-use crate::value::element_op::ElementOp;
 
 use super::{compound, expiry};
 
@@ -82,7 +81,6 @@ const INCREMENT_KEY: &[KeySpec] = &[KeySpec::at(1, &[Rw, Exposed, Update])];
 /// The command specs.
 pub const SPECS: &[Spec] = &[
     hash_spec("hset", -4, &[Write, Denyoom, Fast, Blind], hash::hset)
-        .fast_element_op(|args| (args.len() == 4).then(|| ElementOp::SetField(args[2], args[3])))
         .keys(UPDATE_KEY)
         .docs(
             CommandGroup::Hash,

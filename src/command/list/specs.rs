@@ -6,7 +6,6 @@ use crate::command::spec::docs::{Arg, CommandGroup};
 use crate::command::spec::flags::{Access, AclCategory, Flag};
 use crate::command::spec::keyspec::KeySpec;
 use crate::command::spec::{ExecKind, Spec};
-use crate::value::element_op::{CollectionEnd, ElementOp};
 
 use super::blocking;
 
@@ -51,9 +50,6 @@ const SPAN: &[Arg] = &[KEY, Arg::integer("start"), Arg::integer("stop")];
 /// The command specs.
 pub const SPECS: &[Spec] = &[
     list_spec("lpush", -3, &[Write, Denyoom, Fast, Blind], ExecKind::Slot(list::lpush))
-        .fast_element_op(|args| {
-            (args.len() == 3).then(|| ElementOp::Push(CollectionEnd::First, args[2]))
-        })
         .keys(PUSH)
         .docs(
             CommandGroup::List,
@@ -63,9 +59,6 @@ pub const SPECS: &[Spec] = &[
         )
         .args(KEY_AND_ELEMENTS),
     list_spec("rpush", -3, &[Write, Denyoom, Fast, Blind], ExecKind::Slot(list::rpush))
-        .fast_element_op(|args| {
-            (args.len() == 3).then(|| ElementOp::Push(CollectionEnd::Last, args[2]))
-        })
         .keys(PUSH)
         .docs(CommandGroup::List, "1.0.0", PER_NAMED, "Pushes elements onto the tail of a list")
         .args(KEY_AND_ELEMENTS),
@@ -88,7 +81,6 @@ pub const SPECS: &[Spec] = &[
         )
         .args(KEY_AND_ELEMENTS),
     list_spec("lpop", -2, &[Write, Fast], ExecKind::Slot(list::lpop))
-        .fast_element_op(|args| (args.len() == 2).then_some(ElementOp::Pop(CollectionEnd::First)))
         .keys(POP)
         .docs(
             CommandGroup::List,
@@ -98,7 +90,6 @@ pub const SPECS: &[Spec] = &[
         )
         .args(KEY_AND_COUNT),
     list_spec("rpop", -2, &[Write, Fast], ExecKind::Slot(list::rpop))
-        .fast_element_op(|args| (args.len() == 2).then_some(ElementOp::Pop(CollectionEnd::Last)))
         .keys(POP)
         .docs(
             CommandGroup::List,

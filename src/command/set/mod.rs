@@ -17,7 +17,8 @@ use crate::value::mutation::{Edit, Mutation};
 use crate::value::view::ValueKind;
 
 use super::args::collection::{
-    distinct, elements, parse_sample_count, remove_named, reply_contains, reply_len, sample_indices,
+    count_absent, distinct, elements, parse_sample_count, remove_named, reply_contains, reply_len,
+    sample_indices,
 };
 use super::spec::CommandContext;
 use super::spec::error::{CommandError, reply_or_error};
@@ -32,18 +33,14 @@ const SPOP: KeyEvents = &[KeyEvent::new(EventClass::Set, "spop")];
 pub fn sadd(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let key = call.args[1];
-        let named = || distinct(call.args[2..].iter().copied());
         let view = call.views.view(key);
         let members = elements(view.as_ref(), ValueKind::Set)?;
-        let added = named().filter(|member| !members.contains(member)).count();
+        let added = count_absent(&members, &call.args[2..], 1);
         // Another replica may concurrently remove an existing member, and the add must win.
         let events = if added > 0 { SADD } else { NO_EVENTS };
         if added > 0 || !call.views.is_only_replica() {
-            call.mutations.push((
-                key,
-                Mutation::edit(ValueKind::Set, named().map(Edit::member)),
-                events,
-            ));
+            let edits = distinct(call.args[2..].iter().copied()).map(Edit::member);
+            call.mutations.push((key, Mutation::edit(ValueKind::Set, edits), events));
         }
         call.reply.integer(added as i64);
         Ok(())

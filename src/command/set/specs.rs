@@ -9,7 +9,6 @@ use crate::command::spec::docs::{Arg, CommandGroup};
 use crate::command::spec::flags::{Access, AclCategory, Flag};
 use crate::command::spec::keyspec::KeySpec;
 use crate::command::spec::{CommandFn, ExecKind, Spec};
-use crate::value::element_op::ElementOp;
 
 use super::algebra;
 
@@ -63,7 +62,6 @@ const SOURCE_KEYS: KeySpec = KeySpec::from(2, 1, &[Ro, Exposed]);
 /// The command specs.
 pub const SPECS: &[Spec] = &[
     set_spec("sadd", -3, &[Write, Denyoom, Fast, Blind], set::sadd)
-        .fast_element_op(|args| (args.len() == 3).then(|| ElementOp::AddMember(args[2])))
         .keys(&[KeySpec::at(1, &[Rw, Insert])])
         .docs(
             CommandGroup::Set,

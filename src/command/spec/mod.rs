@@ -20,7 +20,7 @@ use crate::value::view::{KeyReader, KeyView};
 
 use docs::{Arg, CommandDocs, CommandGroup};
 use event::{KeyEvents, KeyMutation, MISS};
-use fast_path::{ElementOpParser, FastPath, IncrementParser};
+use fast_path::{FastPath, IncrementParser};
 use flags::{AclCategories, AclCategory, CommandFlags, Flag};
 use handler::{AdminCommand, AtomicCommand, FanOutCommand, SessionCommand};
 use keyspec::{KeyExtent, KeyPositions, KeyRange, KeySpec, NoKeysError};
@@ -115,6 +115,8 @@ pub struct Spec {
     pub keys: KeyRange,
     /// Key positions and access flags.
     pub key_specs: &'static [KeySpec],
+    /// Whether its only key is its first argument.
+    pub(crate) is_key_first: bool,
     /// Hints for cluster clients and proxies.
     pub tips: &'static [&'static str],
     /// How it is executed. A container with subcommands is never run, unless it is also a command
@@ -141,6 +143,7 @@ impl Spec {
             categories: AclCategories::implied(CommandFlags::of(&[])),
             keys: KeyRange::of(&[]),
             key_specs: &[],
+            is_key_first: false,
             tips: &[],
             run,
             reads_old_value: |_| false,
@@ -172,13 +175,6 @@ impl Spec {
         self
     }
 
-    /// Sets the [element op](FastPath::ElementOp) fast path.
-    #[must_use]
-    pub(crate) const fn fast_element_op(mut self, parse_op: ElementOpParser) -> Spec {
-        self.fast_path = FastPath::ElementOp(parse_op);
-        self
-    }
-
     /// Sets the [string read](FastPath::Get) fast path.
     #[must_use]
     pub(crate) const fn fast_get(mut self) -> Spec {
@@ -205,6 +201,8 @@ impl Spec {
     pub(crate) const fn keys(mut self, key_specs: &'static [KeySpec]) -> Spec {
         self.key_specs = key_specs;
         self.keys = KeyRange::of(key_specs);
+        self.is_key_first = key_specs.len() == 1
+            && matches!(self.keys, KeyRange { first: 1, last: 1, numkeys_index: 0, .. });
         self
     }
 
@@ -284,21 +282,21 @@ impl Spec {
         }
     }
 
-    /// Whether the command is a write whose only key is its first argument.
-    pub(crate) fn is_single_key_write(&self) -> bool {
-        let is_one = matches!(self.keys, KeyRange { first: 1, last: 1, numkeys_index: 0, .. });
-        is_one && self.key_specs.len() == 1 && self.flags.has(Flag::Write)
-    }
-
-    /// Whether the command's only key is its first argument and it completes at once: it neither
-    /// blocks nor builds a collection.
-    pub(crate) fn is_single_key_nonblocking(&self) -> bool {
-        let is_one = matches!(self.keys, KeyRange { first: 1, last: 1, numkeys_index: 0, .. });
-        let excluded = [Flag::Blocking, Flag::BuildsCollection, Flag::Movablekeys, Flag::Pubsub];
-        is_one
-            && matches!(self.run, ExecKind::Slot(_))
-            && self.key_specs.len() == 1
-            && !excluded.into_iter().any(|flag| self.flags.has(flag))
+    /// Whether a request's only key is its first argument, and one call of its handler completes
+    /// it: it neither blocks nor builds a collection.
+    #[inline]
+    pub(crate) fn has_one_key(&self, args: &[&[u8]]) -> bool {
+        const EXCLUDED: [Flag; 4] =
+            [Flag::Blocking, Flag::BuildsCollection, Flag::Movablekeys, Flag::Pubsub];
+        match self.run {
+            ExecKind::Slot(_) => {
+                self.is_key_first && !EXCLUDED.into_iter().any(|flag| self.flags.has(flag))
+            }
+            ExecKind::PerKey { stride, merge, .. } => {
+                args.len() == 1 + stride && merge != ReplyMerge::Array
+            }
+            _ => false,
+        }
     }
 
     /// Whether this is an MSET, DEL or UNLINK of several distinct keys in one slot. Such a request

@@ -122,8 +122,12 @@ fn commit<'a>(
     edits.register_author(call.views.actor(), || call.views.version_vector(key));
     let [first, last] = edits.into_mutations();
     let first_events = if last.is_some() { NO_EVENTS } else { events };
-    call.mutations.extend(first.map(|mutation| (key, mutation, first_events)));
-    call.mutations.extend(last.map(|mutation| (key, mutation, events)));
+    if let Some(mutation) = first {
+        call.mutations.push((key, mutation, first_events));
+    }
+    if let Some(mutation) = last {
+        call.mutations.push((key, mutation, events));
+    }
 }
 
 /// A count as an integer reply.

@@ -14,6 +14,8 @@ use crate::command::spec::ExecKind;
 use crate::command::table;
 use crate::command::tests::model::invoke_with_random;
 use crate::resp::reply::Protocol;
+use crate::value::editor::Editor;
+use crate::value::editor::tests::assert_same_by_editor;
 use crate::value::element::Element;
 use crate::value::entry::Entry;
 use crate::value::mutation::Mutation;
@@ -65,7 +67,14 @@ impl Replica {
             invoke_with_random(self, self.now, 0, Protocol::Resp2, handler, &args);
         for (_, change) in changes {
             let dot = Dot::new(self.clock.max(self.entry.hlc_max()).next(self.now), self.actor);
+            let before = self.entry.clone();
             let delta = self.entry.apply(&change, dot, self.now).expect("room");
+            assert_same_by_editor(
+                &mut Editor::default(),
+                (&before, &self.entry),
+                (&change, dot, self.now),
+                &delta,
+            );
             self.clock = self.entry.hlc_max();
             self.outbox.push(Vec::new());
             encode_write(self.outbox.last_mut().expect("pushed"), KEY, &delta, &self.entry);

@@ -118,10 +118,14 @@ pub fn pfadd(call: &mut CommandContext<'_, '_>) {
         let key = call.args[1];
         let updates = || call.args[2..].iter().map(|element| RegisterUpdate::of(element));
         let siblings = SketchSiblings::load(call.views, key, call.now)?;
-        let (raised, value) = match siblings.single() {
+        let (raised, change) = match siblings.single() {
+            Some(sketch) if sketch.encoding() == SketchEncoding::Dense => {
+                let edit = sketch.dense_edit(updates());
+                (edit.is_some(), edit.map(|edit| Mutation::Patch(Box::new(edit))))
+            }
             Some(sketch) => {
                 let value = sketch.with_updates(updates());
-                (value.is_some(), value)
+                (value.is_some(), value.map(|value| siblings.replacement(value)))
             }
             None => {
                 let mut registers = HllRegisters::new();
@@ -129,11 +133,14 @@ pub fn pfadd(call: &mut CommandContext<'_, '_>) {
                 let raised =
                     updates().fold(false, |raised, update| registers.update(update) | raised);
                 // Siblings are merged even if they already contain the elements.
-                (raised || siblings.0.is_empty(), Some(registers.encode(siblings.encoding())))
+                let change = siblings.replacement(registers.encode(siblings.encoding()));
+                (raised || siblings.0.is_empty(), Some(change))
             }
         };
         let events = if raised { PFADD } else { NO_EVENTS };
-        call.mutations.extend(value.map(|value| (key, siblings.replacement(value), events)));
+        if let Some(change) = change {
+            call.mutations.push((key, change, events));
+        }
         call.reply.integer(i64::from(raised));
         Ok(())
     });

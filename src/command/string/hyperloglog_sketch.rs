@@ -15,11 +15,13 @@
 //! bound for that register. Registers only increase, so the register-wise maximum of two sketches
 //! is the sketch of the union.
 
+use std::borrow::Cow;
 use std::cmp::Reverse;
 
 use smallvec::SmallVec;
 
 use crate::command::spec::error::CommandError;
+use crate::value::string_patch::StringEdit;
 
 /// Number of registers, which gives a standard error of 0.81 %.
 const REGISTERS: usize = 1 << INDEX_BITS;
@@ -208,26 +210,42 @@ impl<'a> HllSketch<'a> {
     /// The encoded sketch after applying `updates`, or `None` if no register increases.
     pub fn with_updates(&self, updates: impl Iterator<Item = RegisterUpdate>) -> Option<Vec<u8>> {
         match self.encoding {
-            SketchEncoding::Dense => {
-                let mut raised: Option<Vec<u8>> = None;
-                for update in updates {
-                    if dense_rank(raised.as_deref().unwrap_or(self.bytes), update.index)
-                        < update.rank
-                    {
-                        set_dense(raised.get_or_insert_with(|| self.bytes.to_vec()), update);
-                    }
-                }
-                raised.map(|mut bytes| {
-                    bytes[HEADER_SIZE - 1] |= STALE;
-                    bytes
-                })
-            }
+            SketchEncoding::Dense => Some(self.dense_edit(updates)?.applied_to(self.bytes)),
             SketchEncoding::Sparse => self.sparse_with_updates(updates.collect()),
         }
     }
 
-    /// The same for a sparse sketch. The runs before the first update and after the last one are
-    /// copied.
+    /// The edit that applies `updates` to a dense sketch, or `None` if no register increases.
+    pub fn dense_edit(
+        &self,
+        updates: impl Iterator<Item = RegisterUpdate>,
+    ) -> Option<StringEdit<'static>> {
+        let mut raising = SmallVec::<[RegisterUpdate; 4]>::new();
+        updates
+            .filter(|one| dense_rank(self.bytes, one.index) < one.rank)
+            .for_each(|one| raising.push(one));
+        raising.first()?;
+        // Of several updates to one register, the last is the highest.
+        raising.sort_unstable_by_key(|update| (update.index, update.rank));
+        let mut pieces: Vec<(usize, Cow<'_, [u8]>)> = Vec::with_capacity(raising.len() + 1);
+        if self.cached_estimate().is_some() {
+            pieces.push((HEADER_SIZE - 1, vec![self.bytes[HEADER_SIZE - 1] | STALE].into()));
+        }
+        for update in &raising {
+            // Neighbouring registers share a byte, and so a piece.
+            let (at, shift) = dense_position(update.index);
+            let joined = pieces.pop_if(|(start, bytes)| *start + bytes.len() > at);
+            let (start, mut bytes) =
+                joined.map_or((at, Vec::new()), |(at, old)| (at, old.into_owned()));
+            bytes.extend_from_slice(&self.bytes[start + bytes.len()..DENSE_SIZE.min(at + 2)]);
+            set_dense(&mut bytes, (at - start, shift), update.rank);
+            pieces.push((start, bytes.into()));
+        }
+        Some(StringEdit { len: DENSE_SIZE, pieces })
+    }
+
+    /// Applies updates to a sparse sketch. The runs before the first update and after the last one
+    /// are copied.
     fn sparse_with_updates(&self, mut updates: SmallVec<[RegisterUpdate; 4]>) -> Option<Vec<u8>> {
         // Of several updates to one register, the first is the highest.
         updates.sort_unstable_by_key(|update| (update.index, Reverse(update.rank)));
@@ -330,9 +348,8 @@ fn dense_rank(bytes: &[u8], index: usize) -> u8 {
     (u16::from_le_bytes([bytes[at], second]) >> shift) as u8 & 0x3F
 }
 
-fn set_dense(bytes: &mut [u8], update: RegisterUpdate) {
-    let (at, shift) = dense_position(update.index);
-    let (clear, set) = (!(0x3F << shift), u16::from(update.rank) << shift);
+fn set_dense(bytes: &mut [u8], (at, shift): (usize, usize), rank: u8) {
+    let (clear, set) = (!(0x3F << shift), u16::from(rank) << shift);
     let [low, high] = set.to_le_bytes();
     let [keep_low, keep_high] = u16::to_le_bytes(clear);
     bytes[at] = bytes[at] & keep_low | low;

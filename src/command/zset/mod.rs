@@ -23,7 +23,6 @@ use smallvec::SmallVec;
 use crate::base::events::EventClass;
 use crate::resp::reply::{Protocol, Reply};
 use crate::value::element::Element;
-use crate::value::element_op::ElementOp;
 use crate::value::mutation::{Amount, Edit, Mutation};
 use crate::value::number::difference;
 use crate::value::view::ValueKind;
@@ -83,6 +82,7 @@ impl ZaddOptions {
         let mut options = ZaddOptions { incr, ..ZaddOptions::default() };
         while let [word, rest @ ..] = words {
             let flag = match word {
+                [b'0'..=b'9', ..] => break,
                 _ if is_keyword(word, "NX") => &mut options.nx,
                 _ if is_keyword(word, "XX") => &mut options.xx,
                 _ if is_keyword(word, "GT") => &mut options.gt,
@@ -170,12 +170,6 @@ pub fn zadd(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| add(call, false));
 }
 
-/// Fast path for `ZADD key score member`. No option keyword parses as a score.
-fn zadd_element_op<'a>(args: &[&'a [u8]]) -> Option<ElementOp<'a>> {
-    let [_, _, requested, name] = args else { return None };
-    Some(ElementOp::SetScore(name, normalize_zero(parse_score(requested).ok()?)))
-}
-
 /// `ZINCRBY key increment member`.
 pub fn zincrby(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| add(call, true));
@@ -203,21 +197,23 @@ pub(super) fn update_scores<'a>(
     let key = call.args[1];
     let view = call.views.view(key);
     let fields = elements(view.as_ref(), ValueKind::Zset)?;
-    // Scores set by earlier pairs of this request; unused if there is only one pair.
-    let mut pending: HashMap<&[u8], f64> = HashMap::new();
+    // Scores set by earlier pairs of this request.
+    let mut pending = (scores.len() > 1).then(|| HashMap::with_capacity(scores.len()));
     let mut edits: SmallVec<[Edit<'a>; 1]> = SmallVec::new();
     let (mut added, mut updated, mut result) = (0, 0, None);
     for &(requested, name) in scores {
-        let old = pending.get(name).copied().or_else(|| fields.score(name));
+        let earlier = pending.as_ref().and_then(|pending| pending.get(name).copied());
+        let old = earlier.or_else(|| fields.score(name));
         let Some(new) = options.new_score(old, requested)? else { continue };
         let pair = ScoreUpdate { name, old, new };
         // Another replica may concurrently remove an existing member, and the add must win.
         if old != Some(new) || !call.views.is_only_replica() {
-            edits.push(if options.incr { pair.to_increment_edit() } else { pair.to_set_edit() });
+            let is_increment = options.incr && !call.views.is_single_node();
+            edits.push(if is_increment { pair.to_increment_edit() } else { pair.to_set_edit() });
         }
         added += i64::from(old.is_none());
         updated += i64::from(old.is_some_and(|old| old != new));
-        if scores.len() > 1 {
+        if let Some(pending) = &mut pending {
             pending.insert(name, new);
         }
         result = Some(new);

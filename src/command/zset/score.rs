@@ -20,7 +20,7 @@ pub(in crate::command) fn parse_double(text: &[u8]) -> Option<f64> {
 }
 
 /// Parses a score, or fails with Redis's error.
-pub(in crate::command) fn parse_score<'a>(text: &[u8]) -> Result<f64, CommandError<'a>> {
+pub(crate) fn parse_score<'a>(text: &[u8]) -> Result<f64, CommandError<'a>> {
     parse_double(text).ok_or(CommandError::NotFloat)
 }
 

@@ -7,7 +7,6 @@ use crate::command::spec::flags::{Access, AclCategory, Flag};
 use crate::command::spec::keyspec::KeySpec;
 use crate::command::spec::{CommandFn, ExecKind, Spec};
 use crate::command::zset;
-use crate::value::element_op::{CollectionEnd, ElementOp};
 
 use super::{algebra, pop, range};
 
@@ -107,7 +106,6 @@ const DIFF: &str = "O(N*K)+O(M*log(M)), N members of the first of K inputs and M
 pub const SPECS: &[Spec] = &[
     zset_spec("zadd", -4, &[Write, Denyoom, Fast, Blind], zset::zadd)
         .blind_unless(crate::command::spec::common_args::zadd_reads_old_value)
-        .fast_element_op(zset::zadd_element_op)
         .keys(&[KeySpec::at(1, &[Rw, Update])])
         .docs(
             CommandGroup::SortedSet,
@@ -292,9 +290,6 @@ pub const SPECS: &[Spec] = &[
         "Removes a lexicographic range of members, if all have the same score",
     ),
     zset_spec("zpopmin", -2, &[Write, Fast], pop::zpopmin)
-        .fast_element_op(|args| {
-            (args.len() == 2).then_some(ElementOp::PopScored(CollectionEnd::First))
-        })
         .keys(POP_KEY)
         .docs(
             CommandGroup::SortedSet,
@@ -304,9 +299,6 @@ pub const SPECS: &[Spec] = &[
         )
         .args(&[KEY, Arg::integer("count").optional()]),
     zset_spec("zpopmax", -2, &[Write, Fast], pop::zpopmax)
-        .fast_element_op(|args| {
-            (args.len() == 2).then_some(ElementOp::PopScored(CollectionEnd::Last))
-        })
         .keys(POP_KEY)
         .docs(
             CommandGroup::SortedSet,

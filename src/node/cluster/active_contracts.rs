@@ -81,6 +81,12 @@ impl Cluster {
         self.active_contracts.contracts.placement()
     }
 
+    /// Whether keys may differ in their ring or contract.
+    #[inline]
+    pub fn has_keyspaces(&self) -> bool {
+        self.active_contracts.contracts.has_keyspaces() || !self.key_placement().is_main_ring_only()
+    }
+
     /// Whether a request may touch keys on a keyspace ring.
     #[inline]
     pub fn uses_keyspace_ring(&self, request: &Request<'_>) -> bool {

@@ -25,6 +25,7 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::base::hash::HashSeed;
 use crate::base::id::{MemberIndex, NodeId, Slot, VnodeId};
+use crate::command::spec::keyspec::KeyPositions;
 use crate::coordinator::reachability::Reachability;
 use crate::coordinator::routing_table::RoutingTable;
 use crate::metrics::counters::Metrics;
@@ -49,6 +50,8 @@ use handover::HandoverState;
 use layout::LayoutState;
 use members::MemberTable;
 use unsettled::UnsettledVnodes;
+
+use super::common::{LocatedKey, ResolvedCommand};
 
 /// The members, including this node, and what is known about them.
 #[derive(Debug)]
@@ -196,6 +199,29 @@ impl Cluster {
     #[inline]
     pub fn vnode_at(&self, key: &[u8], slot: Slot) -> VnodeId {
         vnode_of_key(key, slot, self.routes.main_vnodes())
+    }
+
+    /// Locates a key, whose slot may be known.
+    #[inline]
+    pub(in crate::node) fn locate<'a>(&self, key: &'a [u8], slot: Option<Slot>) -> LocatedKey<'a> {
+        let slot = slot.unwrap_or_else(|| slot_of(key));
+        LocatedKey { key, slot, vnode: self.vnode_at(key, slot) }
+    }
+
+    /// Appends the keys that a command names.
+    #[inline(never)]
+    pub(in crate::node) fn locate_keys<'a>(
+        &self,
+        command: &ResolvedCommand<'a>,
+        keys: &mut Vec<LocatedKey<'a>>,
+    ) {
+        let ResolvedCommand { spec, args, slot } = *command;
+        if spec.has_one_key(args) {
+            return keys.push(self.locate(args[1], slot));
+        }
+        for at in spec.key_positions(args).unwrap_or(KeyPositions::NONE) {
+            keys.push(self.locate(args[at], slot.filter(|_| at == 1)));
+        }
     }
 
     /// Whether one node coordinates the whole ring of `vnode`, so that any of its keys can be

@@ -21,7 +21,7 @@ use crate::coordinator::blocked_queue::WaiterId;
 use crate::coordinator::tally::AckTally;
 use crate::peer::message::{FwdStatus, Message, PUBLISH_TO_ALL};
 use crate::storage::log::CommitPoint;
-use crate::value::record::encode_txn;
+use crate::value::record::{encode_txn, is_dependent};
 
 use super::blocked_clients::BlockedClients;
 use super::command_trace::SlowCommand;
@@ -31,6 +31,7 @@ use super::hit_stats::HitStats;
 use super::keyspace_events::KeyspaceEvents;
 use super::publish_batch::{PendingMessage, PublishBatch};
 use super::reply_queue::{BatchReplies, ReplyBytes, ReplyQueue};
+use super::run_replies::RunReplies;
 use super::scatter_gather::ScatterGather;
 use super::script_cache::PeerLookup;
 use super::slab::SlabKey;
@@ -45,9 +46,8 @@ const TOO_LONG_REPLY: &[u8] =
 pub(in crate::node) enum ReplyTo {
     /// A local client: a position in its connection's reply queue.
     Session { replies: Arc<ReplyQueue>, position: u64 },
-    /// The same for `count` writes from this position on. Each has its own reply, or all get the
-    /// same error.
-    WriteGroup { replies: Arc<ReplyQueue>, position: u64, count: u32 },
+    /// The same for a run of requests, which has its replies already.
+    Run(Box<RunReplies>),
     /// The peer that forwarded the request, and its request id there.
     Peer { peer: MemberIndex, id: u64 },
     /// One part of a scatter-gather request.
@@ -63,6 +63,15 @@ pub(in crate::node) enum ReplyTo {
     Blocked { blocked: Arc<BlockedClients>, id: WaiterId },
 }
 
+/// Gives the destination of a reply that has to wait. It is called at most once.
+pub(in crate::node) type TakeReplyTo<'t> = &'t mut dyn FnMut() -> ReplyTo;
+
+/// Makes a [`TakeReplyTo`] of a function that can be called only once.
+pub(in crate::node) fn take_once(take: impl FnOnce() -> ReplyTo) -> impl FnMut() -> ReplyTo {
+    let mut take = Some(take);
+    move || take.take().expect("the reply target is taken once")()
+}
+
 impl ReplyTo {
     /// Whether this is the reply to a complete client request, local or forwarded.
     pub(in crate::node) fn is_whole_request(&self) -> bool {
@@ -71,6 +80,11 @@ impl ReplyTo {
             ReplyTo::Publishing { reply_to, .. } => reply_to.is_whole_request(),
             _ => false,
         }
+    }
+
+    /// How many requests share the outcome.
+    pub(in crate::node) fn request_count(&self) -> u64 {
+        if let ReplyTo::Run(run) = self { run.unconfirmed_count() as u64 } else { 1 }
     }
 
     /// The peer that forwarded the request, if any.
@@ -93,7 +107,7 @@ pub(in crate::node) struct PendingWrite {
 }
 
 /// What will wait for a peer's acknowledgement once the batch is sent.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::node) enum AckWaiter {
     /// The `n`-th of the batch's [`PendingWrite`] writes.
     BatchWrite(usize),
@@ -159,7 +173,9 @@ impl Deref for OutgoingByPeer {
 #[derive(Debug, Default)]
 pub(in crate::node) struct CommandRecords {
     pub(in crate::node) bytes: BytesMut,
-    pub(in crate::node) ends: SmallVec<[usize; 4]>,
+    pub(in crate::node) ends: Vec<usize>,
+    /// Whether one of them is a dependent record.
+    pub(in crate::node) has_dependent: bool,
     /// Whether the records come from a transaction, and so may belong to different vnodes.
     pub(in crate::node) is_txn: bool,
 }
@@ -168,11 +184,13 @@ impl CommandRecords {
     pub(in crate::node) fn clear(&mut self) {
         self.bytes.clear();
         self.ends.clear();
-        self.is_txn = false;
+        (self.has_dependent, self.is_txn) = (false, false);
     }
 
     /// Ends a record: everything appended since the previous one.
     pub(in crate::node) fn end_record(&mut self) {
+        let start = self.ends.last().copied().unwrap_or(0);
+        self.has_dependent |= is_dependent(&self.bytes[start..]);
         self.ends.push(self.bytes.len());
     }
 
@@ -337,6 +355,36 @@ impl Batch {
         routed
     }
 
+    /// The replies of the run at `position`, if nothing has been put aside after them.
+    #[inline]
+    pub(in crate::node) fn run_replies(&mut self, position: u64) -> Option<&mut RunReplies> {
+        let written = self.pending_writes.last_mut().map(|write| &mut write.reply_to);
+        let held = self.held.last_mut().and_then(|(_, output)| output.replies.last_mut());
+        match (written, held.map(|held| &mut held.reply_to)) {
+            (Some(ReplyTo::Run(run)), _) if run.position == position => Some(run),
+            (_, Some(ReplyTo::Run(run))) if run.position == position => Some(run),
+            _ => None,
+        }
+    }
+
+    /// Lets the last pending write wait for the acknowledgements of the next one instead of its
+    /// own, if both wait for the same `peers` peers. Returns whether it does.
+    pub(in crate::node) fn join_ack_waits(&mut self, peers: usize, deadline: MonotonicMs) -> bool {
+        let Some(last) = self.pending_writes.len().checked_sub(1) else { return false };
+        let both = [last, last + 1].map(AckWaiter::BatchWrite);
+        let has_both = |to: &OutgoingFrames| matches!(&to.waits[..], [.., one, next] if [one.waiter, next.waiter] == both);
+        if self.outgoing.iter().filter(|to| has_both(to)).count() != peers {
+            return false;
+        }
+        for to in self.outgoing.0.iter_mut().filter(|to| has_both(to)) {
+            if let (Some(next), Some(one)) = (to.waits.pop(), to.waits.last_mut()) {
+                one.nth = next.nth;
+            }
+        }
+        self.pending_writes[last].deadline = deadline;
+        true
+    }
+
     /// Passes the output of commands in `linear` groups to the groups' drivers.
     #[inline]
     pub(in crate::node) fn submit_held(&mut self) {
@@ -357,10 +405,9 @@ impl Batch {
         }
         match reply_to {
             ReplyTo::Session { replies, position } => self.replies.fill(replies, position, reply),
-            ReplyTo::WriteGroup { replies, position, count } => match status {
-                FwdStatus::Ok => self.replies.fill_many(replies, position, count, reply),
-                _ => self.replies.fill_each(&replies, position, count, &reply),
-            },
+            ReplyTo::Run(run) => {
+                self.replies.fill_run(run, (status != FwdStatus::Ok).then_some(reply))
+            }
             ReplyTo::Peer { peer, id } => {
                 let reply = if reply.len() > FORWARD_SIZE_MAX { TOO_LONG_REPLY } else { &reply };
                 self.to(peer).send(&Message::FwdReply { id, status, reply });

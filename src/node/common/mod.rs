@@ -16,6 +16,7 @@ pub mod options;
 pub mod publish_batch;
 mod push_queue;
 pub mod reply_queue;
+pub(super) mod run_replies;
 pub(super) mod scatter_gather;
 pub mod script_cache;
 pub(super) mod slab;
@@ -61,6 +62,23 @@ pub struct Request<'a> {
 pub(super) struct VnodeRequest<'r, 'a> {
     pub(super) request: &'r Request<'a>,
     pub(super) vnode: VnodeId,
+}
+
+/// A key with its slot and vnode.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LocatedKey<'a> {
+    pub(super) key: &'a [u8],
+    pub(super) slot: Slot,
+    pub(super) vnode: VnodeId,
+}
+
+/// A command that has been looked up.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ResolvedCommand<'a> {
+    pub(crate) spec: &'static Spec,
+    pub(crate) args: &'a [&'a [u8]],
+    /// The slot of the first argument, if it is known.
+    pub(crate) slot: Option<Slot>,
 }
 
 /// A request that owns its arguments, and so outlives the input buffer.
@@ -139,6 +157,10 @@ pub(super) fn reply_error(out: &mut Reply, text: impl AsRef<[u8]>) -> RequestOut
 }
 
 impl Request<'_> {
+    pub(super) const fn command(&self) -> ResolvedCommand<'_> {
+        ResolvedCommand { spec: self.spec, args: self.args, slot: self.slot }
+    }
+
     /// The index of the first key among the arguments.
     pub(super) fn first_key(&self) -> usize {
         self.key_indexes().next().unwrap_or(usize::MAX)

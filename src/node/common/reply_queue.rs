@@ -24,6 +24,7 @@ use crate::resp::reply::Protocol;
 use super::blocked_clients::BlockedAt;
 use super::command_trace::{SlowCommand, SlowCommandSink};
 use super::push_queue::PushQueue;
+use super::run_replies::RunReplies;
 
 /// Pushes stay queued while the connection has this many bytes to write.
 const PUSH_WRITE_SIZE: usize = 256 << 10;
@@ -105,15 +106,9 @@ pub struct ReplyQueue {
 impl ReplyQueue {
     /// Reserves the next position, to be filled by [`ReplyQueue::fill`].
     pub fn reserve(&self) -> u64 {
-        self.reserve_many(1)
-    }
-
-    /// Reserves `count` positions and returns the first.
-    pub(in crate::node) fn reserve_many(&self, count: u32) -> u64 {
         let mut ring = self.ring.lock();
-        let first = ring.next();
-        (0..count).for_each(|_| ring.slots.push_back(ReplySlot::Pending));
-        first
+        ring.slots.push_back(ReplySlot::Pending);
+        ring.next() - 1
     }
 
     /// Appends a reply that is already known.
@@ -183,17 +178,9 @@ impl ReplyQueue {
     /// Fills a position. Returns whether the connection should be woken (see [`ReplyQueue::wake`]),
     /// which the caller does once for all positions that it fills.
     pub fn fill(&self, position: u64, reply: ReplyBytes) -> bool {
-        self.fill_many(position, 1, reply)
-    }
-
-    /// Fills `count` positions, whose replies are concatenated in `reply`.
-    fn fill_many(&self, position: u64, count: usize, reply: ReplyBytes) -> bool {
         let mut ring = self.ring.lock();
         let index = (position - ring.front) as usize;
-        for behind in index + 1..index + count {
-            ring.slots[behind] = ReplySlot::Ready(ReplyBytes::new());
-        }
-        if index + count == ring.slots.len() {
+        if index + 1 == ring.slots.len() {
             (ring.blocked_at, ring.ending) = (None, None);
         }
         if let Some((observed, has_run)) = &mut ring.observed_exec
@@ -362,58 +349,50 @@ impl ReplyQueue {
 
 /// Replies that are delivered at the end of a batch, once what they report is in the WAL.
 #[derive(Debug, Default)]
-pub(in crate::node) struct BatchReplies(Vec<BatchReply>);
+pub(in crate::node) struct BatchReplies {
+    single: Vec<BatchReply>,
+    #[expect(clippy::vec_box, reason = "they arrive in boxes")]
+    runs: Vec<Box<RunReplies>>,
+    /// The errors that have replaced replies of runs. Their own errors were counted when they ran.
+    failures: Vec<ReplyBytes>,
+}
 
 #[derive(Debug)]
 struct BatchReply {
     replies: Arc<ReplyQueue>,
     position: u64,
-    /// For a write group, its number of positions. The errors of a group were counted when it ran.
-    group_size: Option<u32>,
     reply: ReplyBytes,
 }
 
 impl BatchReplies {
     /// The error replies among them.
     pub(in crate::node) fn errors(&self) -> impl Iterator<Item = &[u8]> {
-        let is_error =
-            |one: &&BatchReply| one.group_size.is_none() && one.reply.first() == Some(&b'-');
-        self.0.iter().filter(is_error).map(|one| &one.reply[..])
+        let all = self.single.iter().map(|one| &one.reply).chain(&self.failures);
+        all.map(|reply| &reply[..]).filter(|reply| reply.first() == Some(&b'-'))
     }
 
     pub(super) fn fill(&mut self, replies: Arc<ReplyQueue>, position: u64, reply: ReplyBytes) {
-        self.0.push(BatchReply { replies, position, group_size: None, reply });
+        self.single.push(BatchReply { replies, position, reply });
     }
 
-    /// Adds the concatenated replies for `count` positions.
-    pub(super) fn fill_many(
-        &mut self,
-        replies: Arc<ReplyQueue>,
-        position: u64,
-        count: u32,
-        reply: ReplyBytes,
-    ) {
-        self.0.push(BatchReply { replies, position, group_size: Some(count), reply });
-    }
-
-    /// Adds the same reply for each of `count` positions.
-    pub(super) fn fill_each(
-        &mut self,
-        replies: &Arc<ReplyQueue>,
-        first: u64,
-        count: u32,
-        reply: &[u8],
-    ) {
-        for position in first..first + u64::from(count) {
-            self.fill(replies.clone(), position, ReplyBytes::from_slice(reply));
+    /// Adds the replies of a run, with an error in place of those that were not confirmed.
+    pub(super) fn fill_run(&mut self, mut run: Box<RunReplies>, error: Option<ReplyBytes>) {
+        if let Some(error) = error {
+            run.fail(&error);
+            self.failures.extend(std::iter::repeat_n(error, run.unconfirmed_count()));
         }
+        self.runs.push(run);
     }
 
     /// Fills the positions, and wakes each connection whose front has become ready.
     pub(in crate::node) fn deliver(&mut self) {
+        while let Some(run) = self.runs.pop() {
+            self.fill(run.queue, run.position, ReplyBytes::from_vec(run.bytes));
+        }
+        self.failures.clear();
         let mut wakes: SmallVec<[Arc<ReplyQueue>; 16]> = SmallVec::new();
-        for BatchReply { replies, position, group_size, reply } in self.0.drain(..) {
-            if replies.fill_many(position, group_size.unwrap_or(1) as usize, reply) {
+        for BatchReply { replies, position, reply } in self.single.drain(..) {
+            if replies.fill(position, reply) {
                 wakes.push(replies);
             }
         }
@@ -424,9 +403,8 @@ impl BatchReplies {
 
     /// Delivers `instead` in place of every reply.
     pub(in crate::node) fn abandon(&mut self, instead: &[u8]) {
-        for one in std::mem::take(&mut self.0) {
-            self.fill_each(&one.replies, one.position, one.group_size.unwrap_or(1), instead);
-        }
+        self.single.iter_mut().for_each(|one| one.reply = ReplyBytes::from_slice(instead));
+        self.runs.iter_mut().for_each(|run| run.fail(instead));
         self.deliver();
     }
 }

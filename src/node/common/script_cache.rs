@@ -7,6 +7,7 @@
 //! kept, because some programs put their arguments into the script's text.
 
 use std::collections::{HashMap, HashSet, VecDeque};
+use std::hash::BuildHasherDefault;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
@@ -14,6 +15,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
 
+use crate::base::hash::IdentityHasher;
 use crate::command::spec::handler::AtomicCommand;
 use crate::script::source::{ScriptSha, ScriptSource};
 use crate::value::number::parse_strict_integer;
@@ -35,7 +37,7 @@ const EVICTABLE_MAX: usize = 500;
 
 #[derive(Debug, Default)]
 struct ScriptTable {
-    by_digest: HashMap<ScriptSha, CachedScript>,
+    by_digest: HashMap<ScriptSha, CachedScript, BuildHasherDefault<IdentityHasher>>,
     /// The scripts that are not pinned, next to be evicted first, with the `clock` at which each
     /// was queued.
     evictable: VecDeque<(ScriptSha, u64)>,

@@ -28,11 +28,6 @@ struct WatchEntry {
 }
 
 impl WatchedKeys {
-    /// Whether no key is watched.
-    pub fn is_empty(&self) -> bool {
-        self.0.lock().indexes.is_empty()
-    }
-
     /// Whether `key` is already watched; its first digest then stays in effect.
     pub fn has(&self, key: &[u8]) -> bool {
         self.0.lock().indexes.contains_key(key)

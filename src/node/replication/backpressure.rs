@@ -67,6 +67,11 @@ impl Replication {
         self.lagging_replica(vnode, || request.size()).is_some()
     }
 
+    /// Whether a large write must wait.
+    pub(in crate::node) fn must_throttle_large_writes(&self, vnode: VnodeId) -> bool {
+        self.lagging_replica(vnode, || LARGE).is_some()
+    }
+
     /// Whether any quorum-eligible peer has at least `bytes` unacknowledged.
     pub(in crate::node) fn is_any_lagging(&self, bytes: usize) -> bool {
         let mut eligible = self

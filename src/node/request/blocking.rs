@@ -32,7 +32,7 @@ use crate::command::stream::read::{
     awaited_ids, is_group_ready, last_entry_id, pinned_id, relative_ids,
 };
 use crate::coordinator::blocked_queue::{UnblockReason, WaitCondition};
-use crate::node::common::batch::{Batch, ReplyTo};
+use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::node::common::blocked_clients::{BlockedAt, BlockedClient};
 use crate::node::common::forwarded_request::{ForwardedRequest, RemoteBlock, RerouteTime};
 use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
@@ -73,7 +73,7 @@ impl Executor {
         batch: &mut Batch,
         task: VnodeRequest<'_, '_>,
         out: &mut Reply,
-        reply_to: impl FnOnce() -> ReplyTo,
+        reply_to: TakeReplyTo<'_>,
     ) -> RequestOutcome {
         let pinned = match self.pin_stream_ids(batch, task.request) {
             Ok(pinned) if pinned.is_empty() => {
@@ -129,7 +129,7 @@ impl Executor {
         batch: &mut Batch,
         task: VnodeRequest<'_, '_>,
         out: &mut Reply,
-        reply_to: impl FnOnce() -> ReplyTo,
+        reply_to: TakeReplyTo<'_>,
     ) -> RequestOutcome {
         let VnodeRequest { request, vnode } = task;
         let keys = awaited_keys(request.spec, request.args);
@@ -155,7 +155,8 @@ impl Executor {
                 return RequestOutcome::Replied(FwdStatus::NotRun);
             }
         } else {
-            let runs = || ReplyTo::Blocked { blocked: self.blocked.clone(), id: enter(true).0 };
+            let runs =
+                &mut || ReplyTo::Blocked { blocked: self.blocked.clone(), id: enter(true).0 };
             match self.coordinate_now(batch, task, out, runs) {
                 RequestOutcome::Pending => {
                     self.blocked.release_served(batch);
@@ -196,7 +197,15 @@ impl Executor {
 
     /// Serves the clients blocked on changed keys. Runs after every command, so that its client's
     /// next command sees their effects.
+    #[inline]
     pub(in crate::node) fn serve_blocked_clients(&self, batch: &mut Batch) {
+        if !batch.ready_keys.is_empty() || self.blocked.is_due.load(Ordering::Relaxed) {
+            self.serve_ready_keys(batch);
+        }
+    }
+
+    #[inline(never)]
+    fn serve_ready_keys(&self, batch: &mut Batch) {
         // A group's clients are served only behind its gate.
         if self.scope.is_some() && batch.holding.is_none() {
             return;
@@ -264,7 +273,9 @@ impl Executor {
             let caller = batch.events.is_tracked.then(|| RequestOrigin::of(&reply_to())).flatten();
             let outcome = request.with(|request| {
                 with_caller(batch, caller.as_ref(), |batch| {
-                    self.coordinate_now(batch, VnodeRequest { request, vnode }, &mut out, reply_to)
+                    self.coordinate_now(batch, VnodeRequest { request, vnode }, &mut out, &mut {
+                        reply_to
+                    })
                 })
             });
             match outcome {

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::time::UnixMs;
@@ -13,7 +13,7 @@ use crate::command::spec::{ExecKind, ReplyMerge};
 use crate::coordinator::admission::{AdmissionError, RouteDecision};
 use crate::coordinator::routing_table::{ReplicaSet, WriteRecipient};
 use crate::coordinator::sloppy_quorum::{Fallback, QuorumPlan};
-use crate::node::common::batch::{AckWait, AckWaiter, Batch, PendingWrite, ReplyTo};
+use crate::node::common::batch::{AckWait, AckWaiter, Batch, PendingWrite, ReplyTo, TakeReplyTo};
 use crate::node::common::reply_queue::ReplyBytes;
 use crate::node::common::scatter_gather::{MergeRule, ScatterGather};
 use crate::node::common::{ColdKeys, DONE, Request, RequestOutcome, VnodeRequest, reply_error};
@@ -23,7 +23,8 @@ use crate::ring::slot::slot_of;
 use crate::value::record::{decode_key, decode_txn, is_txn};
 
 use super::Executor;
-use super::invoke::{Invocation, run_keyless};
+use super::invoke::run_keyless;
+use super::permit::Permits;
 use super::txn::loads_on_demand;
 
 /// Approximate size of the reply to one part of a command.
@@ -36,7 +37,7 @@ impl Executor {
         batch: &mut Batch,
         request: &Request<'_>,
         out: &mut Reply,
-        reply_to: impl FnOnce() -> ReplyTo,
+        reply_to: TakeReplyTo<'_>,
     ) -> RequestOutcome {
         if self.cluster.has_moving_key(request) {
             return self.reject(out, AdmissionError::PrefixMoving);
@@ -67,7 +68,7 @@ impl Executor {
                 }
                 None => self.execute_as_txn(batch, request, out, reply_to),
             },
-            ExecKind::Atomic(what) => match self.routing_vnode(request) {
+            ExecKind::Atomic(_) => match self.routing_vnode(request) {
                 Ok(Some(vnode)) => {
                     let task = VnodeRequest { request, vnode };
                     self.execute_at(batch, task, ForwardMode::WHOLE, out, reply_to)
@@ -75,7 +76,7 @@ impl Executor {
                 // Without keys nothing is cold, and nothing changes.
                 Ok(None) => {
                     let mark = out.bytes.len();
-                    match self.run_txn(batch, request, what, out) {
+                    match self.run_txn(batch, request, out) {
                         Ok(()) => self.finish_reply(batch, mark, out, reply_to),
                         Err(_) => reply_error(out, "ERR a script without keys needs none"),
                     }
@@ -113,7 +114,7 @@ impl Executor {
         task: VnodeRequest<'_, '_>,
         mode: ForwardMode,
         out: &mut Reply,
-        reply_to: impl FnOnce() -> ReplyTo,
+        reply_to: TakeReplyTo<'_>,
     ) -> RequestOutcome {
         let VnodeRequest { request, vnode } = task;
         match self.cluster.admission_for(request).route_client_request(vnode, &request.traits()) {
@@ -189,7 +190,7 @@ impl Executor {
         batch: &mut Batch,
         task: VnodeRequest<'_, '_>,
         out: &mut Reply,
-        reply_to: impl FnOnce() -> ReplyTo,
+        reply_to: TakeReplyTo<'_>,
     ) -> RequestOutcome {
         if task.request.can_block() {
             return self.coordinate_blocking(batch, task, out, reply_to);
@@ -203,7 +204,7 @@ impl Executor {
         batch: &mut Batch,
         task: VnodeRequest<'_, '_>,
         out: &mut Reply,
-        reply_to: impl FnOnce() -> ReplyTo,
+        reply_to: TakeReplyTo<'_>,
     ) -> RequestOutcome {
         // A blocking command arrives unwrapped; every other cross-vnode request is a transaction by
         // now.
@@ -213,9 +214,10 @@ impl Executor {
         // Shared by the immediate and the parked path; only one of them takes it.
         let reply_to = std::cell::Cell::new(Some(reply_to));
         let take = || reply_to.take().expect("the reply target is taken once")();
-        let once =
-            |batch: &mut Batch, out: &mut Reply| self.coordinate_once(batch, task, out, take);
-        self.run_or_park(batch, task, out, take, once)
+        let once = |batch: &mut Batch, out: &mut Reply| {
+            self.coordinate_once(batch, task, out, &mut { take })
+        };
+        self.run_or_park(batch, task, out, &mut { take }, once)
     }
 
     /// Runs a request that was parked, after routing it again.
@@ -224,7 +226,7 @@ impl Executor {
         batch: &mut Batch,
         task: VnodeRequest<'_, '_>,
         out: &mut Reply,
-        reply_to: impl FnOnce() -> ReplyTo,
+        reply_to: TakeReplyTo<'_>,
     ) -> Result<RequestOutcome, ColdKeys> {
         let VnodeRequest { request, vnode } = task;
         match self.cluster.admission_for(request).reroute(vnode, &request.traits()) {
@@ -247,7 +249,7 @@ impl Executor {
         batch: &mut Batch,
         task: VnodeRequest<'_, '_>,
         out: &mut Reply,
-        reply_to: impl FnOnce() -> ReplyTo,
+        reply_to: TakeReplyTo<'_>,
     ) -> Result<RequestOutcome, ColdKeys> {
         let VnodeRequest { request, vnode } = task;
         let plan = match self.admit(request, vnode, batch.now) {
@@ -301,23 +303,44 @@ impl Executor {
         if let Some(ran) = self.run_off_lock(batch, task, out) {
             return ran;
         }
-        if let ExecKind::Atomic(what) = task.request.spec.run {
-            return self.run_txn(batch, task.request, what, out);
+        match task.request.spec.run {
+            ExecKind::Atomic(_) => self.run_txn(batch, task.request, out),
+            _ => self.write_locked(batch, task, out),
         }
-        let VnodeRequest { request, vnode } = task;
-        let (now, random) = (batch.now, batch.random.u64(..));
-        batch.records.clear();
-        let mut write = self.write_context(&[vnode], &mut batch.records, &mut batch.events);
-        let cold = self.engine.store.write(vnode, now, |keys| {
-            write.run(keys, &mut Invocation::new(request.spec, request.args, now, random), out)
-        });
-        let changed = write.changed_keys;
-        if !cold.is_empty() {
-            return Err(cold);
+    }
+
+    /// Runs a command on one vnode of this replica. `Err` lists the cold keys that it needs.
+    #[inline]
+    pub(super) fn run_command(
+        &self,
+        batch: &mut Batch,
+        task: VnodeRequest<'_, '_>,
+        out: &mut Reply,
+    ) -> Result<(), ColdKeys> {
+        if task.request.writes() {
+            self.write_locked(batch, task, out)
+        } else {
+            self.run_read(batch, task, out)
         }
-        self.blocked.signal_changed_keys(batch, changed.iter().map(Vec::as_slice));
-        self.engine.require_commit(batch, vnode);
-        Ok(())
+    }
+
+    /// Runs a command on one key if it need wait for nothing. Returns `false` if nothing was done.
+    pub(super) fn run_at_once(
+        &self,
+        batch: &mut Batch,
+        permits: &mut Permits,
+        request: &Request<'_>,
+        out: &mut Reply,
+    ) -> bool {
+        let (key, writes) = (self.cluster.locate(request.args[1], request.slot), request.writes());
+        let permit = permits.admit(self, request, &[key], batch.now);
+        let has_run = permit
+            .is_some_and(|it| !it.needs_precheck && it.allows_large && (!writes || it.w.0 == 1))
+            && self.run_command(batch, VnodeRequest { request, vnode: key.vnode }, out).is_ok();
+        if has_run && writes && !self.is_single_node() {
+            self.replicate(batch, key.vnode, &[], None, 1);
+        }
+        has_run
     }
 
     /// Updates the sloppy quorum metrics for a write with these fallback replicas.
@@ -336,7 +359,7 @@ impl Executor {
         task: VnodeRequest<'_, '_>,
         plan: &QuorumPlan,
         out: &mut Reply,
-        reply_to: impl FnOnce() -> ReplyTo,
+        reply_to: TakeReplyTo<'_>,
     ) -> Result<RequestOutcome, ColdKeys> {
         let (mark, vnode) = (out.bytes.len(), task.vnode);
         self.run_locally(batch, task, out)?;
@@ -366,16 +389,23 @@ impl Executor {
         reply_to: ReplyTo,
         reply: ReplyBytes,
     ) {
-        let nth = batch.pending_writes.len();
-        let (candidates, replicas) = self.replicate(
-            batch,
-            vnode,
-            &plan.fallbacks,
-            Some(AckWaiter::BatchWrite(nth)),
-            plan.effective.w,
-        );
-        let deadline = self.deadline(batch, batch.records.bytes.len());
-        match self.cluster.routes.tally(replicas, candidates, plan.effective.w, plan.contract_w) {
+        let waiter = AckWaiter::BatchWrite(batch.pending_writes.len());
+        let sent = self.replicate(batch, vnode, &plan.fallbacks, Some(waiter), plan.effective.w);
+        self.await_acks(batch, sent, (plan.effective.w, plan.contract_w), reply_to, reply);
+    }
+
+    /// Holds the reply of the write that was just [replicated](Self::replicate) with a waiter.
+    pub(super) fn await_acks(
+        &self,
+        batch: &mut Batch,
+        (candidates, replicas): (u16, &ReplicaSet),
+        (w, contract_w): (u8, u8),
+        reply_to: ReplyTo,
+        reply: ReplyBytes,
+    ) {
+        let (nth, deadline) =
+            (batch.pending_writes.len(), self.deadline(batch, batch.records.bytes.len()));
+        match self.cluster.routes.tally(replicas, candidates, w, contract_w) {
             Some(tally) => {
                 batch.pending_writes.push(PendingWrite { tally, reply_to, reply, deadline })
             }
@@ -443,7 +473,7 @@ impl Executor {
         stride: usize,
         merge: ReplyMerge,
         out: &mut Reply,
-        reply_to: impl FnOnce() -> ReplyTo,
+        reply_to: TakeReplyTo<'_>,
     ) -> RequestOutcome {
         let name = request.args[0];
         let parts = request.args[1..].chunks_exact(stride);
@@ -456,48 +486,26 @@ impl Executor {
         let count = parts.len();
         // Prefetch: the keys are in scattered cache lines.
         let slots = self.prefetch(parts.clone().map(|keyed| keyed[0]), request.writes());
-        // Under a memory limit, each part needs its own admission.
-        let is_single_node = !self.engine.has_memory_limit()
-            && self.single_node_permit(batch, request, slots[0]).is_some();
-        let put = if is_single_node { self.put_pairs(batch, request, &slots) } else { 0 };
-        if put > 0 && put == count {
-            out.ok();
-            return RequestOutcome::Replied(FwdStatus::Ok);
-        }
+        let mut permits = Permits::default();
         let mut gather: Option<Arc<ScatterGather>> = None;
-        let mut reply_to = Some(reply_to);
+
         let mut scratch = Reply::new(request.protocol);
         scratch.bytes.reserve(PART_REPLY_SIZE * count);
         let mut ends: SmallVec<[(usize, FwdStatus); 16]> = SmallVec::new();
         let rule = MergeRule::Merge(merge);
-        for _ in 0..put {
-            scratch.ok();
-            ends.push((scratch.bytes.len(), FwdStatus::Ok));
-        }
-        for ((index, keyed), &slot) in parts.enumerate().zip(&slots).skip(put) {
-            let mut args: SmallVec<[&[u8]; 3]> = smallvec![name];
-            args.extend_from_slice(keyed);
-            let request = Request { args: &args, slot: Some(slot), ..*request };
+        for ((index, keyed), &slot) in parts.enumerate().zip(&slots) {
+            let args = &[name, keyed[0], keyed[stride - 1]][..=stride];
+            let request = Request { args, slot: Some(slot), ..*request };
             let vnode = self.cluster.vnode_at(keyed[0], slot);
             let mark = scratch.bytes.len();
-            if is_single_node && self.run_single_node(batch, &request, vnode, &mut scratch) {
-                ends.push((scratch.bytes.len(), FwdStatus::Ok));
-                continue;
-            }
-            // A part that meets a cold value has done nothing, and takes the general path.
-            if self.is_local_write(&request, vnode, batch.now)
-                && self
-                    .run_locally(batch, VnodeRequest { request: &request, vnode }, &mut scratch)
-                    .is_ok()
-            {
-                self.replicate(batch, vnode, &[], None, 1);
+            if self.run_at_once(batch, &mut permits, &request, &mut scratch) {
                 ends.push((scratch.bytes.len(), FwdStatus::Ok));
                 continue;
             }
             let gather = &mut gather;
-            let later = || {
+            let later = &mut || {
                 let combined = gather.get_or_insert_with(|| {
-                    let reply_to = reply_to.take().expect("a scatter-gather starts once")();
+                    let reply_to = reply_to();
                     let writes = request.writes();
                     Arc::new(ScatterGather::new(rule, request.protocol, writes, count, reply_to))
                 });

@@ -19,7 +19,7 @@ use crate::command::spec::handler::FanOutCommand;
 use crate::coordinator::quorum::QuorumOverride;
 use crate::coordinator::reachability::check_quorum;
 use crate::coordinator::sloppy_quorum::QuorumPlan;
-use crate::node::common::batch::{Batch, CommandRecords, ReplyTo};
+use crate::node::common::batch::{Batch, CommandRecords, ReplyTo, TakeReplyTo};
 use crate::node::common::reply_queue::ReplyBytes;
 use crate::node::common::scatter_gather::{MergeRule, ScatterGather};
 use crate::node::common::{DONE, Request, RequestOutcome, reply_error};
@@ -48,7 +48,7 @@ impl Executor {
         request: &Request<'_>,
         kind: FanOutCommand,
         out: &mut Reply,
-        reply_to: impl FnOnce() -> ReplyTo,
+        reply_to: TakeReplyTo<'_>,
     ) -> RequestOutcome {
         if request.database != Database::FIRST && !self.replication.all_support_databases() {
             return reply_error(out, ONE_DATABASE_ERROR);
@@ -103,7 +103,7 @@ impl Executor {
         }
         for (index, (peer, vnodes)) in parts.iter().enumerate() {
             let mut part = Reply::new(protocol);
-            let reply_to = || ReplyTo::Part { gather: gather.clone(), index };
+            let reply_to = &mut || ReplyTo::Part { gather: gather.clone(), index };
             let outcome = if *peer == me {
                 self.run_vnode_part(batch, request, kind, vnodes, &mut part, reply_to)
             } else {
@@ -177,11 +177,9 @@ impl Executor {
         kind: FanOutCommand,
         vnodes: &[VnodeId],
         out: &mut Reply,
-        reply_to: impl FnOnce() -> ReplyTo,
+        reply_to: TakeReplyTo<'_>,
     ) -> RequestOutcome {
-        let mut reply_to = Some(reply_to);
-        let mut take = || reply_to.take().expect("the reply target is taken once")();
-        if let Some(later) = self.defer_behind_scripts(request, kind, vnodes, out, &mut take) {
+        if let Some(later) = self.defer_behind_scripts(request, kind, vnodes, out, reply_to) {
             return later;
         }
         let database = request.database;
@@ -200,10 +198,10 @@ impl Executor {
                 Err(error) => return reply_error(out, error.to_string()),
             },
             FanOutCommand::Flush => {
-                return self.flush_vnodes(batch, request, None, vnodes, out, take);
+                return self.flush_vnodes(batch, request, None, vnodes, out, reply_to);
             }
             FanOutCommand::FlushDb => {
-                return self.flush_vnodes(batch, request, Some(database), vnodes, out, take);
+                return self.flush_vnodes(batch, request, Some(database), vnodes, out, reply_to);
             }
         }
         DONE
@@ -217,7 +215,7 @@ impl Executor {
         only: Option<Database>,
         vnodes: &[VnodeId],
         out: &mut Reply,
-        reply_to: impl FnOnce() -> ReplyTo,
+        reply_to: TakeReplyTo<'_>,
     ) -> RequestOutcome {
         if let Some(error) = self.engine.write_error(request.spec.flags, batch.now) {
             return reply_error(out, error.to_string());
@@ -337,7 +335,7 @@ impl Executor {
         batch: &mut Batch,
         request: &Request<'_>,
         out: &mut Reply,
-        reply_to: impl FnOnce() -> ReplyTo,
+        reply_to: TakeReplyTo<'_>,
     ) -> RequestOutcome {
         let scan = match ScanArgs::parse(request.args) {
             Ok(scan) => scan,

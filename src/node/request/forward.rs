@@ -21,7 +21,7 @@ use crate::command::spec::{ExecKind, Spec};
 use crate::command::table::lookup_internal;
 use crate::coordinator::admission::AdmissionError;
 use crate::coordinator::quorum::QuorumOverride;
-use crate::node::common::batch::{Batch, ReplyTo};
+use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::node::common::blocked_clients::{BlockedAt, session_of};
 use crate::node::common::forwarded_request::{ForwardedRequest, RemoteBlock};
 use crate::node::common::held_output::LeaderForward;
@@ -311,7 +311,7 @@ impl Executor {
         request: &Request<'_>,
         peer: MemberIndex,
         vnodes: &[VnodeId],
-        reply_to: impl FnOnce() -> ReplyTo,
+        reply_to: TakeReplyTo<'_>,
     ) -> RequestOutcome {
         with_vnode_list(request, vnodes, |request, mode| {
             self.forward(batch, request, None, peer, mode, reply_to())
@@ -381,7 +381,7 @@ impl Executor {
         if is_complete && self.is_linear(request) {
             let origin = RequestOrigin::Peer(forward.peer, forward.id);
             let execute =
-                |batch: &mut Batch| self.execute(batch, request, out, || forward.reply_to());
+                |batch: &mut Batch| self.execute(batch, request, out, &mut || forward.reply_to());
             return self.run_timed(batch, Some(&origin), request, execute);
         }
         let of_first_key =
@@ -454,7 +454,7 @@ impl Executor {
                 .all(|&vnode| vnode.0 < routes.vnodes() && routes.is_serving(vnode, me));
         let group = vnodes.first().and_then(|vnode| self.groups.of_vnode(*vnode));
         if let (ExecKind::FanOut(_), Some(group)) = (request.spec.run, group) {
-            return self.execute_in_group(batch, &group, &request, out, || forward.reply_to());
+            return self.execute_in_group(batch, &group, &request, out, &mut || forward.reply_to());
         }
         match request.spec.run {
             // Giving up a member is meant for nodes that are not quorum-eligible.
@@ -462,7 +462,7 @@ impl Executor {
                 run_admin(batch, &request, what, &vnodes, out, forward.reply_to())
             }
             ExecKind::FanOut(what) if can_serve => {
-                self.run_vnode_part(batch, &request, what, &vnodes, out, || forward.reply_to())
+                self.run_vnode_part(batch, &request, what, &vnodes, out, &mut || forward.reply_to())
             }
             _ => reply_error(out, "TRYAGAIN the vnodes' owner is changing, nothing was done"),
         }

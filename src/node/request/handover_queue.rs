@@ -25,7 +25,7 @@ use crate::coordinator::admission::{AdmissionError, ForwardReason, RouteDecision
 use crate::coordinator::blocked_queue::UnblockReason;
 use crate::node::cluster::Cluster;
 use crate::node::cluster::handover::StatusMessage;
-use crate::node::common::batch::{Batch, ReplyTo};
+use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo, take_once};
 use crate::node::common::blocked_clients::{BlockedAt, session_of};
 use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
 use crate::node::common::{OwnedRequest, RequestOutcome, VnodeRequest};
@@ -255,10 +255,12 @@ impl Executor {
         if self.is_queueing() && !is_blocking && !mode.is_fallback {
             return match self.try_queue(batch, task, mode, reply_to) {
                 Ok(()) => RequestOutcome::Pending,
-                Err(reply_to) => self.serve_peer(batch, task, mode, out, || reply_to),
+                Err(reply_to) => {
+                    self.serve_peer(batch, task, mode, out, &mut take_once(|| reply_to))
+                }
             };
         }
-        self.serve_peer(batch, task, mode, out, || reply_to)
+        self.serve_peer(batch, task, mode, out, &mut take_once(|| reply_to))
     }
 
     fn serve_peer(
@@ -267,7 +269,7 @@ impl Executor {
         task: VnodeRequest<'_, '_>,
         mode: ForwardMode,
         out: &mut Reply,
-        reply_to: impl FnOnce() -> ReplyTo,
+        reply_to: TakeReplyTo<'_>,
     ) -> RequestOutcome {
         let VnodeRequest { request, vnode } = task;
         match self.cluster.admission_for(request).route_peer_request(

@@ -12,7 +12,7 @@ use crate::base::id::MemberIndex;
 use crate::base::time::MonotonicMs;
 use crate::coordinator::tally::{AckTally, TallyOutcome};
 use crate::metrics::counters::Metrics;
-use crate::node::common::batch::{AckWaiter, Batch, PendingWrite, ReplyTo};
+use crate::node::common::batch::{AckWaiter, Batch, PendingWrite};
 use crate::node::common::blocked_clients::session_of;
 use crate::node::common::forwarded_request::ForwardedRequest;
 use crate::node::common::held_output::{LeaderForward, WaitingRequest};
@@ -97,12 +97,7 @@ impl Inflight {
             match verdict {
                 TallyOutcome::Reached => batch.complete(write.reply_to, FwdStatus::Ok, write.reply),
                 _ => {
-                    let writes = if let ReplyTo::WriteGroup { count, .. } = write.reply_to {
-                        count
-                    } else {
-                        1
-                    };
-                    self.metrics.uncertain.add(writes.into());
+                    self.metrics.uncertain.add(write.reply_to.request_count());
                     batch.complete(write.reply_to, FwdStatus::Uncertain, uncertain_reply());
                 }
             }

@@ -8,6 +8,7 @@ use smallvec::SmallVec;
 use crate::base::events::EventClass;
 use crate::base::time::UnixMs;
 use crate::command::spec::event::{KeyEvents, KeyMutation};
+use crate::command::spec::fast_path::{FastPath, reply_string};
 use crate::command::spec::{CommandContext, ExecKind, Spec};
 use crate::node::common::batch::Batch;
 use crate::node::common::hit_stats::CountingViews;
@@ -78,6 +79,17 @@ impl Executor {
         task: VnodeRequest<'_, '_>,
         out: &mut Reply,
     ) -> Result<(), ColdKeys> {
+        if let (FastPath::Get, [_, key], false) =
+            (task.request.spec.fast_path, task.request.args, batch.events.is_enabled())
+        {
+            let _touch = task.request.touch_guard();
+            let get = |keys: &VnodeRead<'_>| Some(reply_string(out, keys.plain_string(key)?));
+            if let Some(is_hit) = self.engine.store.read(task.vnode, batch.now, get) {
+                batch.hit_stats.record(is_hit);
+                self.engine.require_commit(batch, task.vnode);
+                return Ok(());
+            }
+        }
         let (absent, ()) = self.read_and_observe(batch, task, out, |_| ())?;
         batch.events.emit_misses(&absent);
         Ok(())
@@ -85,7 +97,7 @@ impl Executor {
 
     /// Runs a read, and then `observe` under the same lock, so that no write comes in between.
     /// `Err` lists the cold keys that it needs; no reply was written.
-    #[inline]
+    #[inline(never)]
     pub(super) fn read_and_observe<T>(
         &self,
         batch: &mut Batch,

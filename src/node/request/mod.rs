@@ -8,7 +8,6 @@ mod eviction;
 mod execute;
 pub(crate) mod explain;
 pub(crate) mod fan_out;
-pub(crate) mod fast_path;
 pub(super) mod forward;
 pub(crate) mod group;
 mod handover_queue;
@@ -17,8 +16,10 @@ mod invoke;
 mod offload;
 mod parked;
 mod peer_report;
+mod permit;
 pub mod quorum;
 pub(super) mod replica;
+pub(crate) mod run;
 mod scan;
 mod slowlog;
 pub mod txn;
@@ -44,7 +45,7 @@ use crate::storage::store::eviction::Victim;
 use super::access::AccessControl;
 use super::cluster::Cluster;
 use super::common::RequestOutcome;
-use super::common::batch::{Batch, ReplyTo};
+use super::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use super::common::blocked_clients::BlockedClients;
 use super::common::expired_events::ExpiredEvents;
 use super::common::grace_period::GracePeriods;
@@ -168,6 +169,11 @@ impl Executor {
         Batch::new(&self.grace_periods)
     }
 
+    /// Whether this node is the only member.
+    pub fn is_single_node(&self) -> bool {
+        self.cluster.routes.members() == 1
+    }
+
     /// Creates a batch for a client connection.
     pub(crate) fn batch_for_session(&self, session: &Arc<ReplyQueue>) -> Batch {
         let mut batch = self.batch();
@@ -197,41 +203,45 @@ impl Executor {
         keys: impl Iterator<Item = &'a [u8]>,
         writes: bool,
     ) -> SmallVec<[Slot; 32]> {
-        let seed = self.engine.store.seed();
-        let mut slots = SmallVec::<[Slot; 32]>::new();
-        let mut targets: SmallVec<[(VnodeId, u64); 32]> = SmallVec::new();
-        let mut last: &[u8] = &[];
+        let (mut slots, mut targets) = (SmallVec::new(), SmallVec::<[_; 32]>::new());
         for key in keys {
-            // Skip the comparison for empty keys: a zero-length memcmp(3) at a dangling address
-            // takes hundreds of cycles on some CPUs.
-            if key.len() == last.len()
-                && (key.is_empty() || key.last() == last.last() && key == last)
-                && let Some(&slot) = slots.last()
-            {
-                slots.push(slot);
-                continue;
-            }
             let slot = slot_of(key);
             slots.push(slot);
-            if !key.is_empty() {
-                targets.push((self.cluster.vnode_at(key, slot), seed.hash_key(key)));
-            }
-            last = key;
+            targets.push(self.prefetch_target(key, slot));
         }
+        self.prefetch_targets(&targets, writes);
+        slots
+    }
+
+    /// The vnode and hash of a key.
+    #[inline]
+    pub(crate) fn prefetch_target(&self, key: &[u8], slot: Slot) -> (VnodeId, u64) {
+        (self.cluster.vnode_at(key, slot), self.engine.store.seed().hash_key(key))
+    }
+
+    /// Prefetches the keys with these vnodes and hashes.
+    pub(crate) fn prefetch_targets(&self, targets: &[(VnodeId, u64)], writes: bool) {
         match targets[..] {
             [] => {}
             // Prefetch only the table slot, during routing; following it to the block now would
             // stall.
             [(vnode, hash)] => self.engine.store.prefetch_slot(vnode, hash),
             _ => self
+                .groups
                 .serving_leader()
                 .as_deref()
                 .unwrap_or(self)
                 .engine
                 .store
-                .prefetch(&targets, writes),
+                .prefetch(targets, writes),
         }
-        slots
+    }
+
+    /// The same for elements of one collection, with their scores in a sorted set.
+    pub(crate) fn prefetch_elements(&self, key: &[u8], elements: &[(f64, &[u8])]) {
+        let leader = self.groups.serving_leader();
+        let store = &leader.as_deref().unwrap_or(self).engine.store;
+        store.prefetch_elements(self.cluster.vnode_of(key), key, elements);
     }
 }
 
@@ -241,7 +251,7 @@ fn run_detached(
     batch: &mut Batch,
     protocol: Protocol,
     reply_to: ReplyTo,
-    run: impl FnOnce(&mut Batch, &mut Reply, &mut dyn FnMut() -> ReplyTo) -> RequestOutcome,
+    run: impl FnOnce(&mut Batch, &mut Reply, TakeReplyTo<'_>) -> RequestOutcome,
 ) {
     let (mut out, mut reply_to) = (Reply::new(protocol), Some(reply_to));
     let mut take = || reply_to.take().expect("the reply target is taken once");

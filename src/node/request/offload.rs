@@ -166,6 +166,7 @@ impl Executor {
         write.events.emit_misses(&counted.missing());
         write.events.emit_all(&call.events);
         let changed = write.changed_keys;
+        self.refresh_clocks(batch);
         self.finish_txn(batch, &vnodes, &changed);
         OffLockAttempt::Done
     }

@@ -27,7 +27,7 @@ use smallvec::SmallVec;
 
 use crate::base::id::VnodeId;
 use crate::base::time::MonotonicMs;
-use crate::node::common::batch::{Batch, ReplyTo};
+use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::node::common::{
     ColdKeys, OwnedRequest, Request, RequestOutcome, VnodeRequest, keys_of, reply_error,
 };
@@ -142,7 +142,7 @@ impl Executor {
         batch: &mut Batch,
         task: VnodeRequest<'_, '_>,
         out: &mut Reply,
-        reply_to: impl FnOnce() -> ReplyTo,
+        reply_to: TakeReplyTo<'_>,
         mut once: impl FnMut(&mut Batch, &mut Reply) -> Result<RequestOutcome, ColdKeys>,
     ) -> RequestOutcome {
         let VnodeRequest { request, vnode } = task;

@@ -25,11 +25,14 @@ const TIMING_THRESHOLD: Duration = Duration::from_millis(1);
 /// A fast command with fewer bytes than this counts as short.
 const SHORT_SIZE_MAX: usize = 4 << 10;
 
-/// Whether a request takes less time than two clock reads. Such requests are timed only if the
-/// threshold is very low.
-fn is_short(request: &Request<'_>) -> bool {
-    let has = |flag| request.spec.flags.has(flag);
-    (has(Flag::Fast) || has(Flag::Blind) && has(Flag::Denyoom)) && request.size() < SHORT_SIZE_MAX
+/// Whether a command is timed under this threshold. One that takes less time than two clock reads
+/// is timed only under a very low one.
+#[inline]
+pub(super) fn is_timed(spec: &Spec, args: &[&[u8]], threshold: Option<Duration>) -> bool {
+    let has = |flag| spec.flags.has(flag);
+    let is_fast = has(Flag::Fast) || has(Flag::Blind) && has(Flag::Denyoom);
+    let size = || args.iter().fold(0, |size, arg| arg.len().saturating_add(size));
+    threshold.is_some_and(|limit| limit < TIMING_THRESHOLD) || !is_fast || size() >= SHORT_SIZE_MAX
 }
 
 type SlowlogArgs<'a> = SmallVec<[&'a [u8]; 8]>;
@@ -103,7 +106,7 @@ impl Executor {
             _ => None,
         };
         let limit = origin.and_then(|_| self.pubsub.slowlog_threshold(peer_origin));
-        let limit = limit.filter(|&limit| limit < TIMING_THRESHOLD || !is_short(request));
+        let limit = limit.filter(|_| is_timed(request.spec, request.args, limit));
         let begun = limit.map(|_| Instant::now());
         let before = std::mem::replace(&mut batch.origin, peer_origin);
         batch.is_deferred = false;

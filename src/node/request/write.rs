@@ -1,21 +1,22 @@
 //! Runs write commands under their vnode's lock, and applies the mutations of all commands.
 
-use smallvec::SmallVec;
+use bytes::BytesMut;
 
 use crate::base::id::{Actor, VnodeId};
+use crate::base::time::UnixMs;
+use crate::command::spec::Spec;
 use crate::command::spec::event::{KeyEvents, KeyMutation};
-use crate::command::spec::fast_path::reply_element_op;
-use crate::node::common::ColdKeys;
-use crate::node::common::batch::CommandRecords;
+use crate::command::spec::fast_path::FastPath;
+use crate::node::common::batch::{Batch, CommandRecords};
 use crate::node::common::blocked_clients::BlockedClients;
 use crate::node::common::expired_events::ExpiredEvents;
 use crate::node::common::keyspace_events::KeyspaceEvents;
+use crate::node::common::{ColdKeys, VnodeRequest};
 use crate::resp::reply::Reply;
 use crate::storage::store::off_lock_write::KeySnapshot;
 use crate::storage::store::txn::TxnGuard;
 use crate::storage::store::vnode_write::VnodeWrite;
 use crate::value::apply::ApplyError;
-use crate::value::element_op::ElementOp;
 use crate::value::entry::Entry;
 
 use super::Executor;
@@ -31,29 +32,46 @@ pub(super) struct WriteContext<'b> {
     pub(super) records: &'b mut CommandRecords,
     pub(super) events: &'b mut KeyspaceEvents,
     /// The changed keys on which clients may be blocked.
-    pub(in crate::node) changed_keys: SmallVec<[Vec<u8>; 1]>,
+    pub(in crate::node) changed_keys: Vec<Vec<u8>>,
 }
 
 impl WriteContext<'_> {
-    /// Runs one command and appends its records. Returns the cold keys that it needs; if there are
-    /// any, nothing was changed or written.
+    /// Runs one command and appends its records. `Err` lists the cold keys that it needs; nothing
+    /// was changed or written.
+    #[inline]
     pub(super) fn run(
         &mut self,
         keys: &mut VnodeWrite<'_>,
-        call: &mut Invocation<'_>,
+        (spec, args): (&Spec, &[&[u8]]),
+        (now, random): (UnixMs, &mut fastrand::Rng),
         out: &mut Reply,
-    ) -> ColdKeys {
-        let mark = out.bytes.len();
-        call.run(keys, out);
-        let mut cold = keys.missing();
-        for (key, change, _) in &call.mutations {
-            if keys.needs_load(key, change) {
-                cold.push(key.to_vec());
-            }
+    ) -> Result<(), ColdKeys> {
+        let may_skip_handler = self.is_replica && !self.events.is_enabled();
+        if may_skip_handler
+            && write_plain(keys, (spec, args), self.actor, &mut self.records.bytes, out)
+        {
+            self.end_record(args[1]);
+            return Ok(());
         }
-        if !cold.is_empty() {
+        self.run_handler(keys, (spec, args), (now, random), out)
+    }
+
+    #[inline(never)]
+    fn run_handler(
+        &mut self,
+        keys: &mut VnodeWrite<'_>,
+        (spec, args): (&Spec, &[&[u8]]),
+        (now, random): (UnixMs, &mut fastrand::Rng),
+        out: &mut Reply,
+    ) -> Result<(), ColdKeys> {
+        let (mark, mut call) = (out.bytes.len(), Invocation::new(spec, args, now, random.u64(..)));
+        call.run(keys, out);
+        let needs_load = |(key, change, _): &&KeyMutation<'_>| keys.needs_load(key, change);
+        if keys.has_missing() || call.mutations.iter().any(|one| needs_load(&one)) {
             out.bytes.truncate(mark);
-            return cold;
+            let mut cold = keys.missing();
+            cold.extend(call.mutations.iter().filter(needs_load).map(|(key, ..)| key.to_vec()));
+            return Err(cold);
         }
         if self.events.is_enabled() {
             self.events.emit_all(&call.events);
@@ -67,10 +85,11 @@ impl WriteContext<'_> {
             out.bytes.truncate(mark);
             out.error(error.to_string());
         }
-        cold
+        Ok(())
     }
 
     /// Applies the changes of one command as one WAL append and one record for the replicas.
+    #[inline(never)]
     fn apply_atomically(
         &mut self,
         keys: &mut VnodeWrite<'_>,
@@ -83,36 +102,11 @@ impl WriteContext<'_> {
                 self.apply(keys, mutation, previous_key.replace(mutation.0))
             })
         });
-        if self.has_peers {
+        // A transaction combines all its records at the end.
+        if self.has_peers && !self.records.is_txn {
             self.records.combine_from(first_record);
         }
         applied
-    }
-
-    /// Applies and answers element ops on `key` until `out` has `full` bytes. Returns how many; the
-    /// next request must be [run](Self::run) normally.
-    pub(super) fn apply_element_ops(
-        &mut self,
-        keys: &mut VnodeWrite<'_>,
-        key: &[u8],
-        ops: &[ElementOp<'_>],
-        full: usize,
-        out: &mut Reply,
-    ) -> usize {
-        if ops.is_empty() || !self.is_replica || self.events.is_enabled() {
-            return 0;
-        }
-        let (taken, ends) =
-            keys.apply_element_ops(key, ops, self.actor, &mut self.records.bytes, |stepped| {
-                reply_element_op(out, stepped);
-                out.bytes.len() < full
-            });
-        self.records.ends.extend_from_slice(&ends);
-        // A client may have blocked on the key meanwhile.
-        if taken > 0 && self.blocked.any() {
-            self.changed_keys.push(key.to_vec());
-        }
-        taken
     }
 
     /// Applies one mutation and appends its record. `previous_key` is the key of the same command's
@@ -139,6 +133,7 @@ impl WriteContext<'_> {
     }
 
     /// Marks the bytes appended since the last change as the record of `key`.
+    #[inline(never)]
     fn end_record(&mut self, key: &[u8]) {
         self.records.end_record();
         if self.blocked.any() {
@@ -184,12 +179,55 @@ impl WriteContext<'_> {
     }
 }
 
+/// Writes a plain string by the command's [fast path](FastPath), and replies. Returns `false` if
+/// nothing was done.
+#[inline]
+fn write_plain(
+    keys: &mut VnodeWrite<'_>,
+    (spec, args): (&Spec, &[&[u8]]),
+    actor: Actor,
+    record: &mut BytesMut,
+    out: &mut Reply,
+) -> bool {
+    match (spec.fast_path, args) {
+        (FastPath::Put, [_, key, value]) => {
+            keys.put_plain(key, value, actor, record).then(|| out.ok())
+        }
+        (FastPath::Increment(amount_of), [_, key, ..]) => amount_of(args)
+            .and_then(|by| keys.increment_single_node(key, by, actor, record))
+            .map(|sum| out.integer(sum)),
+        _ => None,
+    }
+    .is_some()
+}
+
 /// The locked vnode of `key`.
 fn locked_vnode<'u>(txn: &'u mut TxnGuard<'_>, key: &[u8]) -> VnodeWrite<'u> {
     txn.write_key(key).expect("all keys of a command are locked")
 }
 
 impl Executor {
+    /// Runs a command under the vnode's lock and leaves its records in `batch.records`. `Err` lists
+    /// the cold keys that it needs; nothing was changed or written.
+    #[inline(never)]
+    pub(super) fn write_locked(
+        &self,
+        batch: &mut Batch,
+        VnodeRequest { request, vnode }: VnodeRequest<'_, '_>,
+        out: &mut Reply,
+    ) -> Result<(), ColdKeys> {
+        let _touch = request.touch_guard();
+        batch.records.clear();
+        let mut write = self.write_context(&[vnode], &mut batch.records, &mut batch.events);
+        self.engine.store.write(vnode, batch.now, |keys| {
+            write.run(keys, (request.spec, request.args), (batch.now, &mut batch.random), out)
+        })?;
+        let changed = write.changed_keys;
+        self.blocked.signal_changed_keys(batch, changed.iter().map(Vec::as_slice));
+        self.engine.require_commit(batch, vnode);
+        Ok(())
+    }
+
     /// Creates the context for write commands on `vnodes`.
     #[inline]
     pub(super) fn write_context<'b>(
@@ -203,11 +241,15 @@ impl Executor {
             blocked: &self.blocked,
             expired_events: &self.expired_events,
             actor: self.engine.actor(),
-            is_replica: vnodes.iter().all(|&vnode| routes.receives_writes(vnode, routes.me())),
+            is_replica: routes.members() == 1
+                || vnodes.iter().all(|&vnode| routes.receives_writes(vnode, routes.me())),
             has_peers: routes.members() > 1,
             records,
             events,
-            changed_keys: SmallVec::new(),
+            changed_keys: Vec::new(),
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -11,7 +11,9 @@ use smallvec::SmallVec;
 use crate::command::spec::Spec;
 use crate::command::spec::handler::{Function, Script, SessionCommand};
 use crate::command::txn::{ScriptScope, specs};
+use crate::node::request::txn::TxnBody;
 use crate::node::request::txn::busy_script::ScriptKind;
+use crate::node::request::txn::script::ScriptArgs;
 use crate::resp::reply::Reply;
 use crate::script::flags::ScriptFlag;
 use crate::script::library::FunctionLibrary;
@@ -89,8 +91,7 @@ impl ScriptCall {
         args: &[&[u8]],
         changes_libraries: bool,
     ) -> Result<ResolvedScript, Vec<u8>> {
-        let executor = &server.node.executor;
-        let (digest, text, key_count) = match self.source {
+        let code = match self.source {
             ScriptRef::Function if changes_libraries => {
                 (None, Bytes::new(), count(args, BAD_COUNT)?)
             }
@@ -98,24 +99,47 @@ impl ScriptCall {
                 let library = find_library(server, args[1])?;
                 (Some(library.digest), library.text.clone(), count(args, BAD_COUNT)?)
             }
-            ScriptRef::Digest if args[1].len() != DIGEST_LEN => return Err(UNKNOWN.into()),
             ScriptRef::Digest | ScriptRef::Text => {
-                let key_count = count(args, "ERR value is not an integer or out of range")?;
-                let script = match self.source {
-                    ScriptRef::Text => executor.scripting.scripts.load(args[1])?,
-                    _ => ScriptSha::parse(args[1])
-                        .and_then(|digest| executor.scripting.scripts.get(&digest))
-                        .ok_or(UNKNOWN)?,
-                };
+                let (script, key_count) = self.find_script(server, args)?;
                 (Some(script.digest), script.text, key_count)
             }
         };
-        let spec = match (self.source, self.is_read_only) {
+        self.encode(server, session, code)
+    }
+
+    /// The script of an EVAL or EVALSHA, and the number of its keys.
+    #[inline]
+    fn find_script(self, server: &Server, args: &[&[u8]]) -> Result<(ScriptSource, usize), String> {
+        let scripts = &server.node.executor.scripting.scripts;
+        let is_digest = matches!(self.source, ScriptRef::Digest);
+        if is_digest && args[1].len() != DIGEST_LEN {
+            return Err(UNKNOWN.into());
+        }
+        let key_count = count(args, "ERR value is not an integer or out of range")?;
+        let script = match is_digest {
+            true => ScriptSha::parse(args[1]).and_then(|sha| scripts.get(&sha)).ok_or(UNKNOWN)?,
+            false => scripts.load(args[1])?,
+        };
+        Ok((script, key_count))
+    }
+
+    /// The spec of its transaction.
+    fn txn_spec(self) -> &'static Spec {
+        match (self.source, self.is_read_only) {
             (ScriptRef::Function, false) => &specs::FCALL,
             (ScriptRef::Function, true) => &specs::FCALL_RO,
             (_, false) => &specs::EVAL,
             (_, true) => &specs::EVAL_RO,
-        };
+        }
+    }
+
+    #[inline(never)]
+    fn encode(
+        self,
+        server: &Server,
+        session: &Session,
+        (digest, text, key_count): (Option<ScriptSha>, Bytes, usize),
+    ) -> Result<ResolvedScript, Vec<u8>> {
         let user = session.login.restricted_user().map(|user| &user.name[..]);
         if let Some(node) = user.and_then(|_| server.node.member_without_users()) {
             let why = format!("{node} runs an older release or has not been reached yet");
@@ -123,7 +147,7 @@ impl ScriptCall {
         }
         let (database, databases) = (session.database, session.databases(server));
         Ok(ResolvedScript {
-            spec,
+            spec: self.txn_spec(),
             digest: digest.map(|digest| digest.digits()),
             text,
             is_function: matches!(self.source, ScriptRef::Function),
@@ -176,7 +200,31 @@ pub(in crate::server) fn call(
     args: &[&[u8]],
     out: &mut Reply,
 ) {
-    match script_call.prepare(server, session, args, false) {
+    let is_plain = session.login.restricted_user().is_none() && session.tracking.is_none();
+    let prepared = if matches!(script_call.source, ScriptRef::Function) || !is_plain {
+        script_call.prepare(server, session, args, false)
+    } else {
+        let (source, key_count) = match script_call.find_script(server, args) {
+            Ok(found) => found,
+            Err(why) => return out.error(why),
+        };
+        let (keys, args) = args[3..].split_at(key_count);
+        let scope = ScriptScope {
+            database: session.database,
+            databases: session.databases(server),
+            user: None,
+        };
+        let body = TxnBody::Script {
+            source: &source,
+            parts: ScriptArgs { keys, args, scope, function: None },
+        };
+        let spec = script_call.txn_spec();
+        if keys.first().is_some_and(|key| session.run_txn_here(server, (spec, key), &body, out)) {
+            return;
+        }
+        script_call.encode(server, session, (Some(source.digest), source.text, key_count))
+    };
+    match prepared {
         Ok(script) => {
             session.run(
                 server,

@@ -1,20 +1,23 @@
 //! MULTI, EXEC, DISCARD, WATCH and UNWATCH.
 //!
-//! Between MULTI and EXEC, commands are only queued. EXEC turns them into one request
-//! ([`crate::command::txn`]), which the coordinator of their keys runs atomically. Session
-//! commands are answered locally, in the same order.
+//! Between MULTI and EXEC, commands are only queued. The coordinator of their keys runs them
+//! atomically: as they are if that is this node, or else as one request ([`crate::command::txn`]).
+//! Session commands are answered locally, in the same order.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use smallvec::SmallVec;
 
+use crate::base::hash::Digest;
 use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::{AtomicCommand, Pubsub, SessionCommand, Transaction};
 use crate::command::spec::{ExecKind, Spec};
 use crate::command::txn::{TxnBuilder, specs};
 use crate::coordinator::quorum::QuorumOverride;
 use crate::node::common::reply_queue::has_exec_run;
+use crate::node::common::{Request, ResolvedCommand};
+use crate::node::request::txn::TxnBody;
 use crate::resp::reply::Reply;
 
 use super::functions;
@@ -104,12 +107,79 @@ impl Session {
         let Some(queue) = self.multi.queue.take() else {
             return out.error("ERR EXEC without MULTI");
         };
-        let watched = self.multi.watched.snapshot();
+        let watched = if self.is_watching() { self.multi.watched.snapshot() } else { Vec::new() };
         self.end_multi();
         if queue.is_aborted {
             return out.error("EXECABORT Transaction discarded because of previous errors.");
         }
-        let mut draft = TxnBuilder::new(&watched);
+        let is_observed = is_monitored || self.tracking.is_some();
+        if is_observed
+            || !queue.with_commands(|commands| self.exec_here(server, &watched, commands, out))
+        {
+            self.exec_encoded(server, &watched, &queue, is_monitored.then_some(exec_args), out);
+        }
+    }
+
+    /// Offers commands that need no translation to the connection's run. Returns `false` if nothing
+    /// was done.
+    fn exec_here(
+        &mut self,
+        server: &Server,
+        watched: &[(Vec<u8>, Digest)],
+        commands: &[ResolvedCommand<'_>],
+        out: &mut Reply,
+    ) -> bool {
+        let (mut txn_spec, mut key) = (&specs::EXEC, watched.first().map(|(key, _)| &key[..]));
+        for &ResolvedCommand { spec, args, slot } in commands {
+            let is_ready = match spec.run {
+                ExecKind::Slot(_) | ExecKind::PerKey { .. } => {
+                    key = key.or(slot.map(|_| args[1]));
+                    self.is_stored_as_sent(server, spec, args)
+                }
+                ExecKind::Session(SessionCommand::Pubsub(Pubsub::Publish | Pubsub::SPublish)) => {
+                    server.node.pubsub.is_supported_by_all()
+                }
+                _ => false,
+            };
+            if !is_ready || self.login.check(spec, args).is_err() {
+                return false;
+            }
+            if spec.flags.has(Flag::Denyoom) {
+                txn_spec = &specs::GROW;
+            }
+        }
+        let body = TxnBody::Commands { watched, commands };
+        let has_run = key.is_some_and(|key| self.run_txn_here(server, (txn_spec, key), &body, out));
+        if has_run {
+            commands.iter().for_each(|command| self.count_queued(server, command.spec));
+        }
+        has_run
+    }
+
+    /// Offers a transaction with this first key to the connection's run, without encoding it.
+    pub(super) fn run_txn_here(
+        &mut self,
+        server: &Server,
+        (spec, key): (&'static Spec, &[u8]),
+        body: &TxnBody<'_>,
+        out: &mut Reply,
+    ) -> bool {
+        let args = [spec.name.as_bytes(), b"1", key];
+        self.authorize(server, spec).is_ok()
+            && self.run_here(server, &self.request(spec, &args, None), Some(body), out)
+    }
+
+    /// Turns the queue into one request. `monitored` has the arguments of a monitored EXEC.
+    #[inline(never)]
+    fn exec_encoded(
+        &mut self,
+        server: &Server,
+        watched: &[(Vec<u8>, Digest)],
+        queue: &MultiQueue,
+        monitored: Option<&[&[u8]]>,
+        out: &mut Reply,
+    ) {
+        let (mut draft, is_monitored) = (TxnBuilder::new(watched), monitored.is_some());
         let mut local_replies = Reply::new(self.protocol);
         let (count, mut runs, mut grows) = (queue.commands().len(), !watched.is_empty(), false);
         let (mut changes_libraries, mut command_lines) = (false, Vec::new());
@@ -146,11 +216,12 @@ impl Session {
                 command_lines.push(self.monitor_line(args));
             }
         }
-        let exec_line = is_monitored.then(|| self.monitor_line(exec_args));
-        let mut effects = None;
+        let exec_line = monitored.map(|args| self.monitor_line(args));
+
         // Without watched keys the lines need not wait, and so precede those of scripts.
         if runs && (self.database != database || is_monitored && !watched.is_empty()) {
-            effects = Some(ExecEffects { database: self.database, command_lines, exec_line });
+            let effects = ExecEffects { database: self.database, command_lines, exec_line };
+            self.multi.unsettled = Some(Box::new(effects));
             self.select(database);
             self.replies.observe_exec();
         } else {
@@ -167,15 +238,13 @@ impl Session {
         let args: Vec<&[u8]> = args.iter().map(AsRef::as_ref).collect();
         let mark = out.bytes.len();
         self.run(server, txn_spec, &args, None, self.quorum_override, out);
-        match effects {
-            Some(effects) if out.bytes.len() > mark => {
-                self.replies.take_exec_outcome();
-                self.settle_exec(server, effects, has_exec_run(&out.bytes[mark..]));
-            }
-            effects => self.multi.unsettled = effects.map(Box::new),
+        if let Some(effects) = self.multi.unsettled.take_if(|_| out.bytes.len() > mark) {
+            self.replies.take_exec_outcome();
+            self.settle_exec(server, *effects, has_exec_run(&out.bytes[mark..]));
         }
     }
 
+    #[inline(never)]
     fn watch(&mut self, server: &Server, args: &[&[u8]], out: &mut Reply) {
         if self.multi.is_open() {
             return out.error("ERR WATCH inside MULTI is not allowed");
@@ -193,17 +262,11 @@ impl Session {
         request.extend([specs::WATCH.name.as_bytes(), count.as_bytes()]);
         request.extend(keys);
         let watched = self.multi.watched.clone();
-        self.submit(
-            server,
-            &specs::WATCH,
-            &request,
-            None,
-            QuorumOverride::default(),
-            out,
-            |node, batch, request, out, replies| {
-                node.watch(batch, request, out, replies, &watched, from)
-            },
-        );
+        let quorum_override = QuorumOverride::default();
+        let request = Request { quorum_override, ..self.request(&specs::WATCH, &request, None) };
+        self.submit(server, &request, out, |node, batch, request, out, replies| {
+            node.watch(batch, request, out, replies, &watched, from)
+        });
     }
 }
 

@@ -1,20 +1,15 @@
 //! The session's admission check: whether this connection may run a command now.
-//!
-//! Invariant: the general path and every fast path call [`Session::admit`], so a rule added there
-//! holds on all of them. A fast path never rejects: it leaves the request to the general path. The
-//! later requests of a run share the first one's command, and need only [`Session::is_permitted`].
 
 use super::subscriptions::{MONITOR_ONLY_ERROR, is_allowed_for_monitor, is_allowed_for_subscriber};
 use crate::command::acl::denial::Denial;
 use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::{Client, Connection, Info, Pubsub, SessionCommand};
 use crate::command::spec::{ExecKind, Spec};
-use crate::command::table::resolve;
 use crate::resp::reply::Reply;
 use crate::server::Server;
 use crate::server::transport::ListenerRole;
 
-use super::{ReplyMode, Session};
+use super::Session;
 
 pub(in crate::server) const LOADING_ERROR: &str = "LOADING Redis is loading the dataset in memory";
 
@@ -107,7 +102,11 @@ impl Session {
 
     /// The part of [`Session::admit`] that also applies to the internal request of a transaction.
     #[inline]
-    pub(super) fn authorize(&self, server: &Server, spec: &Spec) -> Result<(), SessionRejection> {
+    pub(in crate::server) fn authorize(
+        &self,
+        server: &Server,
+        spec: &Spec,
+    ) -> Result<(), SessionRejection> {
         if !self.is_authenticated() {
             if self.role == ListenerRole::Sentinel && !is_allowed_on_sentinel_port(spec) {
                 return Err(SessionRejection::SentinelPort);
@@ -127,22 +126,5 @@ impl Session {
             return Err(SessionRejection::Loading);
         }
         Ok(())
-    }
-
-    /// Admits a request, and the following ones with the same command, to a fast path: the command
-    /// is admitted, and the general path would do nothing for it but run it and reply.
-    #[inline]
-    pub(super) fn admit_fast_path(&self, server: &Server, args: &[&[u8]]) -> Option<&'static Spec> {
-        let is_plain = self.reply_mode == ReplyMode::On
-            && self.touches
-            && !self.closing
-            && !self.accepts_pushes
-            && !self.publishes_remotely
-            && self.pause_mode.is_none()
-            && self.blocked.is_none()
-            && self.tracking.is_none()
-            && !self.multi.is_open()
-            && !server.node.pubsub.is_monitored();
-        is_plain.then(|| resolve(args).ok())?.filter(|spec| self.admit(server, spec, args).is_ok())
     }
 }

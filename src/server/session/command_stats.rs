@@ -15,7 +15,6 @@ use std::time::{Duration, Instant};
 use crate::command::spec::Spec;
 use crate::command::spec::flags::Flag;
 use crate::command::table::error::LookupError;
-use crate::command::table::resolve;
 use crate::metrics::thread_slot::thread_slot;
 use crate::node::common::command_trace::{SlowCommand, SlowCommandSink};
 
@@ -86,24 +85,24 @@ impl Session {
         self.settings.slowlog_log_slower_than.is_some_and(|slow| slow < INDIVIDUAL_TIMING_BELOW)
     }
 
-    /// Records that `calls` requests like this one have run. `next` is the following request.
+    /// Records that a request has run. `next` is the following command.
+    #[inline]
     pub(in crate::server) fn measure(
         &mut self,
         server: &Server,
         args: &[&[u8]],
-        calls: usize,
-        next: Option<&[&[u8]]>,
+        next: Option<&Spec>,
     ) {
         let Some(spec) = self.timer.ran else { return };
-        self.timer.calls += calls as u64;
-        // A subcommand's full name is longer than the first argument, and the next request may be
-        // another subcommand.
-        let is_same_command =
-            |next: &[&[u8]]| next[0] == args[0] && spec.name.len() == args[0].len();
-        let slow = self.settings.slowlog_log_slower_than;
-        if next.is_some_and(is_same_command) && !self.measures_each() {
-            return;
+        self.timer.calls += 1;
+        if !next.is_some_and(|next| std::ptr::eq(next, spec)) || self.measures_each() {
+            self.end_measurement(server, spec, args);
         }
+    }
+
+    #[inline(never)]
+    fn end_measurement(&mut self, server: &Server, spec: &'static Spec, args: &[&[u8]]) {
+        let slow = self.settings.slowlog_log_slower_than;
         let (now, calls) = (Instant::now(), std::mem::take(&mut self.timer.calls));
         let took = now.saturating_duration_since(self.timer.since);
         self.timer.since = now;
@@ -153,16 +152,17 @@ impl Session {
     }
 
     /// Records that a request got this error.
+    #[cold]
     pub(in crate::server) fn record_error(
         &mut self,
         server: &Server,
-        args: &[&[u8]],
+        spec: Result<&'static Spec, LookupError>,
         error: &[u8],
     ) {
         let metrics = server.node.metrics();
         metrics.note_error(error);
         let is_rejected = REJECTION_CODES.iter().any(|word| error[1..].starts_with(word));
-        let (spec, is_rejected) = match resolve(args) {
+        let (spec, is_rejected) = match spec {
             Ok(spec) => (spec, is_rejected),
             Err(LookupError::Arity(spec)) => (spec, true),
             Err(_) => {

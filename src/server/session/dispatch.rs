@@ -17,16 +17,19 @@ use crate::command::spec::{ExecKind, Spec};
 use crate::command::table::error;
 use crate::command::table::help;
 use crate::command::table::introspect;
-use crate::command::table::{self, resolve};
+use crate::command::table::{self};
 use crate::coordinator::quorum::QuorumOverride;
 use crate::node::Node;
 use crate::node::common::batch::Batch;
 use crate::node::common::reply_queue::ReplyQueue;
 use crate::node::common::{Request, Submitted};
+use crate::node::request::run::{ReplyState, RunRequest};
+use crate::node::request::txn::TxnBody;
 use crate::resp::reply::Reply;
 
 use super::flow_control::ExpectedReply;
 use super::key_order::OrderedRequest;
+use super::look_ahead::ScannedRequest;
 use super::subscriptions::has_push_reply;
 use super::{BlockingWait, ReplyMode, Session};
 use crate::server::Server;
@@ -38,14 +41,14 @@ use crate::server::handlers::{
 
 impl Session {
     /// Runs one request. Its reply goes to `out`, or to the connection's reply queue now or later.
-    /// `slot` is the slot of the first argument, if known.
+    #[inline]
     pub(in crate::server) fn dispatch(
         &mut self,
         server: &Server,
-        args: &[&[u8]],
-        slot: Option<Slot>,
+        request: &ScannedRequest<'_>,
         out: &mut Reply,
     ) {
+        let ScannedRequest { args, spec, slot, .. } = *request;
         out.protocol = self.protocol;
         let mark = out.bytes.len();
         if self.tracking.is_some() {
@@ -54,8 +57,11 @@ impl Session {
         if self.reply_mode == ReplyMode::SkipNext {
             self.reply_mode = ReplyMode::Skip;
         }
-        match resolve(args) {
-            _ if self.multi.is_open() && !is_http(args[0]) && self.try_queue(server, args, out) => {
+        match spec {
+            _ if self.multi.is_open()
+                && (spec.is_ok() || !is_http(args[0]))
+                && self.try_queue(server, request, out) =>
+            {
                 self.timer.ran = None;
             }
             Ok(spec) => 'run: {
@@ -71,7 +77,7 @@ impl Session {
                 if timing == MonitorTiming::Before {
                     self.feed_monitors(server, args);
                 }
-                self.run(server, spec, args, slot, self.quorum_override, out);
+                self.run_admitted(server, &self.request(spec, args, slot), out);
                 if timing == MonitorTiming::After {
                     self.feed_monitors(server, args);
                 }
@@ -88,15 +94,17 @@ impl Session {
             Err(error) => error.write(args, out),
         }
         if out.bytes.get(mark) == Some(&b'-') {
-            self.record_error(server, args, &out.bytes[mark..]);
+            self.record_error(server, spec, &out.bytes[mark..]);
         }
-        if self.is_reply_suppressed() && !resolve(args).is_ok_and(has_push_reply) {
+        if self.is_reply_suppressed() && !spec.is_ok_and(has_push_reply) {
             out.bytes.truncate(mark);
         }
         if self.reply_mode == ReplyMode::Skip {
             self.reply_mode = ReplyMode::On;
         }
-        self.queue_reply(out, mark);
+        if self.pending > 0 {
+            self.queue_reply(out, mark);
+        }
         self.order_invalidations();
     }
 
@@ -141,6 +149,7 @@ impl Session {
     }
 
     /// Runs a request whose spec is known, with the R and W overrides in `quorum`.
+    #[inline(never)]
     pub(in crate::server) fn run(
         &mut self,
         server: &Server,
@@ -153,26 +162,55 @@ impl Session {
         if let Err(rejection) = self.authorize(server, spec) {
             return self.reject(server, rejection, (spec, args), out);
         }
+        self.run_admitted(
+            server,
+            &Request { quorum_override: quorum, ..self.request(spec, args, slot) },
+            out,
+        );
+    }
+
+    #[inline]
+    fn run_admitted(&mut self, server: &Server, request: &Request<'_>, out: &mut Reply) {
+        let Request { spec, args, .. } = *request;
+        match self.is_stored_as_sent(server, spec, args) {
+            true => self.run_stored(server, request, out),
+            false => self.run_renamed(server, request, out),
+        }
+        if spec.flags.has(Flag::Blocking) && self.blocked.is_some() {
+            self.login.record_blocking(args);
+        }
+    }
+
+    /// Whether a request certainly has its keys by their stored names.
+    #[inline]
+    pub(in crate::server) fn is_stored_as_sent(
+        &self,
+        server: &Server,
+        spec: &Spec,
+        args: &[&[u8]],
+    ) -> bool {
         let placement = server.node.cluster.key_placement();
-        let is_as_sent = || {
-            args.iter().all(|arg| is_stored_verbatim(self.database, arg, placement))
+        let is_verbatim = |arg: &&[u8]| is_stored_verbatim(self.database, arg, placement);
+        if spec.has_one_key(args) {
+            return is_verbatim(&args[1]);
+        }
+        // A transaction's or script's keys are translated command by command.
+        spec.key_specs.is_empty()
+            || matches!(spec.run, ExecKind::Atomic(_))
+            || args[1..].iter().all(is_verbatim)
                 && !spec.can_name_database()
                 && (placement.is_main_ring_only() || !spec.has_derived_keys())
-        };
-        // A transaction's or script's keys are translated command by command.
-        let is_txn = matches!(spec.run, ExecKind::Atomic(_));
-        if is_txn || is_as_sent() {
-            self.run_stored(server, spec, args, slot, quorum, out);
-        } else {
-            match self.renamed(server, spec, args) {
-                Ok(renamed) => {
-                    self.run_stored(server, spec, &renamed.apply(args), slot, quorum, out);
-                }
-                Err(error) => out.error(error.line()),
-            }
-        }
-        if self.blocked.is_some() && spec.flags.has(Flag::Blocking) {
-            self.login.record_blocking(args);
+    }
+
+    #[inline(never)]
+    fn run_renamed(&mut self, server: &Server, request: &Request<'_>, out: &mut Reply) {
+        match self.renamed(server, request.spec, request.args) {
+            Ok(renamed) => self.run_stored(
+                server,
+                &Request { args: &renamed.apply(request.args), ..*request },
+                out,
+            ),
+            Err(error) => out.error(error.line()),
         }
     }
 
@@ -198,32 +236,90 @@ impl Session {
     }
 
     /// Runs a request whose keys already have their stored names.
-    fn run_stored(
-        &mut self,
-        server: &Server,
-        spec: &'static Spec,
-        args: &[&[u8]],
-        slot: Option<Slot>,
-        quorum: QuorumOverride,
-        out: &mut Reply,
-    ) {
+    #[inline]
+    fn run_stored(&mut self, server: &Server, request: &Request<'_>, out: &mut Reply) {
+        let Request { spec, args, .. } = *request;
         if let ExecKind::Session(command) = spec.run {
             return self.run_session_command(server, spec, command, args, out);
         }
         let mark = out.bytes.len();
-        self.submit(server, spec, args, slot, quorum, out, Node::submit);
-        self.audit(server, spec, args, &out.bytes[mark..]);
+        if self.tracking.is_some() {
+            self.track_reads(server, spec, args);
+        }
+        if !self.run_here(server, request, None, out) {
+            self.submit(server, request, out, Node::submit);
+        }
+        if spec.flags.has(Flag::Admin) {
+            self.audit(server, spec, args, &out.bytes[mark..]);
+        }
+    }
+
+    /// Offers a request to the connection's [run](crate::node::request::run). Returns `false` if
+    /// nothing was done, and it must be routed.
+    #[inline(never)]
+    pub(in crate::server) fn run_here(
+        &mut self,
+        server: &Server,
+        request: &Request<'_>,
+        body: Option<&TxnBody<'_>>,
+        out: &mut Reply,
+    ) -> bool {
+        if !self.order.is_empty() || self.multi.unsettled.is_some() || !self.touches {
+            return false;
+        }
+        if self.pending > 0 && !self.can_share_replies() {
+            self.run.close_replies();
+        }
+        let (mark, is_prechecked) = (out.bytes.len(), self.prechecked.has_passed(server));
+        let offered = RunRequest { request, body, replies: &self.replies, is_prechecked };
+        let Some(outcome) = self.run.execute(&server.node.executor, &mut self.batch, &offered, out)
+        else {
+            return false;
+        };
+        if request.spec.flags.has(Flag::Write) {
+            self.record_w(server, request);
+        }
+        if outcome != ReplyState::Replied {
+            self.track_held_reply(server, request.spec, outcome, &out.bytes[mark..]);
+            out.bytes.truncate(mark);
+        }
+        true
+    }
+
+    /// Accounts for a reply that waits in its run.
+    #[inline(never)]
+    fn track_held_reply(
+        &mut self,
+        server: &Server,
+        spec: &Spec,
+        outcome: ReplyState,
+        reply: &[u8],
+    ) {
+        if let ([b'-', ..], Some(ran)) = (reply, self.timer.ran) {
+            self.record_error(server, Ok(ran), reply);
+        }
+        if outcome == ReplyState::Waiting {
+            self.may_publish |= matches!(spec.run, ExecKind::Atomic(_));
+            self.add_pending(ExpectedReply::Ready);
+            if !self.can_share_replies() {
+                self.run.close_replies();
+            }
+        }
+        self.window.account(reply.len());
+    }
+
+    /// Whether several replies may share a position in the queue: none is suppressed, and no push
+    /// has to come between them.
+    pub(super) fn can_share_replies(&self) -> bool {
+        self.reply_mode == ReplyMode::On && !self.accepts_pushes && self.tracking.is_none()
     }
 
     /// Passes a request to the node through `submit`.
-    #[expect(clippy::too_many_arguments, reason = "a request and its submit function")]
+    #[inline(never)]
     pub(in crate::server) fn submit(
         &mut self,
         server: &Server,
-        spec: &'static Spec,
-        args: &[&[u8]],
-        slot: Option<Slot>,
-        quorum: QuorumOverride,
+        request: &Request<'_>,
         out: &mut Reply,
         submit: impl FnOnce(
             &Arc<Node>,
@@ -233,18 +329,16 @@ impl Session {
             &Arc<ReplyQueue>,
         ) -> Submitted,
     ) {
-        let request = Request { quorum_override: quorum, ..self.request(spec, args, slot) };
+        let Request { spec, args, .. } = *request;
+        self.run.expire_permits();
         if spec.flags.has(Flag::Write) {
-            self.record_w(server, &request);
-        }
-        if self.tracking.is_some() {
-            self.track_reads(server, spec, args);
+            self.record_w(server, request);
         }
         let routes_version = server.node.cluster.version();
         self.batch.has_run = false;
-        let submitted = submit(&server.node, &mut self.batch, &request, out, &self.replies);
+        let submitted = submit(&server.node, &mut self.batch, request, out, &self.replies);
         if submitted == Submitted::Pending {
-            self.record_order(server, &request, routes_version);
+            self.record_order(server, request, routes_version);
         }
         if submitted == Submitted::Pending && matches!(spec.run, ExecKind::Atomic(_)) {
             self.may_publish = true;
@@ -269,15 +363,21 @@ impl Session {
         expected: ExpectedReply,
     ) {
         if submitted == Submitted::Pending {
-            self.pending += 1;
-            self.window.add(expected);
-            if self.is_reply_suppressed() {
-                self.replies.suppress_last();
-            }
+            self.run.close_replies();
+            self.add_pending(expected);
+        }
+    }
+
+    fn add_pending(&mut self, expected: ExpectedReply) {
+        self.pending += 1;
+        self.window.add(expected);
+        if self.is_reply_suppressed() {
+            self.replies.suppress_last();
         }
     }
 
     /// Runs a command that the session handles itself.
+    #[inline(never)]
     pub(in crate::server) fn run_session_command(
         &mut self,
         server: &Server,
@@ -286,6 +386,10 @@ impl Session {
         args: &[&[u8]],
         out: &mut Reply,
     ) {
+        if !matches!(command, SessionCommand::Transaction(_) | SessionCommand::Script(_)) {
+            // It may change a setting that admission depends on.
+            self.run.expire_permits();
+        }
         let mark = out.bytes.len();
         match command {
             // A container command is valid only with a subcommand, which has its own spec.
@@ -338,21 +442,30 @@ impl Session {
     }
 
     /// Whether a request must wait until the earlier ones are answered.
-    pub(in crate::server) fn conflicts(&self, server: &Server, args: &[&[u8]]) -> bool {
-        if self.multi.unsettled.is_some() || self.is_changing_users {
-            return true;
-        }
+    #[inline]
+    pub(in crate::server) fn conflicts(
+        &self,
+        server: &Server,
+        request: &ScannedRequest<'_>,
+    ) -> bool {
+        self.multi.unsettled.is_some()
+            || self.is_changing_users
+            || self.pending > 0
+                && request
+                    .spec
+                    .is_ok_and(|spec| self.conflicts_with_pending(server, spec, request.args))
+    }
+
+    #[inline(never)]
+    fn conflicts_with_pending(&self, server: &Server, spec: &'static Spec, args: &[&[u8]]) -> bool {
         // It counts on the earlier writes being committed.
-        if self.pending > 0
-            && is_keyword(args[0], "waitaof")
-            && self.may_have_written_linear(server)
-        {
+        if spec.name == "waitaof" && self.may_have_written_linear(server) {
             return true;
         }
-        if self.pending == 0 || self.order.is_empty() && !self.multi.is_open() {
+        if self.order.is_empty() && !self.multi.is_open() {
             return false;
         }
-        let Ok(spec) = resolve(args) else { return false };
+
         if self.multi.is_open() {
             return self.exec_must_wait(server, spec);
         }

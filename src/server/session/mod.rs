@@ -18,16 +18,16 @@ pub(super) mod admission;
 mod audit;
 pub(super) mod command_stats;
 pub(super) mod dispatch;
-pub(super) mod fast_path;
 pub(super) mod flow_control;
 pub(super) mod key_order;
 pub(super) mod login;
+mod look_ahead;
 pub(super) mod multi;
 pub(super) mod pipeline;
+mod precheck;
 pub(super) mod script_fetch;
 pub(super) mod subscriptions;
 pub(super) mod tracking;
-mod write_group;
 
 use std::future::poll_fn;
 use std::io;
@@ -51,6 +51,7 @@ use crate::coordinator::quorum::QuorumOverride;
 use crate::node::common::batch::Batch;
 use crate::node::common::clock;
 use crate::node::common::reply_queue::ReplyQueue;
+use crate::node::request::run::Run;
 use crate::resp::reply::{Protocol, Reply};
 use crate::resp::scanner::{RequestLimits, RequestScanner};
 use crate::ring::database::Database;
@@ -66,10 +67,10 @@ use key_order::KeyOrder;
 use login::Login;
 use multi::MultiState;
 use pipeline::{StopReason, WRITE_EARLY};
+use precheck::PrecheckedRun;
 use script_fetch::ScriptFetch;
 use subscriptions::Subscriptions;
 use tracking::TrackingState;
-use write_group::PrecheckedRun;
 
 /// Bytes requested from one read(2).
 const READ_SIZE: usize = 16 << 10;
@@ -156,6 +157,7 @@ pub(super) struct Session {
     /// The in-flight requests that later ones may have to wait for.
     pub(super) order: KeyOrder,
     prechecked: PrecheckedRun,
+    run: Run,
     /// Set while the last request is a blocking command. Nothing else runs until it is answered.
     pub(super) blocked: Option<BlockingWait>,
     pub(super) timer: CommandTimer,
@@ -328,6 +330,7 @@ impl Session {
             is_read_closed: false,
             order: KeyOrder::default(),
             prechecked: PrecheckedRun::default(),
+            run: Run::default(),
             timer: CommandTimer::default(),
             pause_mode: None,
             tracking: None,

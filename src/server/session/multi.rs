@@ -3,17 +3,19 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use crate::base::id::Slot;
 use crate::command::spec::error::EXEC_ABORT_PREFIX;
 use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::{Connection, Kv, SessionCommand, Transaction};
 use crate::command::spec::{ExecKind, Spec};
 use crate::command::table::error::LookupError;
-use crate::command::table::resolve;
+use crate::node::common::ResolvedCommand;
 use crate::node::common::watched_keys::WatchedKeys;
 use crate::resp::reply::Reply;
 use crate::ring::database::Database;
 
 use super::Session;
+use super::look_ahead::ScannedRequest;
 use super::pipeline::Arguments;
 use crate::server::Server;
 
@@ -39,8 +41,8 @@ pub(in crate::server) struct ExecEffects {
 /// The commands since MULTI.
 #[derive(Debug)]
 pub(in crate::server) struct MultiQueue {
-    /// Each command with its number of arguments.
-    commands: Vec<(&'static Spec, usize)>,
+    /// Each command with its number of arguments and its slot.
+    commands: Vec<(&'static Spec, usize, Option<Slot>)>,
     /// All arguments, and the offsets between them from zero to the end.
     bytes: Vec<u8>,
     bounds: Vec<usize>,
@@ -72,18 +74,34 @@ impl MultiQueue {
         MultiQueue { commands, bytes, bounds, is_aborted: false }
     }
 
-    fn push(&mut self, spec: &'static Spec, args: &[&[u8]]) {
-        self.commands.push((spec, args.len()));
+    fn push(&mut self, spec: &'static Spec, args: &[&[u8]], slot: Option<Slot>) {
+        self.commands.push((spec, args.len(), slot));
         for arg in args {
             self.bytes.extend_from_slice(arg);
             self.bounds.push(self.bytes.len());
         }
     }
 
+    /// Calls `act` with all commands.
+    #[inline]
+    pub(in crate::server) fn with_commands<T>(
+        &self,
+        act: impl FnOnce(&[ResolvedCommand<'_>]) -> T,
+    ) -> T {
+        let args: Vec<_> =
+            self.bounds.windows(2).map(|pair| &self.bytes[pair[0]..pair[1]]).collect();
+        let mut end = 0;
+        let command_of = |&(spec, count, slot)| {
+            end += count;
+            ResolvedCommand { spec, args: &args[end - count..end], slot }
+        };
+        act(&self.commands.iter().map(command_of).collect::<Vec<_>>())
+    }
+
     /// The commands in order.
     pub(in crate::server) fn commands(&self) -> impl ExactSizeIterator<Item = QueuedCommand<'_>> {
         let mut rest = &self.bounds[..];
-        self.commands.iter().map(move |&(spec, count)| {
+        self.commands.iter().map(move |&(spec, count, _)| {
             let bounds = &rest[..=count];
             rest = &rest[count..];
             QueuedCommand { spec, bytes: &self.bytes, bounds }
@@ -95,6 +113,12 @@ impl MultiState {
     /// Whether the connection is inside MULTI.
     pub(in crate::server) fn is_open(&self) -> bool {
         self.queue.is_some()
+    }
+
+    /// Whether a queued command is one that the session handles.
+    pub(in crate::server) fn has_session_commands(&self) -> bool {
+        let commands = self.queue.as_ref().map_or(&[][..], |queue| &queue.commands);
+        commands.iter().any(|(spec, ..)| matches!(spec.run, ExecKind::Session(_)))
     }
 
     /// The queued commands.
@@ -116,9 +140,9 @@ fn runs_at_once(spec: &Spec) -> bool {
 
 /// Why a command is not allowed in a transaction, if it is not. `is_together` means that one node
 /// has all keys.
-fn multi_rejection(spec: &Spec, is_together: bool) -> Option<String> {
+fn multi_rejection(spec: &Spec, is_together: impl Fn() -> bool) -> Option<String> {
     match spec.run {
-        ExecKind::FanOut(_) if is_together => None,
+        ExecKind::FanOut(_) if is_together() => None,
         ExecKind::FanOut(_)
         | ExecKind::Admin(_)
         | ExecKind::Session(SessionCommand::Kv(Kv::Quorum | Kv::Explain)) => {
@@ -139,9 +163,14 @@ impl Session {
         self.unwatch();
     }
 
+    /// Whether the connection watches any key.
+    pub(in crate::server) fn is_watching(&self) -> bool {
+        self.client.watched.load(Ordering::Relaxed) > 0
+    }
+
     /// Forgets the watched keys.
     pub(in crate::server) fn unwatch(&mut self) {
-        if self.client.watched.load(Ordering::Relaxed) > 0 {
+        if self.is_watching() {
             self.client.watched.store(0, Ordering::Relaxed);
             // In-flight WATCH results go to the old set.
             self.multi.watched = Arc::default();
@@ -149,14 +178,16 @@ impl Session {
     }
 
     /// Queues a request inside MULTI. Returns `false` if it must run at once.
+    #[inline(never)]
     pub(in crate::server) fn try_queue(
         &mut self,
         server: &Server,
-        args: &[&[u8]],
+        request: &ScannedRequest<'_>,
         out: &mut Reply,
     ) -> bool {
+        let ScannedRequest { args, spec: resolved, slot, .. } = *request;
         let limit = self.settings.client_query_buffer_limit;
-        let (is_authenticated, resolved) = (self.is_authenticated(), resolve(args));
+        let is_authenticated = self.is_authenticated();
         let Some(queue) = &mut self.multi.queue else { return false };
         if let Ok(spec) = resolved
             && is_authenticated
@@ -175,11 +206,11 @@ impl Session {
         let rejection = match resolved {
             Ok(spec) if runs_at_once(spec) => return false,
             Ok(_) if !is_authenticated => Some("NOAUTH Authentication required.".to_owned()),
-            Ok(spec) => match multi_rejection(spec, server.node.executor.is_together()) {
+            Ok(spec) => match multi_rejection(spec, || server.node.executor.is_together()) {
                 Some(why) => Some(why),
                 None => {
-                    queue.push(spec, args);
-                    self.client.queued.fetch_add(1, Ordering::Relaxed);
+                    queue.push(spec, args, slot);
+                    self.client.queued.store(queue.commands.len() as _, Ordering::Relaxed);
                     (queue.bytes.len() > limit).then(|| {
                         "ERR the queued commands exceed client-query-buffer-limit".to_owned()
                     })
@@ -244,6 +275,6 @@ impl Session {
             |queued: QueuedCommand<'_>| self.must_follow(server, queued.spec, &queued.args(), true);
         let mut queued = self.multi.commands();
         matches!(spec.run, ExecKind::Session(SessionCommand::Transaction(Transaction::Exec)))
-            && (!self.multi.watched.is_empty() || !self.order.is_empty() && queued.any(must_follow))
+            && (self.is_watching() || !self.order.is_empty() && queued.any(must_follow))
     }
 }

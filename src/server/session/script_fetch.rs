@@ -59,11 +59,28 @@ impl Default for ScriptFetch {
 
 impl Session {
     /// Whether a request must wait for a fetch, which this starts.
-    pub(in crate::server) fn must_fetch(&mut self, server: &Server, args: &[&[u8]]) -> bool {
+    #[inline]
+    pub(in crate::server) fn must_fetch(
+        &mut self,
+        server: &Server,
+        spec: &Spec,
+        args: &[&[u8]],
+    ) -> bool {
+        let ExecKind::Session(command) = spec.run else { return false };
+        let may_fetch = match command {
+            SessionCommand::Script(_) => !server.node.executor.is_single_node(),
+            SessionCommand::Function(_) | SessionCommand::Persistence(_) => true,
+            SessionCommand::Transaction(_) => self.multi.has_session_commands(),
+            _ => false,
+        };
+        may_fetch && self.fetch(server, spec, args)
+    }
+
+    #[inline(never)]
+    fn fetch(&mut self, server: &Server, spec: &Spec, args: &[&[u8]]) -> bool {
         // SCRIPT FLUSH and KILL reach the peers from here, before the request is dispatched.
-        let is_permitted = || resolve(args).is_ok_and(|spec| self.is_permitted(spec, args));
         self.is_authenticated()
-            && (self.login.restricted_user().is_none() || is_permitted())
+            && self.is_permitted(spec, args)
             && (self.fetch_scripts(server, args)
                 || self.fetch_libraries(server, args)
                 || self.query_peer_scripts(server, args))
@@ -84,7 +101,7 @@ impl Session {
             _ => return false,
         };
         let executor = &server.node.executor;
-        for digest in digests.iter().filter(|_| !executor.is_single_node()) {
+        for digest in digests {
             let Some(digest) = ScriptSha::parse(digest) else { continue };
             if executor.scripting.scripts.get(&digest).is_some()
                 || self.script_fetch.requested.contains(&digest)
@@ -170,9 +187,7 @@ impl Session {
         if self.script_fetch.peer_replies.is_some() || self.multi.is_open() {
             return false;
         }
-        if resolve(args).is_err() {
-            return false;
-        }
+
         if self.pending > 0 {
             return true;
         }

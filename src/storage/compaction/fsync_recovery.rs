@@ -196,7 +196,7 @@ impl VnodeWrite<'_> {
         if let Some(entry) = block.large_ref().filter(|entry| entry.needs_parts()) {
             let (size, hash) = (entry.size(), self.store.seed().hash_key(block.key()));
             block.record_delta_frame(self.journal.append_in_parts(block.key(), entry));
-            self.cancel_capture(hash);
+            self.vnode.cancel_capture(hash);
             return size;
         }
         let mut bytes = 0;

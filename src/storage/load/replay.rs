@@ -98,7 +98,7 @@ impl VnodeWrite<'_> {
         let hash = self.seed().hash_key(key);
         match &record {
             Record::Plain(plain) => {
-                self.cancel_capture(hash);
+                self.vnode.cancel_capture(hash);
                 self.store_plain(hash, key, plain, position);
             }
             Record::FullState(_) => {}
@@ -131,7 +131,7 @@ impl VnodeWrite<'_> {
         };
         record.merge_into(&mut entry);
         if record::is_dependent(payload) {
-            self.record_dependent_change(hash, &entry);
+            self.vnode.record_dependent_change(hash, &entry);
         }
         self.vnode.hlc = self.vnode.hlc.max(entry.hlc_max());
         self.apply_flush_marker(key, &record);
@@ -236,7 +236,7 @@ impl VnodeWrite<'_> {
         }
         if let Some(entry) = block.large_ref().filter(|entry| entry.needs_parts()) {
             block.record_delta_frame(journal.append_in_parts(key, entry));
-            self.cancel_capture(hash);
+            self.vnode.cancel_capture(hash);
             return true;
         }
         let moved = journal.append_copy(FrameKind::State, |out| match block.encoding() {

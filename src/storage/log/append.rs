@@ -39,17 +39,6 @@ impl Log {
         position
     }
 
-    /// Appends one frame per payload, taking the lane's lock once.
-    pub(in crate::storage) fn append_each<'p>(
-        &self,
-        vnode: VnodeId,
-        kind: FrameKind,
-        payloads: impl Iterator<Item = &'p [u8]>,
-    ) {
-        let end = self.lane_of(vnode).append_each(kind, vnode, payloads);
-        self.appended[vnode.index()].store(end, Ordering::Release);
-    }
-
     /// Appends a vnode's already encoded `frames`, which end at the offsets `ends`, taking the
     /// lane's lock once.
     pub(in crate::storage) fn append_frames(&self, vnode: VnodeId, frames: &[u8], ends: &[usize]) {

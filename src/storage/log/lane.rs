@@ -341,25 +341,6 @@ impl Lane {
         (place, end)
     }
 
-    /// Appends one frame per payload. Returns the end position of the last.
-    pub(super) fn append_each<'p>(
-        &self,
-        kind: FrameKind,
-        vnode: VnodeId,
-        payloads: impl Iterator<Item = &'p [u8]>,
-    ) -> u64 {
-        let mut buffer = self.buffer.lock();
-        for payload in payloads {
-            buffer.append(self.next_size(), |out| {
-                out.extend_from_slice(&frame::header(kind, vnode, payload));
-                out.extend_from_slice(payload);
-                frame::HEADER_SIZE + payload.len()
-            });
-            buffer.record_change(frame::HEADER_SIZE + payload.len());
-        }
-        buffer.end()
-    }
-
     /// Appends already encoded copies of live keys. Returns the end position of the last.
     pub(super) fn append_frames<'f>(&self, frames: impl Iterator<Item = &'f [u8]>) -> u64 {
         let mut buffer = self.buffer.lock();
@@ -392,9 +373,15 @@ impl Lane {
         let mut buffer = self.buffer.lock();
         let mut head = 0;
         let place = buffer.append(next_size, |out| {
-            let mark = segment::txn_mark(frames.len() as u64);
-            head =
-                frame::append(out, FrameKind::Mark, VnodeId(0), |out| out.extend_from_slice(&mark));
+            // One frame is atomic by itself.
+            if frame::WalFrameHeader::read(frames)
+                .is_none_or(|first| first.frame_size() < frames.len())
+            {
+                let mark = segment::txn_mark(frames.len() as u64);
+                head = frame::append(out, FrameKind::Mark, VnodeId(0), |out| {
+                    out.extend_from_slice(&mark)
+                });
+            }
             out.extend_from_slice(frames);
             head + frames.len()
         });

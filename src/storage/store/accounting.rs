@@ -36,32 +36,6 @@ pub(in crate::storage) struct BlockStats {
     pub(super) last_writes: LastWrites,
 }
 
-/// The statistics of a small entry that is being changed. They save decoding the old block again,
-/// and hashing the elements that stay.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct StatsBeforeChange {
-    stats: BlockStats,
-    is_digest_relative: bool,
-}
-
-impl StatsBeforeChange {
-    /// Starts a change of `entry`, which was just taken from `block`. `None` unless that holds an
-    /// encoded entry. The entry must then be stored by [`VnodeWrite::log_entry`].
-    ///
-    /// [`VnodeWrite::log_entry`]: super::vnode_write::VnodeWrite::log_entry
-    pub(super) fn new(seed: HashSeed, hash: u64, block: &Block, entry: &mut Entry) -> Option<Self> {
-        let Encoding::Entry(bytes) = block.encoding() else { return None };
-        entry.start_relative_digest(seed, hash);
-        let stats = BlockStats::of_entry(seed, hash, block.key(), entry, bytes.len(), block);
-        Some(StatsBeforeChange { stats, is_digest_relative: entry.has_relative_digest() })
-    }
-
-    /// The old statistics, if their digest is comparable with that of the changed entry.
-    pub(super) fn comparable_with(self, entry: &Entry) -> Option<BlockStats> {
-        (self.is_digest_relative == entry.has_relative_digest()).then_some(self.stats)
-    }
-}
-
 /// The last known write to a key by each of its actors.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::storage) enum LastWrites {
@@ -76,7 +50,16 @@ pub(in crate::storage) enum LastWrites {
 const CLOUD_SCAN_LEN_MAX: usize = 1_024;
 
 impl LastWrites {
+    #[inline]
     fn of(entry: &Entry) -> LastWrites {
+        match (entry.context().vector(), entry.context().cloud()) {
+            ([only], []) => LastWrites::One(only.dot),
+            _ => LastWrites::of_many(entry),
+        }
+    }
+
+    #[inline(never)]
+    fn of_many(entry: &Entry) -> LastWrites {
         if entry.context().cloud().len() > CLOUD_SCAN_LEN_MAX {
             return LastWrites::Unknown;
         }
@@ -166,15 +149,26 @@ impl BlockStats {
         len: usize,
         block: &Block,
     ) -> BlockStats {
+        BlockStats::with_digest(entry.digest(seed, hash), key, entry, (len, block.footprint()))
+    }
+
+    /// The same with a digest that the caller has computed, and the block's footprint.
+    #[inline(never)]
+    pub(super) fn with_digest(
+        digest: Digest,
+        key: &[u8],
+        entry: &Entry,
+        (len, size): (usize, Footprint),
+    ) -> BlockStats {
         // At time zero nothing has expired, so this tells whether there is a value at all.
         let visible = entry.visible(UnixMs(0));
         BlockStats {
-            digest: entry.digest(seed, hash),
+            digest,
             live: visible.is_some(),
             database: Database::of(key),
             expire_at: visible.and_then(|(_, expire_at)| expire_at),
             field_expiry: entry.first_field_expiry(),
-            size: block.footprint(),
+            size,
             stored: HEADER_SIZE + encoded_size(key.len(), len),
             cold: false,
             has_history: entry.has_collectable_history() || flush_marker_scope(key).is_some(),
@@ -183,6 +177,7 @@ impl BlockStats {
     }
 
     /// The statistics of an entry in a large `block`.
+    #[inline(never)]
     pub(super) fn of_large(
         seed: HashSeed,
         hash: u64,
@@ -190,7 +185,9 @@ impl BlockStats {
         entry: &Entry,
         block: &Block,
     ) -> BlockStats {
-        BlockStats::of_entry(seed, hash, key, entry, entry.size(), block)
+        let sizes = entry.sizes();
+        let footprint = block.overhead().with(sizes);
+        BlockStats::with_digest(entry.digest(seed, hash), key, entry, (sizes.0, footprint))
     }
 
     fn of_cold_entry(key: &[u8], entry: &ColdEntry, block: &Block) -> BlockStats {

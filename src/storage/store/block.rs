@@ -11,6 +11,7 @@
 //!        4 WIDE_N     n takes four bytes           32 ENTRY    an entry, no plain fields
 //!       64 NO_DELTAS  an entry's newest frame in the log is the State at its position
 //!      128 LARGE      the body is the address of a decoded entry
+//!       16 PACKED     with ENTRY: the body is a packed entry
 //!
 //!             fields                                                             body
 //! plain       hlc u64 | actor u32 | n u8/u32 | [expire_at u64] | [raw_len u32]   value
@@ -51,7 +52,8 @@
 //! * The allocation's length is a function of the header ([`BlockLayout::read`]) and of the slot's
 //!   COLD and LOCATED bits. Those two are set before the block is shared and never change. The
 //!   header is written then too, and rewritten only by [`Block::overwrite`], which rejects any
-//!   change of a length, and by [`Block::record_state_frame`], which touches no length.
+//!   change of a length, by [`Block::set_entry`], which keeps the size class, and by
+//!   [`Block::record_state_frame`], which touches no length. The whole size class is allocated.
 //! * The flags that change under the shared lock (`VISITED`, `JUST_LOADED`) are in the slot's low
 //!   byte, which is atomic. They are masked out when the address is read.
 //! * The address is stored as bytes, so its provenance is exposed when the block is created and
@@ -85,6 +87,7 @@ const WIDE_BODY: u8 = 2;
 const WIDE_N: u8 = 4;
 const EXPIRES: u8 = 8;
 const LZ4: u8 = 16;
+const PACKED: u8 = LZ4;
 const ENTRY: u8 = 32;
 const NO_DELTAS: u8 = 64;
 const LARGE: u8 = 128;
@@ -398,8 +401,7 @@ pub(super) const fn tag_of(hash: u64) -> u8 {
 }
 
 const fn layout_of(size: usize) -> Layout {
-    let size = if size < BLOCK_ALIGN { BLOCK_ALIGN } else { size };
-    match Layout::from_size_align(size, BLOCK_ALIGN) {
+    match Layout::from_size_align(size_class(size), BLOCK_ALIGN) {
         Ok(layout) => layout,
         Err(_) => panic!("a value's size is limited"),
     }
@@ -427,6 +429,7 @@ impl Block {
 
     /// Creates an encoded entry. `hash` is the key's hash, `base` the position of its newest State
     /// frame, and `no_deltas` says that no Join frame follows it.
+    #[inline(never)]
     pub(super) fn entry(
         hash: u64,
         key: &[u8],
@@ -441,6 +444,44 @@ impl Block {
             header.write(out, key);
             header.write_position(out, base);
             out[header.body..].copy_from_slice(entry);
+        })
+    }
+
+    /// Replaces the value by an encoded entry, in place if the block has one of the same size
+    /// class. The caller then records its frame.
+    #[inline]
+    pub(super) fn set_entry(&mut self, key: &[u8], entry: &[u8]) {
+        let old = self.header();
+        let flags = flags_of(key.len(), entry.len(), ENTRY);
+        let new = BlockLayout { flags, body_len: entry.len(), end: old.body + entry.len(), ..old };
+        if old.flags & !(NO_DELTAS | PACKED) != flags
+            || old.slot & COLD != 0
+            || size_class(old.end) != size_class(new.end)
+        {
+            return *self =
+                Block::entry(self.hash_of_tag(), key, entry, LogPosition::default(), false);
+        }
+        let (bytes, is_wide) = (self.bytes_mut(new), flags & WIDE_BODY != 0);
+        bytes[0] = flags;
+        put_length(bytes, &mut (new.fields - length_len(is_wide)), is_wide, entry.len());
+        bytes[new.body..].copy_from_slice(entry);
+    }
+
+    /// Records whether the encoded `entry` that the block has is packed.
+    #[inline]
+    pub(super) fn classify(&mut self, entry: &Entry) {
+        let header = self.header();
+        if header.flags & (ENTRY | LARGE) == ENTRY && !self.is_cold() && entry.is_packable() {
+            self.bytes_mut(header)[0] |= PACKED;
+        }
+    }
+
+    /// The bytes of its entry, if that is [packed](crate::value::packed_entry).
+    #[inline]
+    pub(super) fn packed(&self) -> Option<&[u8]> {
+        (self.flags() & (ENTRY | PACKED) == ENTRY | PACKED).then(|| {
+            let header = self.header();
+            &self.bytes(header)[header.body..]
         })
     }
 
@@ -477,8 +518,9 @@ impl Block {
     }
 
     /// The entry of a large block.
+    #[inline]
     pub(in crate::storage) fn large_ref(&self) -> Option<&Entry> {
-        self.large_entry(self.header())
+        if self.flags() & LARGE == 0 { None } else { self.large_entry(self.header()) }
     }
 
     /// The entry of a large block.
@@ -564,7 +606,7 @@ impl Block {
 
     #[inline]
     fn bytes(&self, header: BlockLayout) -> &[u8] {
-        // SAFETY: `header.end` is the length that was allocated and written.
+        // SAFETY: `header.end` is within the allocation, all of which is initialised.
         unsafe { std::slice::from_raw_parts(self.start().as_ptr(), header.end) }
     }
 
@@ -603,7 +645,7 @@ impl Block {
     }
 
     /// The block's value.
-    #[inline(always)]
+    #[inline]
     pub(in crate::storage) fn encoding(&self) -> Encoding<'_> {
         let header = self.header();
         let bytes = self.bytes(header);
@@ -627,6 +669,7 @@ impl Block {
 
     /// Position of the key's newest State frame, which is its entire state for a plain string or a
     /// cold entry. `None` if the block stores no position.
+    #[inline(never)]
     pub(in crate::storage) fn position(&self) -> Option<LogPosition> {
         let header = self.header();
         (header.slot & LOCATED != 0).then(|| {
@@ -655,10 +698,16 @@ impl Block {
 
     /// Records that Join frames follow the key's newest State, which is at `base`.
     pub(in crate::storage) fn record_delta_frame(&mut self, base: LogPosition) {
+        self.record_frame((base, false));
+    }
+
+    /// Records the position of an entry's newest State frame, and whether no Join frame follows it.
+    #[inline(never)]
+    pub(super) fn record_frame(&mut self, (base, no_deltas): (LogPosition, bool)) {
         let header = self.header();
         let bytes = self.bytes_mut(header);
         header.write_position(bytes, base);
-        bytes[0] &= !NO_DELTAS;
+        bytes[0] = bytes[0] & !NO_DELTAS | if no_deltas { NO_DELTAS } else { 0 };
     }
 
     /// Updates the stored position after its State frame has moved.

@@ -202,7 +202,9 @@ pub(super) fn block_of(
     }
     let mut encoded = Vec::new();
     entry.encode(&mut encoded);
-    Block::entry(hash, key, &encoded, base, no_deltas)
+    let mut block = Block::entry(hash, key, &encoded, base, no_deltas);
+    block.classify(&entry);
+    block
 }
 
 impl VnodeWrite<'_> {

@@ -19,9 +19,9 @@ use crate::storage::log::position::LogPosition;
 use crate::value::entry::Entry;
 use crate::value::record::decode_key;
 
-use super::VnodeLog;
 use super::vnode_read::fits_frame;
 use super::vnode_write::VnodeWrite;
+use super::{VnodeLog, VnodeState};
 
 /// A capture for a state in parts is cancelled if this many bytes are not taken from it.
 const UNTAKEN_SIZE_MAX: usize = 256 << 20;
@@ -94,13 +94,15 @@ impl VnodeLog<'_> {
     }
 }
 
-impl VnodeWrite<'_> {
+impl VnodeState {
     /// Cancels the capture of a key's changes, because of one that cannot be captured.
     #[inline]
     pub(in crate::storage) fn cancel_capture(&mut self, hash: u64) {
-        self.vnode.concurrent_rewrite.take_if(|captured| captured.hash == hash);
+        self.concurrent_rewrite.take_if(|captured| captured.hash == hash);
     }
+}
 
+impl VnodeWrite<'_> {
     pub(super) fn is_capturing(&self) -> bool {
         self.vnode.concurrent_rewrite.is_some()
     }

@@ -13,13 +13,13 @@ use crate::base::limits::WHOLE_COLLECTION_SIZE_MAX;
 use crate::base::time::{Dot, UnixMs};
 use crate::storage::log::frame::FrameKind;
 use crate::value::entry::Entry;
-use crate::value::mutation::Mutation;
+use crate::value::mutation::{Edit, Mutation};
 use crate::value::range_removal::{REMOVED_BY_NAME_MAX, REMOVED_MIN};
 use crate::value::record::encode_full_state;
 use crate::value::register::PackedBuf;
 
-use super::Store;
 use super::vnode_write::VnodeWrite;
+use super::{Store, VnodeState};
 
 /// A patched string is compressed when it has not been written for this long.
 const REST_MS: u64 = 10_000;
@@ -36,6 +36,22 @@ pub enum PeerFormats {
     Basic = 2,
     /// A member is known to read neither, nor streams.
     Outdated = 3,
+}
+
+/// Whether `change` may have a dependent record.
+#[inline]
+pub(super) fn may_be_dependent(change: &Mutation<'_>) -> bool {
+    match change {
+        Mutation::Patch(_) => true,
+        Mutation::Edit(edits) => {
+            edits.size() == 0
+                && !matches!(
+                    edits.single(),
+                    Some(Edit::RemoveRange { count: 1, .. } | Edit::Remove { .. })
+                )
+        }
+        _ => false,
+    }
 }
 
 impl Store {
@@ -61,6 +77,37 @@ impl Store {
             && self.peer_formats() >= PeerFormats::Basic
     }
 
+    /// Applies `change` to `entry` as a replica, and appends a dependent record to `out`. Returns
+    /// `false`, having done nothing, if the change needs another kind of record.
+    #[inline(never)]
+    pub(super) fn apply_dependent(
+        &self,
+        key: &[u8],
+        change: &Mutation<'_>,
+        (dot, now): (Dot, UnixMs),
+        entry: &mut Entry,
+        out: &mut BytesMut,
+    ) -> bool {
+        match (change, self.peer_formats()) {
+            (Mutation::Patch(_), PeerFormats::Basic | PeerFormats::Outdated) => false,
+            (Mutation::Patch(edit), _) => entry.patch_string(key, edit, (dot, now), out),
+            (Mutation::Edit(edits), formats) if entry.has_large_collection() => {
+                let count_min = match formats {
+                    PeerFormats::All => REMOVED_MIN,
+                    // A larger collection exists only if all members have read such records.
+                    PeerFormats::Basic | PeerFormats::Outdated
+                        if entry.size() <= WHOLE_COLLECTION_SIZE_MAX =>
+                    {
+                        return false;
+                    }
+                    _ => REMOVED_BY_NAME_MAX,
+                };
+                entry.remove_ranges(key, (edits, count_min), (dot, now), out)
+            }
+            _ => false,
+        }
+    }
+
     /// Whether a vnode has patched strings that are not compressed yet.
     pub fn has_patched_strings(&self, vnode: VnodeId) -> bool {
         !self.state(vnode).patched_strings.is_empty()
@@ -83,44 +130,16 @@ impl Store {
     }
 }
 
-impl VnodeWrite<'_> {
-    /// Applies `change` to `entry` as a replica, and appends a dependent record to `out`. Returns
-    /// `false`, having done nothing, if the change needs another kind of record.
-    pub(super) fn apply_dependent(
-        &self,
-        key: &[u8],
-        change: &Mutation<'_>,
-        dot: Dot,
-        entry: &mut Entry,
-        out: &mut BytesMut,
-    ) -> bool {
-        match (change, self.store.peer_formats()) {
-            (Mutation::Patch(_), PeerFormats::Basic | PeerFormats::Outdated) => false,
-            (Mutation::Patch(edit), _) => entry.patch_string(key, edit, (dot, self.now), out),
-            (Mutation::Edit(edits), formats) if entry.has_large_collection() => {
-                let count_min = match formats {
-                    PeerFormats::All => REMOVED_MIN,
-                    // A larger collection exists only if all members have read such records.
-                    PeerFormats::Basic | PeerFormats::Outdated
-                        if entry.size() <= WHOLE_COLLECTION_SIZE_MAX =>
-                    {
-                        return false;
-                    }
-                    _ => REMOVED_BY_NAME_MAX,
-                };
-                entry.remove_ranges(key, (edits, count_min), (dot, self.now), out)
-            }
-            _ => false,
-        }
-    }
-
+impl VnodeState {
     /// Records that a dependent record has changed `entry`.
     pub(in crate::storage) fn record_dependent_change(&mut self, hash: u64, entry: &Entry) {
         if !entry.has_large_collection() {
-            self.vnode.patched_strings.insert(hash, ());
+            self.patched_strings.insert(hash, ());
         }
     }
+}
 
+impl VnodeWrite<'_> {
     /// The key, dot and value of the patched string with this hash, if it has rested. It then no
     /// longer counts as patched.
     fn take_rested_string(&mut self, hash: u64) -> Option<(Vec<u8>, Dot, PackedBuf)> {

@@ -51,5 +51,5 @@ pub(super) const fn size_class(size: usize) -> usize {
         return if size <= BLOCK_ALIGN { BLOCK_ALIGN } else { size.next_multiple_of(BLOCK_ALIGN) };
     }
     let step = 1 << ((size - 1).ilog2() - 2);
-    size.next_multiple_of(step)
+    (size + step - 1) & !(step - 1)
 }

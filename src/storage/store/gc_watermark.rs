@@ -49,7 +49,7 @@ use super::accounting::decoded;
 use super::block::{Block, Encoding};
 use super::table::PREFETCH_BATCH;
 use super::vnode_read::{VnodeRead, first_expiry_of, is_alive, last_written};
-use super::vnode_write::{LoggableRecord, PreviousBlock, VnodeWrite};
+use super::vnode_write::{LoggableRecord, VnodeWrite};
 
 /// Width, in milliseconds, of the time slices that tombstones are listed in. Watermarks are at
 /// slice boundaries.
@@ -413,7 +413,7 @@ impl VnodeWrite<'_> {
         if entry.is_large() && !entry.has_cached_digest() {
             entry.cache_digest(seed, hash);
         }
-        self.log_merged(hash, key, entry, PreviousBlock::at(base), LoggableRecord::Insufficient);
+        self.log_and_store(hash, key, entry, base, LoggableRecord::Insufficient);
         true
     }
 

@@ -50,14 +50,21 @@ impl Store {
 
     /// Acquires a lock that a script may hold: with the non-blocking `attempt`, or else with the
     /// blocking `wait`.
+    #[inline]
     pub fn acquire<T>(
         &self,
         mut attempt: impl FnMut() -> Option<T>,
         wait: impl FnOnce() -> T,
     ) -> T {
-        if let Some(taken) = attempt() {
-            return taken;
-        }
+        attempt().unwrap_or_else(|| self.acquire_contended(attempt, wait))
+    }
+
+    #[cold]
+    fn acquire_contended<T>(
+        &self,
+        mut attempt: impl FnMut() -> Option<T>,
+        wait: impl FnOnce() -> T,
+    ) -> T {
         if !self.is_script_running() {
             return wait();
         }

@@ -5,13 +5,13 @@ use crate::base::hash::{Digest, HashSeed};
 use crate::causality::context::CausalContext;
 use crate::causality::watermark::Watermark;
 use crate::storage::log::frame::FrameKind;
-use crate::value::entry::Entry;
+use crate::value::gc::RecordCoverage;
 use crate::value::plain_string::{PlainMerge, merge_plain};
-use crate::value::record::{Record, encode_plain, is_dependent};
+use crate::value::record::Record;
 
 use super::block::{Block, Encoding};
 use super::vnode_read::state_digest;
-use super::vnode_write::{LoggableRecord, PreviousBlock, VnodeWrite, encode_if_small};
+use super::vnode_write::{LoggableRecord, VnodeWrite};
 
 /// The result of merging a peer's record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -113,55 +113,41 @@ impl VnodeWrite<'_> {
                 return if same { MergeOutcome::Done } else { MergeOutcome::Cold };
             }
         }
-        let mut entry = self.take_entry(hash, key);
-        let previous = self.begin_change(hash, key, &mut entry);
-        let before = entry.merge_digest(seed, hash);
-        // The log may be replayed with another cluster secret, under which the hash ranges differ.
-        let named = record.resolve_ranges(key, &entry);
-        let (record, bytes) = named.as_ref().map_or((record, bytes), |(named, at)| (named, at));
-        let watermark = &self.vnode.gc.watermark;
-        let coverage = record.merge_with_watermarks(&mut entry, watermark, sender_watermark);
-        if record.is_missing_from(&entry) {
-            self.put_back(hash, key, entry);
-            return MergeOutcome::LacksBase;
-        }
-        let sender_watermark = match cleared.is_some_and(|seen| entry.drop_flushed(&seen)) {
-            true => LoggableRecord::Insufficient,
-            false => LoggableRecord::new(coverage, bytes),
-        };
-        self.vnode.hlc = self.vnode.hlc.max(entry.hlc_max());
-        if entry.is_large() && !entry.has_cached_digest() && !entry.has_relative_digest() {
-            entry.cache_digest(seed, hash);
-        }
-        if entry.merge_digest(seed, hash) == before {
-            self.put_back(hash, key, entry);
-            return MergeOutcome::Done;
-        }
-        self.log_merged(hash, key, entry, previous, sender_watermark);
-        MergeOutcome::Changed
-    }
-
-    pub(super) fn log_merged(
-        &mut self,
-        hash: u64,
-        key: &[u8],
-        mut entry: Entry,
-        previous: PreviousBlock,
-        logged: LoggableRecord<'_>,
-    ) {
-        if self.vnode.is_only_replica && entry.is_tombstone() || entry.is_absent() {
-            return self.delete_without_tombstone(hash, key, || entry);
-        }
-        // A patched string stays an entry, so that the next patch changes it in place.
-        let is_patched = matches!(logged, LoggableRecord::Delta(record) if is_dependent(record));
-        if let Some(plain) = entry.as_plain().filter(|_| !is_patched) {
-            let position =
-                self.journal.append(FrameKind::State, |out| encode_plain(out, key, &plain));
-            self.release(hash, key);
-            return self.store_plain(hash, key, &plain, position);
-        }
-        let encoded = encode_if_small(&entry);
-        self.log_entry(hash, key, &mut entry, &encoded, previous, logged);
+        let (watermark, mut merged) = (self.vnode.gc.watermark.clone(), MergeOutcome::Done);
+        let (mut named, mut hlc_max) = (None, self.vnode.hlc);
+        self.change_entry(hash, key, |entry, _| {
+            // A new write changes at least the context.
+            let is_new = |dot| !watermark.covers(dot) && !entry.context().contains(dot);
+            let is_change = cleared.is_none() && record.delta_dot().is_some_and(is_new);
+            let before = (!is_change).then(|| entry.merge_digest(seed, hash));
+            // The log may be replayed with another cluster secret, and so other hash ranges.
+            if matches!(record, Record::RangeDelta(_)) {
+                named = record.resolve_ranges(key, entry).map(Box::new);
+            }
+            let (record, bytes) =
+                named.as_deref().map_or((record, bytes), |(named, at)| (named, at));
+            let mut coverage = record.merge_with_watermarks(entry, &watermark, sender_watermark);
+            if record.is_missing_from(entry) {
+                merged = MergeOutcome::LacksBase;
+                return None;
+            }
+            if cleared.is_some_and(|seen| entry.drop_flushed(&seen)) {
+                coverage = RecordCoverage::Insufficient;
+            }
+            if let Some(before) = before {
+                hlc_max = hlc_max.max(entry.hlc_max());
+                if entry.is_large() && !entry.has_cached_digest() && !entry.has_relative_digest() {
+                    entry.cache_digest(seed, hash);
+                }
+                if entry.merge_digest(seed, hash) == before {
+                    return None;
+                }
+            }
+            merged = MergeOutcome::Changed;
+            Some(LoggableRecord::new(coverage, bytes))
+        });
+        self.vnode.hlc = self.vnode.hlc.max(hlc_max);
+        merged
     }
 }
 

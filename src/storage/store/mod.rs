@@ -7,6 +7,7 @@
 //! ```text
 //! vnode_read          reads under a vnode's lock
 //! vnode_write         writes under a vnode's lock
+//! entry_change        changing an entry where it is stored
 //! merge               merging records from peers
 //! gc_watermark        garbage collection of tombstones and expired keys
 //! flush_marker        FLUSHALL and FLUSHDB
@@ -42,6 +43,7 @@ pub mod cold_read;
 mod compressed_pages;
 mod concurrent_rewrite;
 pub mod dependent_write;
+mod entry_change;
 pub mod eviction;
 pub mod expire;
 pub(super) mod expiry_index;
@@ -82,7 +84,7 @@ use parking_lot::Mutex;
 use smallvec::{SmallVec, smallvec};
 
 use crate::anti_entropy::merkle::{BucketSet, MerkleTree, bucket_of};
-use crate::base::hash::{Digest, HashSeed, PrehashedMap};
+use crate::base::hash::{HashSeed, PrehashedMap};
 use crate::base::id::Actor;
 use crate::base::id::VnodeId;
 use crate::base::prefetch::prefetch;
@@ -288,11 +290,15 @@ impl VnodeState {
         now: UnixMs,
     ) {
         let (seed, len) = (store.seed, new.value.bytes.len());
-        if old.expire_at.or(new.expire_at).is_some() || Database::of(key) != Database::FIRST {
+        if old.expire_at.is_some() != new.expire_at.is_some()
+            || self.absence_tickets.is_some()
+            || Database::of(key) != Database::FIRST
+        {
             let stats_of = |plain| BlockStats::of_value(seed, hash, key, plain, len);
             return self.reaccount(hash, &stats_of(old), &stats_of(new), now);
         }
-        // Fast path: no counter changes and nothing expires.
+        // Fast path: no counter changes.
+        self.track_expiry(hash, old.expire_at, new.expire_at, now);
         if store.is_single_node() {
             self.stale.insert(bucket_of(hash));
         } else {
@@ -347,15 +353,6 @@ impl VnodeState {
         {
             self.expiry_index.add(hash, at, self.hlc.ms());
         }
-    }
-
-    /// Records a change of only a key's value or elements. `old` and `new` are their digest and the
-    /// size of a State frame.
-    fn reaccount_elements(&mut self, hash: u64, old: (Digest, usize), new: (Digest, usize)) {
-        self.tree.replace(hash, old.0, new.0);
-        self.stored = self.stored + new.1 - old.1;
-        self.long_values.on_resized(hash, old.1, new.1);
-        self.idle_buckets = 0;
     }
 
     /// Records that a key became cold or hot, with no other change.
@@ -700,6 +697,17 @@ impl Store {
         }
     }
 
+    /// Prefetches these elements of a large collection, with their scores in a sorted set. It does
+    /// not wait for the vnode's lock.
+    pub fn prefetch_elements(&self, vnode: VnodeId, key: &[u8], elements: &[(f64, &[u8])]) {
+        if let Some(locked) = self.map.try_read(vnode)
+            && let Some(block) = locked.table().find(self.seed.hash_key(key), key)
+            && let Some(entry) = block.large_ref()
+        {
+            entry.prefetch(elements);
+        }
+    }
+
     /// Sizes the tables for about `keys` keys.
     pub(super) fn expect_keys(&self, keys: u64) {
         // Reserve only what fits the budget; beyond that, tables grow on demand.
@@ -846,16 +854,8 @@ impl<'a> VnodeLog<'a> {
         log.append_copy(self.vnode, |out| frame::append(out, kind, self.vnode, write))
     }
 
-    /// Appends a frame for each of these payloads.
-    fn append_all<'p>(self, kind: FrameKind, payloads: impl Iterator<Item = &'p [u8]>) {
-        self.store.set_replaying(false);
-        match self.log() {
-            Some(log) if self.staged.is_none() => log.append_each(self.vnode, kind, payloads),
-            _ => payloads.for_each(|payload| _ = self.append_bytes(kind, payload)),
-        }
-    }
-
     /// Appends a frame with this payload.
+    #[inline(never)]
     pub(super) fn append_bytes(self, kind: FrameKind, payload: &[u8]) -> LogPosition {
         if let Some(position) =
             self.staged.and_then(|staged| staged.take_prewritten(self.vnode, kind, payload))

@@ -29,7 +29,7 @@ use super::Store;
 use super::merge::MergeOutcome;
 use super::txn::TxnGuard;
 use super::vnode_read::{VnodeRead, state_digest};
-use super::vnode_write::{LoggableRecord, PreviousBlock, VnodeWrite};
+use super::vnode_write::{LoggableRecord, VnodeWrite};
 
 /// Copies of some keys, each taken at a different time. Only [`TxnGuard::is_unchanged`] confirms
 /// that they are consistent.
@@ -240,30 +240,17 @@ impl VnodeWrite<'_> {
             self.put_back(hash, key, before);
             return MergeOutcome::Done;
         }
-        self.log_merged(
-            hash,
-            key,
-            entry,
-            PreviousBlock::at(base),
-            LoggableRecord::new(coverage, bytes),
-        );
+        self.log_and_store(hash, key, entry, base, LoggableRecord::new(coverage, bytes));
         MergeOutcome::Changed
     }
 
     /// Installs a collection that was [built](KeySnapshot::build_entry) from keys that are
     /// [unchanged](TxnGuard::is_unchanged). Returns the previous entry, which may be slow to drop.
-    pub fn install_built(&mut self, key: &[u8], mut built: Entry, record: &[u8]) -> Entry {
+    pub fn install_built(&mut self, key: &[u8], built: Entry, record: &[u8]) -> Entry {
         let hash = self.seed().hash_key(key);
         let base = self.find(hash, key).map(|block| block.position().unwrap_or_default());
         let before = self.take_entry(hash, key);
-        self.log_entry(
-            hash,
-            key,
-            &mut built,
-            &[],
-            PreviousBlock::at(base),
-            LoggableRecord::State(record),
-        );
+        self.log_and_store(hash, key, built, base, LoggableRecord::State(record));
         before
     }
 }

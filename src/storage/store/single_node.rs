@@ -15,6 +15,7 @@ use crate::base::time::{Dot, UnixMs};
 use crate::value::compressed::PackedBytes;
 use crate::value::mutation::Expire;
 use crate::value::number::parse_strict_integer;
+use crate::value::view::KeyReader;
 
 use super::Store;
 use super::block::{Block, Encoding};
@@ -38,6 +39,7 @@ const REWRITE_SIZE_MAX: usize = 1 << 10;
 impl VnodeWrite<'_> {
     /// Changes the TTL of a short plain string. `false` if nothing was done and the change needs an
     /// entry.
+    #[inline(never)]
     pub(super) fn expire_plain(
         &mut self,
         hash: u64,
@@ -46,7 +48,7 @@ impl VnodeWrite<'_> {
         dot: Dot,
         out: &mut BytesMut,
     ) -> bool {
-        if !self.vnode.is_only_replica || !self.store.is_single_node() {
+        if !self.is_single_node() {
             return false;
         }
         let Some(Encoding::Plain(plain)) = self.find(hash, key).map(Block::encoding) else {
@@ -63,6 +65,7 @@ impl VnodeWrite<'_> {
 
     /// Adds `by` to a plain string or a missing key, and returns the sum. `None` if nothing was
     /// done and the increment needs an entry.
+    #[inline(never)]
     pub(super) fn increment_plain(
         &mut self,
         hash: u64,
@@ -71,7 +74,7 @@ impl VnodeWrite<'_> {
         dot: Dot,
         out: &mut BytesMut,
     ) -> Option<i64> {
-        if !self.vnode.is_only_replica || !self.store.is_single_node() {
+        if !self.is_single_node() {
             return None;
         }
         let (number, expire) = match self.find(hash, key).map(Block::encoding) {

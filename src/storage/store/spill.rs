@@ -315,8 +315,7 @@ impl Store {
     /// Whether the value of `key` fits in memory together with all keys. If not, every change would
     /// load and spill all of it.
     pub fn can_hold(&self, vnode: VnodeId, key: &[u8], now: UnixMs) -> bool {
-        let limit = self.spill_limit();
-        if limit == 0 || self.used() <= limit && self.spilled_count() == 0 {
+        if !self.may_lack_memory() {
             return true;
         }
         let hash = self.seed().hash_key(key);
@@ -324,6 +323,13 @@ impl Store {
         // Eviction can free the memory of the other keys.
         let keys = if self.eviction.is_active() { 0 } else { self.min_memory() };
         keys + size <= self.sweep.budget().max(self.spill_lower_bound())
+    }
+
+    /// Whether the store is over its memory budget, or has been.
+    #[inline]
+    pub fn may_lack_memory(&self) -> bool {
+        let limit = self.spill_limit();
+        limit != 0 && (self.used() > limit || self.spilled_count() > 0)
     }
 
     /// Average spillable bytes per bucket.

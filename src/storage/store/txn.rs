@@ -10,7 +10,6 @@
 //! cannot deadlock: each takes its locks in vnode order, or else no other runs concurrently.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
 use std::io;
 use std::iter::once;
 use std::sync::atomic::Ordering;
@@ -23,7 +22,7 @@ use crate::base::id::Actor;
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
 use crate::causality::context::VersionVector;
-use crate::ring::database::{Database, StoredKey, vnode_of_key};
+use crate::ring::database::{Database, vnode_of_key};
 use crate::ring::slot::slot_of;
 use crate::storage::log::Log;
 use crate::storage::log::frame::{self, FrameKind, HEADER_SIZE, WalFrameHeader};
@@ -31,7 +30,7 @@ use crate::storage::log::position::LogPosition;
 use crate::storage::log::prewrite::PrewrittenFrame;
 use crate::value::context_token::TokenSigner;
 use crate::value::entry::Entry;
-use crate::value::record::decode_key;
+use crate::value::record::{decode_key, is_fragment};
 use crate::value::view::{AccessInfo, ColdMisses, KeyReader, KeyView};
 
 use super::table::{TableMut, TableWriteGuard};
@@ -52,7 +51,7 @@ const PREWRITTEN_POSITION: LogPosition = LogPosition { segment: STAGED_SEGMENT, 
 #[derive(Debug, Default)]
 pub(super) struct StagedFrames {
     frames: RefCell<BytesMut>,
-    prewritten: Option<PrewrittenFrame>,
+    prewritten: Option<Box<PrewrittenFrame>>,
     /// The vnode and key of the prewritten frame, once it has been appended.
     prewritten_key: RefCell<Option<(VnodeId, Vec<u8>)>>,
 }
@@ -89,7 +88,7 @@ impl StagedFrames {
     ) -> LogPosition {
         let mut frames = self.frames.borrow_mut();
         if frames.is_empty() {
-            frames.reserve(STAGED_SIZE_INITIAL);
+            *frames = BytesMut::with_capacity(STAGED_SIZE_INITIAL);
         }
         let offset = frames.len() as u32;
         frame::append(&mut frames, kind, vnode, write);
@@ -133,13 +132,11 @@ pub struct TxnGuard<'a> {
     tracks_access: bool,
     missing: ColdMisses,
     staged: Option<StagedFrames>,
-    locked: SmallVec<[LockedVnode<'a>; 1]>,
+    locked: Vec<LockedVnode<'a>>,
     /// Whether keys of unlocked vnodes may be requested, and are then locked on demand.
     sees_all: bool,
     /// The vnodes that were requested but are not locked.
-    unlocked_reads: RefCell<BTreeSet<VnodeId>>,
-    /// The last short key whose vnode was computed. Each command asks several times.
-    last_key: RefCell<(StoredKey, Option<VnodeId>)>,
+    unlocked_reads: RefCell<Vec<VnodeId>>,
 }
 
 impl Store {
@@ -168,11 +165,13 @@ impl Store {
             now,
             tracks_access: self.sweep.has_budget(),
             missing: ColdMisses::default(),
-            staged: self.log().map(|_| StagedFrames { prewritten, ..StagedFrames::default() }),
+            staged: self.log().map(|_| StagedFrames {
+                prewritten: prewritten.map(Box::new),
+                ..StagedFrames::default()
+            }),
             locked: vnodes.iter().map(|&vnode| LockedVnode::lock(self, vnode, now)).collect(),
             sees_all: false,
             unlocked_reads: RefCell::default(),
-            last_key: RefCell::default(),
         })
     }
 
@@ -196,17 +195,6 @@ impl Store {
 }
 
 impl TxnGuard<'_> {
-    fn vnode_of(&self, key: &[u8]) -> VnodeId {
-        match &mut *self.last_key.borrow_mut() {
-            (last, Some(vnode)) if **last == *key => *vnode,
-            (last, _) if key.len() > last.inline_size() => self.store.vnode_of(key),
-            (last, vnode) => {
-                *last = StoredKey::from_slice(key);
-                *vnode.insert(self.store.vnode_of(key))
-            }
-        }
-    }
-
     /// Whether a locked vnode has a cold key.
     pub fn has_cold(&mut self) -> bool {
         self.locked.iter_mut().any(|locked| locked.state(self.store).has_cold())
@@ -214,7 +202,7 @@ impl TxnGuard<'_> {
 
     /// Write access to the vnode of `key`; `None` if it is not locked.
     pub fn write_key(&mut self, key: &[u8]) -> Option<VnodeWrite<'_>> {
-        self.write_vnode(self.vnode_of(key))
+        self.write_vnode(self.store.vnode_of(key))
     }
 
     /// Write access to a vnode; `None` if it is not locked.
@@ -234,7 +222,7 @@ impl TxnGuard<'_> {
 
     /// Read access to the vnode of `key`; `None` if it is not locked.
     pub fn read(&self, key: &[u8]) -> Option<VnodeRead<'_>> {
-        self.read_vnode(self.vnode_of(key))
+        self.read_vnode(self.store.vnode_of(key))
     }
 
     /// Read access to a vnode; `None` if it is not locked.
@@ -274,7 +262,7 @@ impl TxnGuard<'_> {
     }
 
     /// The locked vnodes.
-    pub fn vnodes(&self) -> impl Iterator<Item = VnodeId> + '_ {
+    pub fn vnodes(&self) -> impl Iterator<Item = VnodeId> + Clone + '_ {
         self.locked.iter().map(|locked| locked.vnode)
     }
 
@@ -286,10 +274,10 @@ impl TxnGuard<'_> {
 
     /// Takes the list of vnodes whose keys were read without being locked.
     pub fn unlocked_reads(&self) -> Vec<VnodeId> {
-        if self.unlocked_reads.borrow().is_empty() {
-            return Vec::new();
-        }
-        self.unlocked_reads.take().into_iter().collect()
+        let mut vnodes = self.unlocked_reads.take();
+        vnodes.sort_unstable();
+        vnodes.dedup();
+        vnodes
     }
 
     /// Locks one more vnode, out of order. Only safe where one transaction runs at a time, since
@@ -344,40 +332,56 @@ impl TxnGuard<'_> {
 
     /// Appends the staged frames to the log, and gives the keys their final positions.
     fn commit(&mut self) {
-        let Some(StagedFrames { frames, prewritten, prewritten_key }) = self.staged.take() else {
+        let (Some(staged), Some(log)) = (&mut self.staged, self.store.log()) else { return };
+        let (frames, is_prewritten) =
+            (staged.frames.take(), staged.prewritten_key.get_mut().is_some());
+        let Some(first) = self.locked.first().filter(|_| is_prewritten || !frames.is_empty())
+        else {
             return;
         };
-        let (frames, Some(log)) = (frames.into_inner(), self.store.log()) else { return };
+        let lane = log.lane(first.vnode);
+        let positions = match is_prewritten || self.vnodes().any(|vnode| log.lane(vnode) != lane) {
+            true => self.append_by_lane(log, &frames),
+            false => PositionMap::all(append_atomically(log, self.vnodes(), &frames)),
+        };
+        for (from, header, frame) in frames_of(&frames) {
+            let locked = self.locked.iter_mut().find(|locked| locked.vnode == header.vnode);
+            let (locked, payload) =
+                (locked.expect("a changed vnode is locked"), &frame[HEADER_SIZE..]);
+            let state = locked.state(self.store);
+            if state.cleared_at.segment == STAGED_SEGMENT {
+                state.cleared_at = positions.resolve(state.cleared_at.offset);
+            }
+            // No block points to a fragment.
+            if !is_fragment(payload)
+                && let Ok(key) = decode_key(payload)
+            {
+                let (hash, to) = (self.store.seed().hash_key(key), positions.resolve(from));
+                let staged_at = LogPosition { segment: STAGED_SEGMENT, offset: from };
+                relocate_block(&mut locked.table.table_mut(), hash, key, staged_at, to);
+            }
+        }
+    }
+
+    /// Appends frames that may span lanes, after the prewritten one. A power cut may lose more of
+    /// one lane than of another: see [`Store::is_one_lane`].
+    #[inline(never)]
+    fn append_by_lane(&mut self, log: &Log, frames: &[u8]) -> PositionMap {
+        let StagedFrames { prewritten, prewritten_key, .. } =
+            self.staged.take().unwrap_or_default();
         let mut prewritten = prewritten
             .zip(prewritten_key.into_inner())
-            .map(|(prewritten, (vnode, key))| PrewrittenState { prewritten, vnode, key });
-        if frames.is_empty() && prewritten.is_none() {
-            return;
-        }
-        let mut lanes: SmallVec<[usize; 2]> =
-            self.locked.iter().map(|locked| log.lane(locked.vnode)).collect();
+            .map(|(frame, (vnode, key))| PrewrittenState { prewritten: *frame, vnode, key });
+        let mut lanes: Vec<usize> = self.vnodes().map(|vnode| log.lane(vnode)).collect();
         lanes.sort_unstable();
         lanes.dedup();
         let mut append = |lane: usize, frames: &[u8]| {
             let prewritten = prewritten.take_if(|prewritten| log.lane(prewritten.vnode) == lane);
             self.append(log, lane, prewritten, frames)
         };
-        let positions = match lanes[..] {
-            [lane] => PositionMap::all(append(lane, &frames)),
-            // A power cut may lose more of one lane than of another: see [`Store::is_one_lane`].
-            _ => PositionMap::by_lane(&lanes, &frames, log, append),
-        };
-        for (from, header, frame) in frames_of(&frames) {
-            let locked = self.locked.iter_mut().find(|locked| locked.vnode == header.vnode);
-            let locked = locked.expect("a changed vnode is locked");
-            let state = locked.state(self.store);
-            if state.cleared_at.segment == STAGED_SEGMENT {
-                state.cleared_at = positions.resolve(state.cleared_at.offset);
-            }
-            if let Ok(key) = decode_key(&frame[HEADER_SIZE..]) {
-                let staged_at = LogPosition { segment: STAGED_SEGMENT, offset: from };
-                self.relocate(header.vnode, key, staged_at, positions.resolve(from));
-            }
+        match lanes[..] {
+            [lane] => PositionMap::all(append(lane, frames)),
+            _ => PositionMap::by_lane(&lanes, frames, log, append),
         }
     }
 }
@@ -417,14 +421,7 @@ fn append_atomically(
     vnodes: impl Iterator<Item = VnodeId> + Clone,
     frames: &[u8],
 ) -> LogPosition {
-    match WalFrameHeader::read(frames) {
-        None => LogPosition::default(),
-        Some(one) if one.frame_size() == frames.len() => {
-            let payload = &frames[HEADER_SIZE..];
-            log.append(one.vnode, one.kind, |out| out.extend_from_slice(payload))
-        }
-        Some(_) => log.append_txn(vnodes, frames),
-    }
+    if frames.is_empty() { LogPosition::default() } else { log.append_txn(vnodes, frames) }
 }
 
 /// Points the block of `key` to `to` if its frame was at `from`.
@@ -519,7 +516,7 @@ impl KeyReader for TxnGuard<'_> {
     fn view(&self, key: &[u8]) -> Option<KeyView<'_>> {
         let Some(keys) = self.read(key) else {
             if self.sees_all {
-                self.unlocked_reads.borrow_mut().insert(self.store.vnode_of(key));
+                self.unlocked_reads.borrow_mut().push(self.store.vnode_of(key));
             }
             return None;
         };
@@ -552,6 +549,10 @@ impl KeyReader for TxnGuard<'_> {
             None => self.store.state(locked.vnode).is_only_replica,
         };
         self.locked.iter().all(is_only_replica)
+    }
+
+    fn is_single_node(&self) -> bool {
+        self.store.is_single_node() && self.is_only_replica()
     }
 
     fn can_read_any_key(&self) -> bool {

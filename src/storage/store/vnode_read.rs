@@ -20,6 +20,7 @@ use crate::storage::log::frame::STATE_SIZE_MAX;
 use crate::value::context_token::TokenSigner;
 use crate::value::encoded_view::view_encoded;
 use crate::value::entry::Entry;
+use crate::value::packed_entry::PackedEntry;
 use crate::value::record::{encode_entry, encode_entry_bytes, encode_plain};
 use crate::value::view::{AccessInfo, ColdMisses, KeyReader, KeyView, ViewValue};
 
@@ -145,6 +146,16 @@ impl<'a> VnodeRead<'a> {
             return entry.view(self.now);
         }
         let memory = block.size() + size_of::<Block>();
+        match block.packed() {
+            Some(bytes) => {
+                PackedEntry::new(bytes).view(self.now).map(|view| KeyView { memory, ..view })
+            }
+            None => self.view_of_unpacked(block, memory),
+        }
+    }
+
+    #[inline(never)]
+    fn view_of_unpacked(&self, block: &'a Block, memory: usize) -> Option<KeyView<'a>> {
         let cold = |raw_len: u32| ViewValue::Cold {
             raw_len: raw_len as usize,
             key: block.key(),
@@ -377,6 +388,7 @@ fn expiry_of(encoding: &Encoding<'_>) -> Option<UnixMs> {
 }
 
 /// When the first field of a block's hash expires; for a cold block, up to a second earlier.
+#[inline(never)]
 fn field_expiry_of(block: &Block) -> Option<UnixMs> {
     match block.encoding() {
         Encoding::Entry(bytes) => decoded(bytes).first_field_expiry(),

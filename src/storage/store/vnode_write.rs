@@ -7,7 +7,7 @@
 //! merge         plain or entry   State, or Join of the record      nothing
 //! handed off    nothing          Gone                              nothing
 //!
-//! only replica: a delete leaves nothing and logs a Gone; plain strings produce no record
+//! only replica: a delete leaves nothing and logs a Gone; no write produces a record
 //! ```
 //!
 //! A Join frame is only written after a State frame of its key, so a key's state can be rebuilt
@@ -30,21 +30,18 @@ use crate::storage::log::position::LogPosition;
 use crate::value::apply::{ApplyError, Delta};
 use crate::value::compressed::{PackedBytes, pack};
 use crate::value::context_token::TokenSigner;
+use crate::value::editor::Editor;
 use crate::value::entry::Entry;
 use crate::value::gc::RecordCoverage;
 use crate::value::mutation::{Amount, EditBatch, Expire, Mutation};
 use crate::value::plain_string::{PlainString, expire_after, write_count_after_set};
-use crate::value::record::{
-    encode_entry, encode_entry_bytes, encode_full_state, encode_plain, encode_write, encoded_size,
-    is_dependent,
-};
+use crate::value::record::{LARGE_RECORD_SIZE, encode_delta, encode_full_state, encode_plain};
 use crate::value::view::{ColdMisses, KeyReader, KeyView};
 
-use super::accounting::{BlockStats, StatsBeforeChange, decoded};
+use super::accounting::{BlockStats, decoded};
 use super::block::{Block, Encoding, Generation};
 use super::cold_read::block_of;
-use super::concurrent_rewrite::capture_change;
-use super::dependent_write::PeerFormats;
+use super::dependent_write::{PeerFormats, may_be_dependent};
 use super::footprint::Footprint;
 use super::table::TableMut;
 use super::vnode_read::{VnodeRead, state_digest};
@@ -73,17 +70,78 @@ enum LocalRole {
     Fallback(Option<Hlc>),
 }
 
-/// What a key's block was before its entry was changed.
-#[derive(Clone, Copy, Default)]
-pub(super) struct PreviousBlock {
-    /// The position of its State frame; `None` if there was no block.
-    pub(super) base: Option<LogPosition>,
-    pub(super) stats: Option<StatsBeforeChange>,
+/// A fragment takes about this many bytes in addition to its elements.
+const FRAGMENT_OVERHEAD: usize = 64;
+
+/// One write of this node to an entry.
+struct LocalWrite<'w> {
+    store: &'w Store,
+    role: LocalRole,
+    is_only_replica: bool,
+    key: &'w [u8],
+    change: &'w Mutation<'w>,
+    dot: Dot,
+    now: UnixMs,
 }
 
-impl PreviousBlock {
-    pub(super) fn at(base: Option<LogPosition>) -> PreviousBlock {
-        PreviousBlock { base, stats: None }
+impl LocalWrite<'_> {
+    /// Applies it and appends its record, if a replica or the log needs one.
+    #[inline]
+    fn apply(
+        &self,
+        entry: &mut Entry,
+        editor: &mut Editor,
+        out: &mut BytesMut,
+    ) -> Result<RecordCoverage, ApplyError> {
+        let LocalWrite { store, key, change, dot, now, .. } = *self;
+        let is_replica = matches!(self.role, LocalRole::Replica);
+        if is_replica
+            && may_be_dependent(change)
+            && store.apply_dependent(key, change, (dot, now), entry, out)
+        {
+            return Ok(RecordCoverage::Delta);
+        }
+        let added = if let Mutation::Edit(edits) = change { edits.size() } else { 0 };
+        if store.peer_formats() >= PeerFormats::Basic
+            && entry.is_large()
+            && store.outgrows_peers(entry.size(), added)
+        {
+            return Err(ApplyError::RecordTooLarge);
+        }
+        if !is_replica || !Editor::accepts(entry, change, now) {
+            return self.apply_general(entry, out);
+        }
+        // The log takes the whole state if that is not much longer.
+        let is_logged_whole = self.is_only_replica
+            && added <= LARGE_RECORD_SIZE
+            && entry.is_within(added + FRAGMENT_OVERHEAD);
+        editor.apply(entry, change, dot, (!is_logged_whole).then_some((key, out)))?;
+        Ok(if is_logged_whole { RecordCoverage::Insufficient } else { RecordCoverage::Delta })
+    }
+
+    #[inline(never)]
+    fn apply_general(
+        &self,
+        entry: &mut Entry,
+        out: &mut BytesMut,
+    ) -> Result<RecordCoverage, ApplyError> {
+        let LocalWrite { key, change, dot, now, .. } = *self;
+        let delta = match self.role {
+            LocalRole::Replica => entry.apply(change, dot, now),
+            LocalRole::Fallback(forgotten) => entry.apply_as_fallback(change, dot, now, forgotten),
+        };
+        match &delta {
+            Err(error) => Err(*error),
+            Ok(_) if self.is_only_replica && !entry.is_live() => Ok(RecordCoverage::Insufficient),
+            Ok(Delta::Fragment(fragment)) if entry.as_plain().is_none() => {
+                encode_delta(out, key, fragment);
+                Ok(RecordCoverage::Delta)
+            }
+            Ok(_) => {
+                encode_full_state(out, key, entry);
+                Ok(RecordCoverage::FullState)
+            }
+        }
     }
 }
 
@@ -136,6 +194,10 @@ impl KeyReader for VnodeWrite<'_> {
         self.vnode.is_only_replica
     }
 
+    fn is_single_node(&self) -> bool {
+        self.vnode.is_only_replica && self.store.is_single_node()
+    }
+
     fn has_outdated_peer(&self) -> bool {
         self.store.has_outdated_peer()
     }
@@ -173,6 +235,12 @@ impl VnodeWrite<'_> {
         self.missing.take()
     }
 
+    /// Whether there are such keys.
+    #[inline]
+    pub fn has_missing(&self) -> bool {
+        !self.missing.is_empty()
+    }
+
     pub(in crate::storage) fn seed(&self) -> HashSeed {
         self.store.seed()
     }
@@ -183,23 +251,20 @@ impl VnodeWrite<'_> {
         (!self.tracks_access).then_some(self.vnode.generation)
     }
 
+    #[inline(never)]
     pub(in crate::storage) fn find(&self, hash: u64, key: &[u8]) -> Option<&Block> {
         self.table.read().find(hash, key)
     }
 
-    /// Prefetches the memory that looking up these elements of a large collection will touch.
-    pub fn prefetch_elements<'n>(&self, key: &[u8], names: impl Iterator<Item = &'n [u8]>) {
-        if let Some(entry) = self.find(self.seed().hash_key(key), key).and_then(Block::large_ref) {
-            entry.prefetch(names);
-        }
-    }
-
     /// Whether `change` needs the value of a cold `key`, which must then be loaded before the
     /// change is applied. Overwriting or deleting a plain string does not.
+    #[inline]
     pub fn needs_load(&self, key: &[u8], change: &Mutation<'_>) -> bool {
-        if !self.vnode.has_cold() {
-            return false;
-        }
+        self.vnode.has_cold() && self.needs_cold_value(key, change)
+    }
+
+    #[inline(never)]
+    fn needs_cold_value(&self, key: &[u8], change: &Mutation<'_>) -> bool {
         let Some(block) = self.find(self.seed().hash_key(key), key) else { return false };
         match block.encoding() {
             Encoding::Plain(_) | Encoding::Entry(_) | Encoding::Large(_) => false,
@@ -211,7 +276,7 @@ impl VnodeWrite<'_> {
     }
 
     /// Applies `change` to `key` as a write of `actor`, appends its record to `out`, and returns
-    /// its first dot. Plain writes of an only replica have no recipient and append nothing. On an
+    /// its first dot. The writes of an only replica have no recipient and append nothing. On an
     /// error nothing was changed.
     ///
     /// # Panics
@@ -252,9 +317,7 @@ impl VnodeWrite<'_> {
         if change.writes_stream() && self.store.peer_formats() == PeerFormats::Outdated {
             return Err(ApplyError::StreamsUnsupported);
         }
-        if self.tracks_access {
-            self.record_access(self.seed().hash_key(key));
-        }
+
         let after = match change {
             // The client may have seen writes that this node has not received.
             Mutation::WithContext(seen) => self.vnode.hlc.max(seen.context.hlc_max()),
@@ -262,35 +325,36 @@ impl VnodeWrite<'_> {
         };
         let dot = Dot::new(after.next(self.now), actor);
         let (hash, now) = (self.seed().hash_key(key), self.now);
+        self.record_access(hash);
         let applied = match change {
             Mutation::Increment(Amount::Int(by)) => {
                 self.increment_plain(hash, key, *by, dot, out).is_some()
             }
             Mutation::Put { value, expire } => self.put(hash, key, value, *expire, dot, out),
             Mutation::Expire(at) => self.expire_plain(hash, key, *at, dot, out),
-            Mutation::Delete if self.vnode.is_only_replica => {
+            Mutation::Delete
+                if self.vnode.is_only_replica
+                    && self.find(hash, key).and_then(Block::packed).is_none() =>
+            {
                 self.delete_without_tombstone(hash, key, || tombstone(dot, now));
                 true
             }
             Mutation::Edit(edits) if self.outgrows_hint(role, hash, key, edits) => {
                 return Err(ApplyError::RecordTooLarge);
             }
-            Mutation::Edit(edits) if !matches!(role, LocalRole::Fallback(Some(_))) => {
-                self.edit_large(hash, key, edits, dot, out)
-            }
             _ => false,
         };
-        let last = match applied {
-            true => dot.hlc,
+        match applied {
+            true => self.vnode.hlc = dot.hlc,
             false => self.apply_to_entry(role, hash, key, change, dot, out)?,
-        };
-        self.vnode.hlc = last;
+        }
         Ok(dot)
     }
 
     /// Records an access. Reading a key and then changing it counts once.
-    fn record_access(&self, hash: u64) {
-        if self.last_accessed.replace(hash) != hash {
+    #[inline]
+    pub(super) fn record_access(&self, hash: u64) {
+        if self.tracks_access && self.last_accessed.replace(hash) != hash {
             self.store.sweep.accesses.record(hash, self.now);
         }
     }
@@ -305,6 +369,7 @@ impl VnodeWrite<'_> {
 
     /// The common write: a string whose causal history is its own dot. Returns `false` if the
     /// history needs an entry.
+    #[inline(never)]
     pub(super) fn put(
         &mut self,
         hash: u64,
@@ -318,7 +383,7 @@ impl VnodeWrite<'_> {
     }
 
     /// The same for a value in its stored form.
-    #[inline]
+    #[inline(never)]
     pub(super) fn put_packed(
         &mut self,
         hash: u64,
@@ -368,69 +433,7 @@ impl VnodeWrite<'_> {
         true
     }
 
-    /// The common write to a large collection: a single in-place edit. Returns `false` for anything
-    /// else.
-    fn edit_large(
-        &mut self,
-        hash: u64,
-        key: &[u8],
-        edits: &EditBatch<'_>,
-        dot: Dot,
-        out: &mut BytesMut,
-    ) -> bool {
-        let (is_only_replica, seed, now, journal) =
-            (self.vnode.is_only_replica, self.seed(), self.now, self.journal);
-        let found = self.table.find_mut(hash, key);
-        let Some(block) = found else { return false };
-        let Some(entry) = block.large_mut() else { return false };
-        let (old, before) = entry.measure(seed, hash);
-        if self.store.outgrows_peers(old.1, edits.size()) {
-            return false;
-        }
-        let field_expiry = entry.first_field_expiry();
-        let Some(delta) = entry.edit_single(edits, dot, now) else { return false };
-        let size = match &delta {
-            Delta::Compact(short) => short.len(),
-            _ => 0,
-        };
-        let write = |out: &mut BytesMut| encode_write(out, key, &delta, entry);
-        let start = out.len();
-        if !is_only_replica {
-            write(out);
-        }
-        let is_large = entry.is_large();
-        let (new, after) = entry.measure(seed, hash);
-        self.vnode.track_expiry(hash, field_expiry, entry.first_field_expiry(), self.now);
-        capture_change(&mut self.vnode.concurrent_rewrite, hash, key, write);
-        if size < new.1 {
-            if is_only_replica {
-                journal.append(FrameKind::Join, write);
-            } else {
-                journal.append_bytes(FrameKind::Join, &out[start..]);
-            }
-            if block.has_no_deltas() {
-                block.record_delta_frame(block.position().unwrap_or_default());
-            }
-        } else {
-            let position = journal.append(FrameKind::State, |out| encode_entry(out, key, entry));
-            block.record_state_frame(position);
-        }
-        let shrunk =
-            (!is_large).then(|| (block.position().unwrap_or_default(), block.has_no_deltas()));
-        if before != after {
-            let overhead = block.overhead();
-            self.resize_blocks(overhead.with(before), overhead.with(after));
-        }
-        self.vnode.reaccount_elements(hash, old, new);
-        self.vnode.flush_summary.record_dot(dot);
-        if let Some((base, no_deltas)) = shrunk {
-            let entry = self.take_entry(hash, key);
-            self.release(hash, key);
-            self.store_entry(hash, key, &entry, &encode_if_small(&entry), base, no_deltas);
-        }
-        true
-    }
-
+    #[inline(never)]
     fn apply_to_entry(
         &mut self,
         role: LocalRole,
@@ -439,140 +442,22 @@ impl VnodeWrite<'_> {
         change: &Mutation<'_>,
         dot: Dot,
         out: &mut BytesMut,
-    ) -> Result<Hlc, ApplyError> {
+    ) -> Result<(), ApplyError> {
         assert!(
             !self.needs_load(key, change),
             "a cold key is loaded before a change that needs it"
         );
-        let mut entry = self.take_entry(hash, key);
-        let previous = self.begin_change(hash, key, &mut entry);
-        let start = out.len();
-        if matches!(role, LocalRole::Replica)
-            && self.apply_dependent(key, change, dot, &mut entry, out)
-        {
-            let (encoded, record) = (encode_if_small(&entry), LoggableRecord::Delta(&out[start..]));
-            self.log_entry(hash, key, &mut entry, &encoded, previous, record);
-            return Ok(dot.hlc);
+        let (store, now, is_only_replica) = (self.store, self.now, self.vnode.is_only_replica);
+        let (start, mut applied) = (out.len(), Ok(()));
+        let write = LocalWrite { store, role, is_only_replica, key, change, dot, now };
+        self.change_entry(hash, key, |entry, editor| {
+            let coverage = write.apply(entry, editor, out).map_err(|error| applied = Err(error));
+            Some(LoggableRecord::new(coverage.ok()?, &out[start..]))
+        });
+        if is_only_replica {
+            out.truncate(start);
         }
-        let outgrows_peers = |edits: &EditBatch<'_>| {
-            entry.is_large() && self.store.outgrows_peers(entry.size(), edits.size())
-        };
-        let applied = match role {
-            _ if matches!(change, Mutation::Edit(edits) if outgrows_peers(edits)) => {
-                Err(ApplyError::RecordTooLarge)
-            }
-            LocalRole::Replica => entry.apply(change, dot, self.now),
-            LocalRole::Fallback(forgotten) => {
-                entry.apply_as_fallback(change, dot, self.now, forgotten)
-            }
-        };
-        let delta = match applied {
-            Ok(delta) => delta,
-            Err(error) => {
-                self.put_back(hash, key, entry);
-                return Err(error);
-            }
-        };
-        // A command on a collection makes several writes with consecutive dots.
-        let last = dot.hlc.max(entry.hlc_max());
-        if let Some(plain) = entry.as_plain() {
-            encode_plain(out, key, &plain);
-            let position = self.journal.append_bytes(FrameKind::State, &out[start..]);
-            self.release(hash, key);
-            self.store_plain(hash, key, &plain, position);
-            return Ok(last);
-        }
-        let encoded = encode_if_small(&entry);
-        match &delta {
-            Delta::FullState if !encoded.is_empty() => encode_entry_bytes(out, key, &encoded),
-            delta => encode_write(out, key, delta, &entry),
-        }
-        if self.vnode.is_only_replica && entry.is_tombstone() {
-            self.delete_without_tombstone(hash, key, || entry);
-            return Ok(last);
-        }
-        let record_kind = match delta {
-            Delta::FullState => LoggableRecord::State(&out[start..]),
-            _ => LoggableRecord::Delta(&out[start..]),
-        };
-        self.log_entry(hash, key, &mut entry, &encoded, previous, record_kind);
-        Ok(last)
-    }
-
-    /// Prepares an entry that was just [taken](Self::take_entry) for a change.
-    pub(super) fn begin_change(&self, hash: u64, key: &[u8], entry: &mut Entry) -> PreviousBlock {
-        entry.set_seed(self.seed());
-        let Some(block) = self.find(hash, key) else { return PreviousBlock::default() };
-        PreviousBlock {
-            base: Some(block.position().unwrap_or_default()),
-            stats: StatsBeforeChange::new(self.seed(), hash, block, entry),
-        }
-    }
-
-    /// Logs and stores the entry that a record produced from the `previous` block. A Join frame
-    /// makes replay slower, so it is only used if it is shorter than a State frame. `encoded` is
-    /// empty for a large entry, which is moved out of `entry`.
-    pub(super) fn log_entry(
-        &mut self,
-        hash: u64,
-        key: &[u8],
-        entry: &mut Entry,
-        encoded: &[u8],
-        previous: PreviousBlock,
-        record_kind: LoggableRecord<'_>,
-    ) {
-        let is_large = encoded.is_empty();
-        let size = || if is_large { entry.size() } else { encoded.len() };
-        let is_shorter = |record: &[u8]| record.len() < encoded_size(key.len(), size());
-        match record_kind {
-            LoggableRecord::Delta(record) => {
-                let write = |out: &mut BytesMut| out.extend_from_slice(record);
-                capture_change(&mut self.vnode.concurrent_rewrite, hash, key, write);
-                if is_dependent(record) {
-                    self.record_dependent_change(hash, entry);
-                }
-            }
-            LoggableRecord::State(_) | LoggableRecord::Insufficient => self.cancel_capture(hash),
-        }
-        let (base, no_deltas) = match (record_kind, previous.base) {
-            (LoggableRecord::State(record), _) => {
-                (self.journal.append_bytes(FrameKind::State, record), true)
-            }
-            (LoggableRecord::Delta(record), Some(base)) if is_shorter(record) => {
-                self.journal.append_bytes(FrameKind::Join, record);
-                (base, false)
-            }
-            // Otherwise the entry is about as large as the record, which fits in a frame.
-            (LoggableRecord::Insufficient, _) if entry.needs_parts() => {
-                (self.journal.append_in_parts(key, entry), false)
-            }
-            _ if is_large => {
-                let write = |out: &mut BytesMut| encode_entry(out, key, entry);
-                (self.journal.append(FrameKind::State, write), true)
-            }
-            _ => {
-                let write = |out: &mut BytesMut| encode_entry_bytes(out, key, encoded);
-                (self.journal.append(FrameKind::State, write), true)
-            }
-        };
-        if !is_large && let Some(old) = previous.stats.and_then(|old| old.comparable_with(entry)) {
-            let (seed, fresh) = (self.seed(), Block::entry(hash, key, encoded, base, no_deltas));
-            let new = BlockStats::of_entry(seed, hash, key, entry, encoded.len(), &fresh);
-            debug_assert_eq!(
-                self.find(hash, key)
-                    .map(|block| BlockStats::of(seed, hash, block).digest.minus(old.digest)),
-                Some(BlockStats::of(seed, hash, &fresh).digest.minus(new.digest)),
-                "both digests leave out the same elements"
-            );
-            return self.store_over(hash, key, fresh, &new, |_| old);
-        }
-        entry.end_relative_digest();
-        if is_large {
-            self.store_large(hash, key, std::mem::take(entry), base, no_deltas);
-        } else {
-            self.release(hash, key);
-            self.store_entry(hash, key, entry, encoded, base, no_deltas);
-        }
+        applied
     }
 
     /// Takes a key's entry in order to change and store it again: a new entry if the key is
@@ -636,11 +521,7 @@ impl VnodeWrite<'_> {
                 entry.cache_digest(seed, hash);
             }
             *block.large_mut().expect("a large block") = entry;
-            if no_deltas {
-                block.record_state_frame(base);
-            } else {
-                block.record_delta_frame(base);
-            }
+            block.record_frame((base, no_deltas));
             let new = BlockStats::of(seed, hash, block);
             return self.reaccount(hash, &old, &new);
         }
@@ -677,6 +558,7 @@ impl VnodeWrite<'_> {
         }
     }
 
+    #[inline(never)]
     fn insert_plain(
         &mut self,
         hash: u64,
@@ -702,7 +584,8 @@ impl VnodeWrite<'_> {
         base: LogPosition,
         no_deltas: bool,
     ) {
-        let fresh = Block::entry(hash, key, encoded, base, no_deltas);
+        let mut fresh = Block::entry(hash, key, encoded, base, no_deltas);
+        fresh.classify(entry);
         let new = BlockStats::of_entry(self.seed(), hash, key, entry, encoded.len(), &fresh);
         self.store(hash, key, fresh, &new);
     }
@@ -715,23 +598,10 @@ impl VnodeWrite<'_> {
         fresh: Block,
         new: &BlockStats,
     ) {
-        let seed = self.seed();
-        self.store_over(hash, key, fresh, new, |block| BlockStats::of(seed, hash, block));
-    }
-
-    /// The same, where `stats_of` gives the statistics of the old block.
-    fn store_over(
-        &mut self,
-        hash: u64,
-        key: &[u8],
-        fresh: Block,
-        new: &BlockStats,
-        stats_of: impl FnOnce(&Block) -> BlockStats,
-    ) {
-        let tracks_access = self.tracks_access;
+        let (seed, tracks_access) = (self.seed(), self.tracks_access);
         let old = match self.table.find_mut(hash, key) {
             Some(block) => {
-                let old = stats_of(block);
+                let old = BlockStats::of(seed, hash, block);
                 let was_hot = tracks_access && !block.is_cold();
                 *block = fresh;
                 if was_hot {
@@ -784,15 +654,19 @@ impl VnodeWrite<'_> {
     }
 
     /// Removes a key instead of storing its `tombstone`. Only for an only replica.
+    #[inline(never)]
     pub(super) fn delete_without_tombstone(
         &mut self,
         hash: u64,
         key: &[u8],
         tombstone: impl FnOnce() -> Entry,
     ) {
-        if !self.remove(hash, key) {
-            return;
+        if self.remove(hash, key) {
+            self.log_removal(key, tombstone);
         }
+    }
+
+    pub(super) fn log_removal(&self, key: &[u8], tombstone: impl FnOnce() -> Entry) {
         if key.is_empty() {
             // A Gone frame without a key clears all keys. So the deletion of the empty key is
             // logged as a State frame with its tombstone, which is not kept in memory either.
@@ -804,22 +678,33 @@ impl VnodeWrite<'_> {
 
     /// Removes a key from memory, and returns whether it existed.
     pub(in crate::storage) fn remove(&mut self, hash: u64, key: &[u8]) -> bool {
+        self.forget_flush_marker(key);
+        self.take_block(hash, key).is_some()
+    }
+
+    pub(super) fn forget_flush_marker(&mut self, key: &[u8]) {
         if let Some(scope) = flush_marker_scope(key) {
             self.vnode.flush_markers.remove(scope);
         }
-        self.take_block(hash, key).is_some()
+    }
+
+    /// Takes a key's block out of the table. The caller accounts for it.
+    pub(super) fn unlink(&mut self, hash: u64, key: &[u8]) -> Option<Block> {
+        let block = self.table.remove(hash, key)?;
+        self.vnode.key_count -= 1;
+        self.vnode.cancel_capture(hash);
+        Some(block)
     }
 
     /// Removes a key from memory, and returns its block.
     pub(super) fn take_block(&mut self, hash: u64, key: &[u8]) -> Option<Block> {
-        let block = self.table.remove(hash, key)?;
-        self.vnode.key_count -= 1;
-        self.cancel_capture(hash);
+        let block = self.unlink(hash, key)?;
         let old = BlockStats::of(self.seed(), hash, &block);
         self.reaccount(hash, &old, &BlockStats::NONE);
         Some(block)
     }
 
+    #[inline(never)]
     pub(super) fn reaccount(&mut self, hash: u64, old: &BlockStats, new: &BlockStats) {
         self.vnode.reaccount(hash, old, new, self.now);
         self.resize_blocks(old.size, new.size);
@@ -866,18 +751,6 @@ impl VnodeWrite<'_> {
     }
 }
 
-/// The bytes of an entry, or none if it is kept decoded.
-pub(super) fn encode_if_small(entry: &Entry) -> Vec<u8> {
-    /// More than [`Entry::size`] commonly leaves out.
-    const HEADERS_SIZE: usize = 96;
-    if entry.is_large() {
-        return Vec::new();
-    }
-    let mut encoded = Vec::with_capacity(entry.size() + HEADERS_SIZE);
-    entry.encode(&mut encoded);
-    encoded
-}
-
 /// Logs a plain string and appends its record for the other replicas, if there are any.
 fn log_plain(
     journal: VnodeLog<'_>,
@@ -896,6 +769,7 @@ fn log_plain(
 
 /// Replaces a block with another plain string of the same key, in place if it fits, and returns its
 /// statistics.
+#[inline(never)]
 fn replace(
     block: &mut Block,
     seed: HashSeed,

@@ -25,7 +25,6 @@ impl Collection {
                 let lower =
                     if context.kind.is_ordered_by_name() { position_in_steps(name) } else { 0 };
                 (leaf.hlc, leaf.lower) = (new.hlc().unwrap_or_default().0, lower);
-                leaf.bytes.reserve(name.len() + new.size());
             }
             leaf.push(context, name, new);
             leaf.bytes.len()
@@ -33,6 +32,7 @@ impl Collection {
     }
 
     /// Puts the elements of a list in order.
+    #[inline(never)]
     pub(in crate::value) fn finish_appending(&mut self) {
         if !self.kind.is_ordered_by_name() || self.len() < 2 {
             return;
@@ -45,7 +45,7 @@ impl Collection {
                 runs.sort_unstable_by(|a, b| a.0.bytes().cmp(b.0.bytes()));
                 let mut bytes = Vec::with_capacity(leaf.bytes.len());
                 runs.into_iter().for_each(|(_, run)| bytes.extend_from_slice(&leaf.bytes[run]));
-                *leaf = Leaf { bytes, ..*leaf };
+                *leaf = Leaf { bytes, offset_hint: Default::default(), ..*leaf };
             }
         });
     }

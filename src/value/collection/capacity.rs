@@ -9,7 +9,7 @@ pub(super) fn round_to_size_class(size: usize) -> usize {
         return size.next_multiple_of(16);
     }
     let step = 1 << ((size - 1).ilog2() - 2);
-    size.next_multiple_of(step)
+    (size + step - 1) & !(step - 1)
 }
 
 /// A copy with the smallest sufficient capacity.
@@ -19,32 +19,40 @@ pub(super) fn copy_fitted(bytes: &[u8]) -> Vec<u8> {
     copy
 }
 
-/// Replaces a byte range with two pieces.
+/// Replaces a byte range by `len` unspecified bytes.
 #[inline]
-pub(super) fn splice(bytes: &mut Vec<u8>, replaced: Range<usize>, head: &[u8], tail: &[u8]) {
-    let (len, middle) = (bytes.len(), replaced.start + head.len());
-    let end = middle + tail.len();
-    let new_len = end + len - replaced.end;
+pub(super) fn resize_range(bytes: &mut Vec<u8>, replaced: Range<usize>, len: usize) {
+    let (old_len, end) = (bytes.len(), replaced.start + len);
+    let new_len = end + old_len - replaced.end;
+    if new_len > old_len {
+        bytes.resize(new_len, 0);
+    }
+    if end != replaced.end && replaced.end != old_len {
+        bytes.copy_within(replaced.end..old_len, end);
+    }
+    bytes.truncate(new_len);
+}
+
+/// Replaces a byte range with these pieces.
+#[inline(never)]
+pub(super) fn splice(bytes: &mut Vec<u8>, replaced: Range<usize>, pieces: &[&[u8]]) {
+    let len = pieces.iter().fold(0, |len, piece| piece.len().saturating_add(len));
+    let new_len = bytes.len() + len - replaced.len();
     if new_len > bytes.capacity() {
-        // Avoid `realloc`: it takes a cache miss to look up the old size, and the tail would be
-        // copied twice.
+        // Avoid `realloc`: it takes a cache miss to look up the old size.
         let mut larger = Vec::with_capacity(round_to_size_class(new_len));
-        for piece in [&bytes[..replaced.start], head, tail, &bytes[replaced.end..]] {
-            larger.extend_from_slice(piece);
-        }
+        larger.extend_from_slice(bytes);
         *bytes = larger;
-    } else if replaced.end == len {
-        bytes.truncate(replaced.start);
-        bytes.extend_from_slice(head);
-        bytes.extend_from_slice(tail);
-    } else {
-        if end != replaced.end {
-            bytes.resize(len.max(new_len), 0);
-            bytes.copy_within(replaced.end..len, end);
-            bytes.truncate(new_len);
-        }
-        bytes[replaced.start..middle].copy_from_slice(head);
-        bytes[middle..end].copy_from_slice(tail);
+    }
+    let mut at = replaced.start;
+    if replaced.end == bytes.len() {
+        bytes.truncate(at);
+        return pieces.iter().for_each(|piece| bytes.extend_from_slice(piece));
+    }
+    resize_range(bytes, replaced, len);
+    for piece in pieces {
+        bytes[at..at + piece.len()].copy_from_slice(piece);
+        at += piece.len();
     }
 }
 

@@ -23,6 +23,12 @@ pub(in crate::value) fn register_of(cell: &Cell<'_>) -> Register {
     }
 }
 
+/// Reads the register of a cell. Not inlined, because most cells have a single value.
+#[inline(never)]
+fn with_register<T>(cell: &Cell<'_>, read: impl FnOnce(&Register) -> T) -> T {
+    read(&register_of(cell))
+}
+
 /// The update that writes a cell unchanged.
 pub(in crate::value) fn cell_to_update<'a>(cell: &Cell<'a>) -> CellUpdate<'a> {
     match *cell {
@@ -35,10 +41,13 @@ pub(in crate::value) fn cell_to_update<'a>(cell: &Cell<'a>) -> CellUpdate<'a> {
 pub(in crate::value) fn for_each_cell_dot(cell: &Cell<'_>, mut visit: impl FnMut(Dot)) {
     match cell {
         Cell::Single { dot, .. } => visit(*dot),
-        Cell::Register(_) => {
-            register_of(cell).siblings().iter().for_each(|sibling| visit(sibling.dot));
-        }
+        Cell::Register(_) => for_each_register_dot(cell, &mut visit),
     }
+}
+
+#[inline(never)]
+fn for_each_register_dot(cell: &Cell<'_>, visit: &mut dyn FnMut(Dot)) {
+    register_of(cell).siblings().iter().for_each(|sibling| visit(sibling.dot));
 }
 
 /// When the cell's visible value expires.
@@ -46,7 +55,7 @@ pub(super) fn expiry_of(cell: &Cell<'_>) -> Option<UnixMs> {
     match cell {
         Cell::Single { expire_at, .. } => *expire_at,
         Cell::Register(bytes) if !Register::may_expire(bytes) => None,
-        Cell::Register(_) => register_of(cell).expire_at(),
+        Cell::Register(_) => with_register(cell, Register::expire_at),
     }
 }
 
@@ -54,7 +63,7 @@ pub(super) fn expiry_of(cell: &Cell<'_>) -> Option<UnixMs> {
 pub(in crate::value) fn score_of(cell: &Cell<'_>) -> f64 {
     match cell {
         Cell::Single { value, .. } => decode_score(value),
-        Cell::Register(_) => register_of(cell).score(),
+        Cell::Register(_) => with_register(cell, Register::score),
     }
 }
 
@@ -72,7 +81,9 @@ pub(super) fn digest_of(
 ) -> Digest {
     match cell {
         Cell::Single { dot, .. } => hasher.element(kind, name, *dot),
-        Cell::Register(_) => digest_of_register(hasher, kind, name, register_of(cell).siblings()),
+        Cell::Register(_) => {
+            with_register(cell, |all| digest_of_register(hasher, kind, name, all.siblings()))
+        }
     }
 }
 
@@ -93,7 +104,7 @@ pub(super) fn digest_of_register(
 }
 
 /// An element as commands see it.
-pub(super) fn to_element<'a>(kind: ValueKind, item: &LeafItem<'a>) -> Element<'a> {
+pub(in crate::value) fn to_element<'a>(kind: ValueKind, item: &LeafItem<'a>) -> Element<'a> {
     let name = match item.name {
         ElementName::Explicit(bytes) => Cow::Borrowed(bytes),
         // List element names are not exposed to clients.
@@ -111,13 +122,13 @@ pub(super) fn to_element<'a>(kind: ValueKind, item: &LeafItem<'a>) -> Element<'a
 pub(in crate::value) fn text_of<'a>(cell: &Cell<'a>) -> Cow<'a, [u8]> {
     match cell {
         Cell::Single { value, .. } => value.unpack().expect("stored LZ4 blocks are valid"),
-        Cell::Register(_) => match register_of(cell).view_value() {
+        Cell::Register(_) => with_register(cell, |register| match register.view_value() {
             Some(ViewValue::Stored(packed)) => {
                 Cow::Owned(packed.unpack().expect("stored LZ4 blocks are valid").into_owned())
             }
             Some(ViewValue::Computed(text)) => Cow::Owned(text),
-            _ => Cow::Borrowed(&[]),
-        },
+            _ => Cow::Borrowed(&[][..]),
+        }),
     }
 }
 

@@ -302,15 +302,6 @@ impl<R: PagedRun> ChunkList<R> {
         self.walk(self.guess(self.chunk_of(hash), hash), hash)
     }
 
-    /// Like `ChunkList::find_hash`, starting from `position`, where the hash was a few changes ago.
-    #[inline]
-    pub(super) fn find_hash_near(&self, position: ChunkPosition, hash: u64) -> ChunkPosition {
-        let is_near = self.lower_bounds.get(position.chunk).is_some_and(|&from| from <= hash)
-            && self.lower_bounds.get(position.chunk + 1).is_none_or(|&to| hash < to)
-            && position.run < self.chunk_len(position.chunk);
-        if is_near { self.walk(position, hash) } else { self.find_hash(hash) }
-    }
-
     /// Batched `ChunkList::find_hash`, with overlapping cache misses.
     pub(super) fn find_hashes(&self, hashes: &[u64]) -> BatchVec<ChunkPosition> {
         let mut positions = self.chunks_of(hashes);
@@ -682,7 +673,7 @@ mod tests {
         #[test]
         fn chunk_list_matches_vec_model(steps in proptest::collection::vec((any::<u32>(), 0u8..10), 0..3_000)) {
             let mut chunk_list = ChunkList::from_run(Vec::new());
-            let (mut list, mut earlier) = (Vec::new(), chunk_list.first());
+            let mut list = Vec::new();
             let pages = memory_pages();
             for (number, what) in steps {
                 let head_of = |run: &Vec<u32>| Some(run[..1].to_vec());
@@ -732,10 +723,8 @@ mod tests {
                 let positions = keys.map(|key| chunk_list.find(|run| run.lower() <= key));
                 prop_assert_eq!(keys.map(|key| chunk_list.find_key(key)), positions);
                 prop_assert_eq!(keys.map(|key| chunk_list.find_hash(key)), positions);
-                prop_assert_eq!(keys.map(|key| chunk_list.find_hash_near(earlier, key)), positions);
                 prop_assert_eq!(&chunk_list.find_keys(&keys)[..], positions);
                 prop_assert_eq!(&chunk_list.find_hashes(&keys)[..], positions);
-                earlier = positions[0];
             }
             prop_assert!(chunk_list.locate(list.len()).is_none());
             prop_assert_eq!(chunk_list.iter().flatten().copied().collect::<Vec<_>>(), list);

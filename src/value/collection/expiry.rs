@@ -32,10 +32,13 @@ impl Collection {
     }
 
     /// Whether any element is visible at `now`.
+    #[inline]
     pub(in crate::value) fn is_visible(&self, now: UnixMs) -> bool {
-        if !self.has_expired(now) {
-            return !self.is_empty();
-        }
+        if self.has_expired(now) { self.has_unexpired(now) } else { !self.is_empty() }
+    }
+
+    #[cold]
+    fn has_unexpired(&self, now: UnixMs) -> bool {
         match &self.expiry_index {
             Some(expiries) => {
                 self.len() > self.expiring as usize
@@ -135,6 +138,7 @@ impl Collection {
     }
 
     /// Recomputes the next expiry, after the element that had it was removed.
+    #[inline(never)]
     pub(super) fn refresh_next_expiry(&mut self) {
         let next = match &self.expiry_index {
             _ if self.expiring == 0 => None,

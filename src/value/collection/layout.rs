@@ -22,11 +22,12 @@ pub(super) const LEAF_SIZE_MAX: usize = 448;
 pub(super) const LEAF_SIZE_TARGET: usize = 336;
 
 /// A leaf below this size is merged with its neighbour.
-const LEAF_SIZE_MIN: usize = 96;
+pub(super) const LEAF_SIZE_MIN: usize = 96;
 
 impl Collection {
     /// Splits a leaf that has grown too large, or merges one that has become too small with the
     /// next.
+    #[inline(never)]
     pub(super) fn rebalance(&mut self, position: ChunkPosition, changed_at: usize) {
         let leaf = self.chunks.run(position);
         let is_only = self.only_leaf().is_some();
@@ -73,7 +74,7 @@ impl Collection {
     }
 
     /// Adds a leaf to the byte totals, or subtracts it.
-    fn account_leaf(&mut self, position: ChunkPosition, is_added: bool) {
+    pub(super) fn account_leaf(&mut self, position: ChunkPosition, is_added: bool) {
         let leaf = self.chunks.run(position);
         let (used, capacity) = (leaf.bytes.len(), leaf.bytes.capacity());
         if is_added {

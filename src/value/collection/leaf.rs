@@ -23,15 +23,13 @@ use std::ops::Range;
 use crate::base::id::Actor;
 use crate::base::prefetch::prefetch_all;
 use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::base::wire::{
-    ByteCounter, Cursor, STACK_BUFFER_SIZE, StackBuffer, WireError, WireWrite,
-};
+use crate::base::wire::{Cursor, StackBuffer, WireError, WireWrite};
 use crate::value::compressed::PackedBytes;
 use crate::value::element::{BASIC_NAME_SIZE, list_name, split_list_name};
 use crate::value::register::{Register, decode_packed};
 use crate::value::view::ValueKind;
 
-use super::capacity::{copy_fitted, round_to_size_class, shrink_if_sparse, splice};
+use super::capacity::{copy_fitted, resize_range, round_to_size_class, shrink_if_sparse, splice};
 use super::chunk_list::ElementRun;
 
 const FORM: u8 = 3;
@@ -44,7 +42,7 @@ const SPECIAL: u8 = 8;
 const ACTOR_SHIFT: u8 = 4;
 
 /// Capacity of a collection's actor table.
-pub(super) const ACTORS_MAX: usize = 15;
+pub(in crate::value) const ACTORS_MAX: usize = 15;
 
 /// A few elements, packed into one byte buffer.
 #[derive(Clone, Debug, Default)]
@@ -97,9 +95,9 @@ impl ElementRun for Leaf {
 
 /// The per-collection data needed to decode a leaf.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct LeafContext<'a> {
-    pub(super) kind: ValueKind,
-    pub(super) actors: &'a [Actor],
+pub(in crate::value) struct LeafContext<'a> {
+    pub(in crate::value) kind: ValueKind,
+    pub(in crate::value) actors: &'a [Actor],
 }
 
 /// An element's name, without its type.
@@ -163,20 +161,15 @@ impl CellUpdate<'_> {
             CellUpdate::Register(_) => ELEMENT_OVERHEAD_MAX,
         }
     }
-
-    /// Whether it can use the single-value encoding, whose overhead is bounded.
-    fn has_compact_encoding(&self, context: LeafContext<'_>) -> bool {
-        matches!(self, CellUpdate::Single { dot, .. } if context.actors.contains(&dot.actor))
-    }
 }
 
 /// An element in a leaf.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct LeafItem<'a> {
-    pub(super) name: ElementName<'a>,
-    pub(super) cell: Cell<'a>,
+pub(in crate::value) struct LeafItem<'a> {
+    pub(in crate::value) name: ElementName<'a>,
+    pub(in crate::value) cell: Cell<'a>,
     /// Offset of the next element.
-    pub(super) end: usize,
+    pub(in crate::value) end: usize,
 }
 
 /// Maximum bytes per element in addition to name and value.
@@ -201,20 +194,23 @@ pub(in crate::value) fn unzigzag(by: u64, from: u64) -> u64 {
 
 /// Reads a varint. Bytes are validated on arrival, so a bad one here means memory corruption.
 #[inline]
-fn varint(bytes: &[u8], at: &mut usize) -> u64 {
+pub(in crate::value) fn varint(bytes: &[u8], at: &mut usize) -> u64 {
     let first = bytes[*at];
-    *at += 1;
-    if first < 0x80 {
-        return u64::from(first);
-    }
-    let mut value = u64::from(first & 0x7F);
-    let mut shift = 7;
+    let value;
+    (value, *at) = if first < 0x80 { (first.into(), *at + 1) } else { long_varint(bytes, *at) };
+    value
+}
+
+/// A varint of several bytes, and its end.
+#[inline(never)]
+fn long_varint(bytes: &[u8], mut at: usize) -> (u64, usize) {
+    let (mut value, mut shift) = (0, 0);
     loop {
-        let byte = bytes[*at];
-        *at += 1;
+        let byte = bytes[at];
+        at += 1;
         value |= u64::from(byte & 0x7F) << shift;
         if byte < 0x80 {
-            return value;
+            return (value, at);
         }
         shift += 7;
     }
@@ -233,33 +229,18 @@ fn skip_varint(bytes: &[u8], at: &mut usize) {
     varint(bytes, at);
 }
 
-impl Leaf {
-    /// An empty leaf for elements written around `hlc`.
-    pub(super) fn with_origin(hlc: Hlc, lower: u64) -> Leaf {
-        Leaf { hlc: hlc.0, lower, ..Leaf::default() }
-    }
+/// The elements of a leaf, borrowed from it or from an encoded entry.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::value) struct LeafView<'a> {
+    pub(in crate::value) bytes: &'a [u8],
+    pub(in crate::value) hlc: u64,
+    pub(in crate::value) lower: u64,
+}
 
-    /// Like `Leaf::with_origin`, with capacity for `size` bytes, for a leaf that will soon be full.
-    pub(super) fn with_capacity(hlc: Hlc, lower: u64, size: usize) -> Leaf {
-        Leaf {
-            bytes: Vec::with_capacity(round_to_size_class(size)),
-            ..Leaf::with_origin(hlc, lower)
-        }
-    }
-
-    pub(super) const fn origin(&self) -> LeafOrigin {
-        LeafOrigin { hlc: self.hlc, lower: self.lower }
-    }
-
-    /// Prefetches the leaf's bytes; only the beginning if it has a long value.
-    #[inline]
-    pub(super) fn prefetch(&self) {
-        prefetch_all(&self.bytes[..self.bytes.len().min(COMMON_SIZE_MAX)]);
-    }
-
+impl<'a> LeafView<'a> {
     /// The element at an offset.
-    pub(super) fn item<'a>(&'a self, context: LeafContext<'_>, at: usize) -> LeafItem<'a> {
-        let bytes = &self.bytes[..];
+    pub(in crate::value) fn item(&self, context: LeafContext<'_>, at: usize) -> LeafItem<'a> {
+        let bytes = self.bytes;
         let head = bytes[at];
         let mut at = at + 1;
         let is_position = context.kind.is_ordered_by_name() && head & SPECIAL == 0;
@@ -300,30 +281,10 @@ impl Leaf {
         LeafItem { name, cell: Cell::Single { dot, value, expire_at }, end: at + len }
     }
 
-    /// The position of a list element, unless its name is explicit.
-    pub(super) fn list_position(&self, at: usize) -> Option<u64> {
-        let is_position = self.bytes[at] & SPECIAL == 0;
-        is_position.then(|| unzigzag(varint(&self.bytes, &mut (at + 1)), self.lower))
-    }
-
-    /// Every element, with its offset.
-    pub(super) fn items<'a>(
-        &'a self,
-        context: LeafContext<'a>,
-    ) -> impl Iterator<Item = (usize, LeafItem<'a>)> + 'a {
-        let mut at = 0;
-        std::iter::from_fn(move || {
-            (at < self.bytes.len()).then(|| {
-                let item = self.item(context, at);
-                (std::mem::replace(&mut at, item.end), item)
-            })
-        })
-    }
-
     /// The offset of the named element of a hash or set.
-    pub(super) fn find(&self, kind: ValueKind, name: &[u8]) -> Option<usize> {
+    pub(in crate::value) fn find(&self, kind: ValueKind, name: &[u8]) -> Option<usize> {
         debug_assert!(!kind.is_ordered_by_name(), "a list's names are in order");
-        let bytes = &self.bytes[..];
+        let bytes = self.bytes;
         let mut at = 0;
         while at < bytes.len() {
             let start = at;
@@ -338,35 +299,10 @@ impl Leaf {
         None
     }
 
-    /// Visits the name and byte range of each element of a hash or set.
-    pub(super) fn for_each_name<'a>(
-        &'a self,
-        kind: ValueKind,
-        mut visit: impl FnMut(&'a [u8], Range<usize>),
-    ) {
-        debug_assert!(!kind.is_ordered_by_name(), "list names are derived");
-        let bytes = &self.bytes[..];
-        let mut at = 0;
-        while at < bytes.len() {
-            let start = at;
-            at += 1;
-            let len = varint(bytes, &mut at) as usize;
-            let name = at..at + len;
-            at = self.end_after_name(kind, bytes[start], name.end);
-            visit(&bytes[name], start..at);
-        }
-    }
-
-    /// Appends an encoded element that uses this leaf's origin.
-    pub(super) fn append(&mut self, element: &[u8]) {
-        self.bytes.extend_from_slice(element);
-        self.count += 1;
-    }
-
     /// The offset of the element after the one at `at`.
     #[inline]
-    fn next_offset(&self, kind: ValueKind, mut at: usize) -> usize {
-        let bytes = &self.bytes[..];
+    pub(in crate::value) fn next_offset(&self, kind: ValueKind, mut at: usize) -> usize {
+        let bytes = self.bytes;
         let head = bytes[at];
         at += 1;
         let written = varint(bytes, &mut at) as usize;
@@ -379,7 +315,7 @@ impl Leaf {
     /// The end offset of the element whose name ends at `at`.
     #[inline(always)]
     fn end_after_name(&self, kind: ValueKind, head: u8, mut at: usize) -> usize {
-        let bytes = &self.bytes[..];
+        let bytes = self.bytes;
         if head & FORM != REGISTER {
             if head & EXPIRES != 0 {
                 skip_varint(bytes, &mut at);
@@ -400,8 +336,12 @@ impl Leaf {
     /// The stored value of the element at `at` and the offset of the next one, skipping the other
     /// fields. `None` for a register or a sorted set.
     #[inline]
-    pub(super) fn value(&self, kind: ValueKind, at: usize) -> Option<(PackedBytes<'_>, usize)> {
-        let bytes = &self.bytes[..];
+    pub(in crate::value) fn value(
+        &self,
+        kind: ValueKind,
+        at: usize,
+    ) -> Option<(PackedBytes<'a>, usize)> {
+        let bytes = self.bytes;
         let head = bytes[at];
         if head & FORM == REGISTER || kind == ValueKind::Zset {
             return None;
@@ -422,6 +362,87 @@ impl Leaf {
         let (lz4, raw_len) = (raw_len.is_some(), raw_len.unwrap_or(len as u32));
         Some((PackedBytes { raw_len, lz4, bytes: &bytes[at..end] }, end))
     }
+}
+
+impl Leaf {
+    /// An empty leaf for elements written around `hlc`.
+    pub(super) fn with_origin(hlc: Hlc, lower: u64) -> Leaf {
+        Leaf { hlc: hlc.0, lower, ..Leaf::default() }
+    }
+
+    /// Like `Leaf::with_origin`, with capacity for `size` bytes, for a leaf that will soon be full.
+    pub(super) fn with_capacity(hlc: Hlc, lower: u64, size: usize) -> Leaf {
+        Leaf {
+            bytes: Vec::with_capacity(round_to_size_class(size)),
+            ..Leaf::with_origin(hlc, lower)
+        }
+    }
+
+    pub(super) const fn origin(&self) -> LeafOrigin {
+        LeafOrigin { hlc: self.hlc, lower: self.lower }
+    }
+
+    /// Prefetches the leaf's bytes; only the beginning if it has a long value.
+    #[inline]
+    pub(super) fn prefetch(&self) {
+        prefetch_all(&self.bytes[..self.bytes.len().min(COMMON_SIZE_MAX)]);
+    }
+
+    #[inline]
+    pub(super) fn view(&self) -> LeafView<'_> {
+        LeafView { bytes: &self.bytes, hlc: self.hlc, lower: self.lower }
+    }
+
+    /// The element at an offset.
+    #[inline]
+    pub(super) fn item(&self, context: LeafContext<'_>, at: usize) -> LeafItem<'_> {
+        self.view().item(context, at)
+    }
+
+    /// The position of a list element, unless its name is explicit.
+    pub(super) fn list_position(&self, at: usize) -> Option<u64> {
+        let is_position = self.bytes[at] & SPECIAL == 0;
+        is_position.then(|| unzigzag(varint(&self.bytes, &mut (at + 1)), self.lower))
+    }
+
+    /// Every element, with its offset.
+    pub(super) fn items<'a>(
+        &'a self,
+        context: LeafContext<'a>,
+    ) -> impl Iterator<Item = (usize, LeafItem<'a>)> + 'a {
+        let mut at = 0;
+        std::iter::from_fn(move || {
+            (at < self.bytes.len()).then(|| {
+                let item = self.item(context, at);
+                (std::mem::replace(&mut at, item.end), item)
+            })
+        })
+    }
+
+    /// Visits the name and byte range of each element of a hash or set.
+    pub(super) fn for_each_name<'a>(
+        &'a self,
+        kind: ValueKind,
+        mut visit: impl FnMut(&'a [u8], Range<usize>),
+    ) {
+        debug_assert!(!kind.is_ordered_by_name(), "list names are derived");
+        let bytes = &self.bytes[..];
+        let mut at = 0;
+        while at < bytes.len() {
+            let start = at;
+            at += 1;
+            let len = varint(bytes, &mut at) as usize;
+            let name = at..at + len;
+            at = self.view().end_after_name(kind, bytes[start], name.end);
+            visit(&bytes[name], start..at);
+        }
+    }
+
+    /// Appends an encoded element that uses this leaf's origin.
+    pub(super) fn append(&mut self, element: &[u8]) {
+        self.bytes.extend_from_slice(element);
+        self.count += 1;
+    }
 
     /// Appends element offsets to `out`, starting from the offset hint or the first element. Pops
     /// from the back use them in reverse.
@@ -435,7 +456,7 @@ impl Leaf {
         };
         for _ in indexes {
             out.push(at as u32);
-            at = self.next_offset(kind, at);
+            at = self.view().next_offset(kind, at);
         }
     }
 
@@ -448,7 +469,7 @@ impl Leaf {
         let mut at = 0;
         while at < self.bytes.len() {
             match self.compare_name(context, at, name) {
-                Ordering::Less => at = self.next_offset(context.kind, at),
+                Ordering::Less => at = self.view().next_offset(context.kind, at),
                 Ordering::Equal => return Ok(at),
                 Ordering::Greater => break,
             }
@@ -488,7 +509,7 @@ impl Leaf {
         if from < index {
             self.prefetch();
         }
-        (from..index).fold(usize::from(at), |at, _| self.next_offset(kind, at))
+        (from..index).fold(usize::from(at), |at, _| self.view().next_offset(kind, at))
     }
 
     /// Replaces the bytes from `start` to `end` with an element.
@@ -500,43 +521,105 @@ impl Leaf {
         name: &[u8],
         new: &CellUpdate<'_>,
     ) {
-        let len = self.bytes.len();
-        if start == len {
+        if start == self.bytes.len() {
             self.offset_hint = OffsetHint::at(self.count as usize, start);
         } else if start < usize::from(self.offset_hint.offset) {
             self.offset_hint = OffsetHint::default();
         }
         self.count -= u32::from(end > start);
         if matches!(new, CellUpdate::Keep | CellUpdate::Remove) {
-            self.bytes.drain(start..end);
-        } else {
-            let (mut inline, mut heap) = (StackBuffer::new(), Vec::new());
-            let (value, head) = if ELEMENT_OVERHEAD_MAX + name.len() <= STACK_BUFFER_SIZE
-                && new.has_compact_encoding(context)
-            {
-                (self.encode(context, name, new, &mut inline), inline.bytes())
-            } else {
-                heap.reserve(2 * ELEMENT_OVERHEAD_MAX + name.len());
-                (self.encode(context, name, new, &mut heap), &heap[..])
-            };
-            splice(&mut self.bytes, start..end, head, value);
-            self.count += 1;
+            resize_range(&mut self.bytes, start..end, 0);
+            return;
         }
-        // Do not shrink after a pop: the leaf will be emptied or refilled.
-        let is_pop = context.kind.is_ordered_by_name() && (start == 0 || end == len);
-        if self.bytes.len() < len && !(is_pop && self.bytes.capacity() <= COMMON_SIZE_MAX) {
+        self.count += 1;
+        let CellUpdate::Single { dot, value, expire_at } = *new else {
+            return self.write_register(context.kind, start..end, name, new);
+        };
+        let Some(author) = context.actors.iter().position(|actor| *actor == dot.actor) else {
+            return self.write_register(context.kind, start..end, name, new);
+        };
+
+        let has_positions = context.kind.is_ordered_by_name();
+        let step = match split_list_name(name) {
+            Some((step, name_dot)) if has_positions && name_dot == dot => Some(step),
+            _ => None,
+        };
+        let is_score = context.kind == ValueKind::Zset && !value.lz4 && value.bytes.len() == 8;
+        let form = match (value.lz4, value.bytes.is_empty()) {
+            (true, _) => LZ4,
+            (false, true) => EMPTY,
+            (false, false) => RAW,
+        };
+        let flag = |set: bool, bit: u8| if set { bit } else { 0 };
+        let flags = flag(expire_at.is_some(), EXPIRES)
+            | flag(has_positions && step.is_none() || is_score, SPECIAL);
+
+        // The fields before the name, and those between name and value.
+        let mut fields = StackBuffer::new();
+        fields.put_u8(form | flags | (author as u8) << ACTOR_SHIFT);
+        fields.put_varint(step.map_or(name.len() as u64, |step| zigzag(step, self.lower)));
+        let name_at = fields.bytes().len();
+        if let Some(at) = expire_at {
+            fields.put_varint(at.0);
+        }
+        fields.put_varint(zigzag(dot.hlc.0, self.hlc));
+        if form == LZ4 {
+            fields.put_varint(u64::from(value.raw_len));
+        }
+        if form != EMPTY && !is_score {
+            fields.put_varint(value.bytes.len() as u64);
+        }
+        let (before, after) = fields.bytes().split_at(name_at);
+        match step {
+            Some(_) => splice(&mut self.bytes, start..end, &[fields.bytes(), value.bytes]),
+            None => splice(&mut self.bytes, start..end, &[before, name, after, value.bytes]),
+        }
+    }
+
+    /// The same for a register, or for a value whose author is not in the actor table.
+    #[inline(never)]
+    fn write_register(
+        &mut self,
+        kind: ValueKind,
+        replaced: Range<usize>,
+        name: &[u8],
+        new: &CellUpdate<'_>,
+    ) {
+        let mut register = Vec::with_capacity(ELEMENT_OVERHEAD_MAX);
+        match new {
+            CellUpdate::Keep | CellUpdate::Remove => unreachable!("the caller writes no element"),
+            CellUpdate::Single { dot, value, expire_at } => {
+                Register::single(*dot, value, *expire_at).encode(&mut register);
+            }
+            CellUpdate::Register(new) => new.encode(&mut register),
+        }
+        let (mut before, mut after) = (StackBuffer::new(), StackBuffer::new());
+        let special = if kind.is_ordered_by_name() { SPECIAL } else { 0 };
+        before.put_u8(REGISTER | special | (ACTORS_MAX as u8) << ACTOR_SHIFT);
+        before.put_varint(name.len() as u64);
+        after.put_varint(register.len() as u64);
+        splice(&mut self.bytes, replaced, &[before.bytes(), name, after.bytes(), &register]);
+    }
+
+    /// Appends a new element.
+    pub(super) fn push(&mut self, context: LeafContext<'_>, name: &[u8], new: &CellUpdate<'_>) {
+        self.write(context, self.bytes.len(), self.bytes.len(), name, new);
+    }
+
+    /// Frees spare capacity after a removal. The leaf of a list will be emptied or refilled.
+    #[inline]
+    pub(super) fn shrink(&mut self, is_pop: bool) {
+        if !is_pop || self.bytes.capacity() > COMMON_SIZE_MAX {
             shrink_if_sparse(&mut self.bytes);
         }
     }
 
     /// Removes the `count` elements in this byte range.
     pub(super) fn remove_run(&mut self, run: Range<usize>, count: usize) {
-        self.bytes.drain(run);
+        resize_range(&mut self.bytes, run, 0);
         self.count -= count as u32;
         self.offset_hint = OffsetHint::default();
-        if self.bytes.capacity() > COMMON_SIZE_MAX {
-            shrink_if_sparse(&mut self.bytes);
-        }
+        self.shrink(true);
     }
 
     /// Whether an element may have an expiry time. Cheaper than decoding them.
@@ -550,7 +633,7 @@ impl Leaf {
             if head & EXPIRES != 0 || head & FORM == REGISTER && may_expire(at) {
                 return true;
             }
-            at = self.next_offset(context.kind, at);
+            at = self.view().next_offset(context.kind, at);
         }
         false
     }
@@ -604,7 +687,7 @@ impl Leaf {
             at += written as usize;
         }
         let copy_from = if is_position { at } else { start };
-        let end = self.end_after_name(kind, head, at);
+        let end = self.view().end_after_name(kind, head, at);
         if head & FORM == REGISTER {
             out.put(&bytes[copy_from..end]);
             return end;
@@ -619,15 +702,6 @@ impl Leaf {
         end
     }
 
-    /// Appends a new element.
-    pub(super) fn push(&mut self, context: LeafContext<'_>, name: &[u8], new: &CellUpdate<'_>) {
-        let mut bytes = std::mem::take(&mut self.bytes);
-        let value = self.encode(context, name, new, &mut bytes);
-        bytes.extend_from_slice(value);
-        self.bytes = bytes;
-        self.count += 1;
-    }
-
     /// A copy without spare capacity.
     pub(super) fn shrunk_copy(&self) -> Leaf {
         Leaf { bytes: copy_fitted(&self.bytes), ..*self }
@@ -640,79 +714,6 @@ impl Leaf {
         both.append_all_from(kind, self);
         both.append_all_from(kind, next);
         both
-    }
-
-    /// Appends an element except for its trailing value bytes, which are returned so that they are
-    /// copied only once.
-    #[inline]
-    fn encode<'n>(
-        &self,
-        context: LeafContext<'_>,
-        name: &[u8],
-        new: &CellUpdate<'n>,
-        out: &mut impl WireWrite,
-    ) -> &'n [u8] {
-        match new {
-            CellUpdate::Keep | CellUpdate::Remove => {}
-            CellUpdate::Single { dot, value, expire_at } => {
-                if let Some(author) = context.actors.iter().position(|actor| *actor == dot.actor) {
-                    self.encode_single(context, name, *dot, author as u8, value, *expire_at, out);
-                    return value.bytes;
-                }
-                encode_register(
-                    context.kind,
-                    name,
-                    &Register::single(*dot, value, *expire_at),
-                    out,
-                );
-            }
-            CellUpdate::Register(register) => encode_register(context.kind, name, register, out),
-        }
-        &[]
-    }
-
-    #[inline]
-    #[expect(clippy::too_many_arguments, reason = "these are the fields of an element")]
-    fn encode_single(
-        &self,
-        context: LeafContext<'_>,
-        name: &[u8],
-        dot: Dot,
-        author: u8,
-        value: &PackedBytes<'_>,
-        expire_at: Option<UnixMs>,
-        out: &mut impl WireWrite,
-    ) {
-        let has_positions = context.kind.is_ordered_by_name();
-        let position = if has_positions {
-            split_list_name(name).filter(|(_, name_dot)| *name_dot == dot)
-        } else {
-            None
-        };
-        let is_score = context.kind == ValueKind::Zset && !value.lz4 && value.bytes.len() == 8;
-        let special = if has_positions { position.is_none() } else { is_score };
-        let form = match (value.lz4, value.bytes.is_empty()) {
-            (true, _) => LZ4,
-            (false, true) => EMPTY,
-            (false, false) => RAW,
-        };
-        let flag = |set: bool, bit: u8| if set { bit } else { 0 };
-        let flags = flag(expire_at.is_some(), EXPIRES) | flag(special, SPECIAL);
-        out.put_u8(form | flags | author << ACTOR_SHIFT);
-        match position {
-            Some((step, _)) => out.put_varint(zigzag(step, self.lower)),
-            None => out.put_bytes(name),
-        }
-        if let Some(at) = expire_at {
-            out.put_varint(at.0);
-        }
-        out.put_varint(zigzag(dot.hlc.0, self.hlc));
-        if form == LZ4 {
-            out.put_varint(u64::from(value.raw_len));
-        }
-        if form != EMPTY && !is_score {
-            out.put_varint(value.bytes.len() as u64);
-        }
     }
 
     /// Validates untrusted input: the bytes must be exactly `count` well-formed elements.
@@ -730,18 +731,8 @@ impl Leaf {
 fn names_equal(a: &[u8], b: &[u8]) -> bool {
     match (a.last_chunk::<8>(), b.last_chunk::<8>()) {
         (Some(x), Some(y)) => u64::from_ne_bytes(*x) == u64::from_ne_bytes(*y) && a == b,
-        _ => a == b,
+        _ => a.iter().rev().zip(b.iter().rev()).all(|(x, y)| x == y),
     }
-}
-
-fn encode_register(kind: ValueKind, name: &[u8], register: &Register, out: &mut impl WireWrite) {
-    let special = if kind.is_ordered_by_name() { SPECIAL } else { 0 };
-    out.put_u8(REGISTER | special | (ACTORS_MAX as u8) << ACTOR_SHIFT);
-    out.put_bytes(name);
-    let mut size = ByteCounter::default();
-    register.encode(&mut size);
-    out.put_varint(size.0 as u64);
-    register.encode(out);
 }
 
 fn check_item(cursor: &mut Cursor<'_>, context: LeafContext<'_>) -> Result<(), WireError> {

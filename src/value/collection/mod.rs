@@ -29,7 +29,6 @@ mod capacity;
 pub(super) mod cell;
 mod chunk;
 mod chunk_list;
-mod element_op;
 mod expiry;
 mod external_sort;
 mod layout;
@@ -58,8 +57,10 @@ use crate::base::id::Actor;
 use crate::base::time::UnixMs;
 use crate::base::wire::{ByteCounter, Cursor, WireError, WireWrite};
 
+use super::collection::leaf::LeafView;
 use super::digest::TermHasher;
 use super::element::Element;
+use super::packed_entry::PackedElements;
 use super::register::Sibling;
 use super::view::ValueKind;
 
@@ -69,7 +70,7 @@ use expiry::FieldExpiryIndex;
 use layout::ONLY_LEAF_SIZE_MAX;
 use leaf::{ACTORS_MAX, Cell, ElementName, Leaf, LeafContext, LeafItem, LeafOrigin};
 use owner_index::OwnerIndex;
-use score_index::{ScoreIndex, compare_members};
+use score_index::ScoreIndex;
 use split::empty_leaf_for;
 
 /// Number of low hash bits that a scan cursor omits.
@@ -98,10 +99,6 @@ pub(super) enum Trust {
     /// This process has encoded them, and kept them in memory.
     Trusted,
 }
-
-/// A lookup hint: the leaf that a name recently belonged to.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct LeafHint(ChunkPosition);
 
 /// The elements of a hash, set, sorted set, list or stream, stored in leaves.
 #[derive(Clone, Debug)]
@@ -159,6 +156,43 @@ impl Collection {
         }
     }
 
+    /// Makes this a collection of `count` elements that do not expire, and keeps its allocation.
+    pub(super) fn refill(
+        &mut self,
+        (kind, seed): (ValueKind, HashSeed),
+        actors: impl Iterator<Item = Actor>,
+        (elements, count): (LeafView<'_>, u32),
+    ) {
+        if self.is_large() {
+            self.reset();
+        }
+        (self.kind, self.seed, self.cached_digest) = (kind, seed, None);
+        (self.expiring, self.next_expiry) = (0, UnixMs(u64::MAX));
+        self.actors.clear();
+        actors.for_each(|actor| self.actors.push(actor));
+        self.tail_offsets.clear();
+        self.chunks.update(self.chunks.first(), |leaf| {
+            leaf.bytes.clear();
+            leaf.bytes.extend_from_slice(elements.bytes);
+            (leaf.hlc, leaf.lower, leaf.count) = (elements.hlc, elements.lower, count);
+            leaf.offset_hint = Default::default();
+            (self.used_bytes, self.capacity_bytes) = (leaf.bytes.len(), leaf.bytes.capacity());
+        });
+    }
+
+    #[cold]
+    fn reset(&mut self) {
+        *self = Collection::new(self.kind, self.seed);
+    }
+
+    /// Frees the capacity that [`Collection::refill`] has kept.
+    pub(super) fn shrink_to_fit(&mut self) {
+        self.tail_offsets = Vec::new();
+        if let Some(leaf) = self.only_leaf() {
+            self.set_leaves(ChunkList::from_run(leaf.shrunk_copy()));
+        }
+    }
+
     /// The type.
     pub(super) const fn kind(&self) -> ValueKind {
         self.kind
@@ -208,12 +242,13 @@ impl Collection {
         let leaf = self.chunks.run(position);
         let found = match self.kind {
             ValueKind::List | ValueKind::Stream => leaf.find_in_order(self.leaf_context(), name),
-            kind => leaf.find(kind, name).ok_or(leaf.bytes.len()),
+            kind => leaf.view().find(kind, name).ok_or(leaf.bytes.len()),
         };
         (position, found)
     }
 
     /// The same for a name at or beyond an end of a list, where most writes are.
+    #[inline(never)]
     fn find_at_list_end(&self, name: &[u8]) -> Option<(ChunkPosition, Result<usize, usize>)> {
         let (context, first, last) = (self.leaf_context(), self.chunks.first(), self.chunks.last());
         if self.is_empty() {
@@ -234,14 +269,22 @@ impl Collection {
 
     /// Prefetches the leaves of these elements, which are scattered in memory: first the leaf
     /// headers, then their bytes.
-    pub(super) fn prefetch<'n>(&self, names: impl Iterator<Item = &'n [u8]>) -> BatchVec<LeafHint> {
-        if self.kind.is_ordered_by_name() || !self.is_large() {
-            return BatchVec::new();
+    pub(super) fn prefetch<'n>(&self, names: impl Iterator<Item = &'n [u8]>) {
+        if !self.kind.is_ordered_by_name() && self.is_large() {
+            let hashes: BatchVec<u64> = names.map(|name| self.seed.hash_key(name)).collect();
+            let positions = self.chunks.find_hashes(&hashes);
+            positions.iter().for_each(|&position| self.chunks.run(position).prefetch());
         }
-        let hashes: BatchVec<u64> = names.map(|name| self.seed.hash_key(name)).collect();
-        let positions = self.chunks.find_hashes(&hashes);
-        positions.iter().for_each(|&position| self.chunks.run(position).prefetch());
-        positions.iter().copied().map(LeafHint).collect()
+    }
+
+    /// The same for these members of a sorted set, and for the places of their new and old scores.
+    pub(super) fn prefetch_scored(&self, members: &[(f64, &[u8])]) {
+        self.prefetch(members.iter().map(|(_, name)| *name));
+        if let Some(index) = &self.score_index {
+            index.prefetch(members.iter().map(|(score, _)| *score));
+            index
+                .prefetch(members.iter().filter_map(|(_, name)| Some(score_of(&self.cell(name)?))));
+        }
     }
 
     /// The byte offset of the element at an index within a leaf.
@@ -325,14 +368,7 @@ impl Collection {
     /// The scores of a small sorted set's members, in order, and where each member's name is in
     /// [`Collection::small_bytes`].
     pub(super) fn sorted_members(&self) -> Vec<(f64, Range<usize>)> {
-        let (bytes, mut members) = (self.small_bytes(), Vec::with_capacity(self.len()));
-        self.for_each_cell(|name, cell| {
-            let start = name.as_ptr().addr() - bytes.as_ptr().addr();
-            members.push((score_of(cell), start..start + name.len()));
-        });
-        let member = |(score, name): &(f64, Range<usize>)| (*score, &bytes[name.clone()]);
-        members.sort_unstable_by(|a, b| compare_members(member(a), member(b)));
-        members
+        PackedElements::new(self.kind, self.small_bytes(), self.len() as u32).sorted_members()
     }
 
     /// The encoded elements of a small collection.
@@ -387,7 +423,7 @@ impl Collection {
             let leaf = self.chunks.run(position);
             let mut at = self.offset(position, skip);
             while at < leaf.bytes.len() && left > 0 {
-                at = match leaf.value(context.kind, at) {
+                at = match leaf.view().value(context.kind, at) {
                     Some((value, end)) if !value.lz4 => {
                         visit(value.bytes);
                         end
@@ -487,17 +523,19 @@ impl Collection {
     // ---- digest and size ----------------------------------------------------------------------
 
     /// The digest of all elements.
+    #[inline]
     pub(super) fn digest(&self, hasher: TermHasher) -> Digest {
         match &self.cached_digest {
             Some(cached) if cached.hasher == hasher => cached.sum,
-            _ => {
-                let mut sum = Digest::NONE;
-                self.for_each_cell(|name, cell| {
-                    sum = sum.plus(digest_of(hasher, self.kind, name, cell))
-                });
-                sum
-            }
+            _ => self.compute_digest(hasher),
         }
+    }
+
+    #[inline(never)]
+    fn compute_digest(&self, hasher: TermHasher) -> Digest {
+        let mut sum = Digest::NONE;
+        self.for_each_cell(|name, cell| sum = sum.plus(digest_of(hasher, self.kind, name, cell)));
+        sum
     }
 
     /// Whether the digest of all elements is cached.
@@ -546,12 +584,7 @@ impl Collection {
         out.put_u8(self.actors.len() as u8);
         self.actors.iter().for_each(|actor| out.put_u32(actor.0));
         let only_leaf = self.only_leaf();
-        let origin = match only_leaf.map_or_else(|| self.items().next(), |_| None) {
-            // Use the first element's timestamp as the origin, so that decoding and re-encoding
-            // gives the same bytes.
-            Some(first) => empty_leaf_for(&first).origin(),
-            None => self.chunks.run(self.chunks.first()).origin(),
-        };
+        let origin = only_leaf.map_or_else(|| self.common_origin(), Leaf::origin);
         out.put_u64(origin.hlc);
         if self.kind.is_ordered_by_name() {
             out.put_u64(origin.lower);
@@ -563,8 +596,19 @@ impl Collection {
         }
     }
 
+    /// The origin for all leaves together: that of the first element, so that decoding and
+    /// re-encoding gives the same bytes.
+    #[inline(never)]
+    fn common_origin(&self) -> LeafOrigin {
+        match self.items().next() {
+            Some(first) => empty_leaf_for(&first).origin(),
+            None => self.chunks.run(self.chunks.first()).origin(),
+        }
+    }
+
     /// Encodes all leaves as one. The result may be large, so instead of buffering it this makes
     /// two passes: the first computes the length prefix.
+    #[inline(never)]
     fn encode_leaves(&self, origin: LeafOrigin, out: &mut impl WireWrite) {
         let mut size = ByteCounter::default();
         self.for_each_leaf(|leaf| leaf.encode_all_rebased(self.kind, origin, &mut size));

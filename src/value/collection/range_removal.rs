@@ -6,12 +6,18 @@ use crate::value::element::OwnedName;
 use crate::value::view::ValueKind;
 
 use super::Collection;
-use super::cell::score_of;
-use super::leaf::{Cell, CellUpdate};
+use super::cell::{digest_of, score_of};
+use super::leaf::{Cell, CellUpdate, Leaf, LeafContext};
 use super::score_index::compare_members;
 
 /// A place in the order of a sorted set or, with a score of zero, of a list.
 pub(in crate::value) type SortKey = (f64, OwnedName);
+
+/// Members whose leaves are prefetched together.
+const BATCH_LEN: usize = 32;
+
+/// If at least one member in so many is removed, most leaves change, and all are swept in order.
+const SWEPT_SHARE_MIN: usize = 16;
 
 impl Collection {
     /// The place of the element at an index, which must exist.
@@ -54,8 +60,17 @@ impl Collection {
         mut visit: impl FnMut(&[u8], &Cell<'_>),
     ) {
         if self.kind == ValueKind::Zset {
+            let (mut names, mut left) =
+                (Vec::new(), (indexes.start..indexes.end.min(self.len())).len());
             return self.for_each_member(indexes, |name| {
-                visit(name, &self.cell(name).expect("the score index has only members"));
+                names.push(OwnedName::from_slice(name));
+                left -= 1;
+                if left % BATCH_LEN == 0 {
+                    self.prefetch(names.iter().map(|name| &name[..]));
+                    for name in names.drain(..) {
+                        visit(&name, &self.cell(&name).expect("the score index has only members"));
+                    }
+                }
             });
         }
         let Some((position, mut skip)) = self.chunks.locate(indexes.start) else { return };
@@ -85,16 +100,22 @@ impl Collection {
         }
     }
 
-    /// Removes the elements in an index range of a list or sorted set, and visits each.
+    /// Removes the elements in an index range of a list or sorted set, and visits each in any order.
+    #[inline(never)]
     pub(in crate::value) fn remove_ranked(
         &mut self,
         indexes: Range<usize>,
         mut visit: impl FnMut(&[u8], &Cell<'_>),
     ) {
-        /// Members whose leaves are prefetched together.
-        const BATCH_LEN: usize = 32;
         if self.kind != ValueKind::Zset {
             return self.remove_range(indexes.start, indexes.len(), visit);
+        }
+        let indexes = indexes.start..indexes.end.min(self.len());
+        if self.score_index.is_some()
+            && self.expiring == 0
+            && indexes.len() > self.len() / SWEPT_SHARE_MIN
+        {
+            return self.sweep_members(indexes, &mut visit);
         }
         let mut names: Vec<OwnedName> = Vec::with_capacity(BATCH_LEN);
         for done in (0..indexes.len()).step_by(BATCH_LEN) {
@@ -106,6 +127,45 @@ impl Collection {
                     cell.into_iter().for_each(|cell| visit(&name, cell));
                     CellUpdate::Remove
                 });
+            }
+        }
+    }
+
+    /// Removes a range of a large sorted set by one pass over its leaves, last to first.
+    fn sweep_members(&mut self, indexes: Range<usize>, visit: &mut dyn FnMut(&[u8], &Cell<'_>)) {
+        let [first, last] = [indexes.start, indexes.end - 1].map(|index| self.sort_key_at(index));
+        if let Some(index) = &mut self.score_index {
+            index.remove_range(indexes.start, indexes.len());
+        }
+        let (mut next, mut kept) = (Some(u64::MAX), Leaf::default());
+        while let Some(hash) = next {
+            let position = self.chunks.find_hash(hash);
+            let leaf = self.chunks.run(position);
+            next = self.chunks.previous(position).map(|previous| {
+                self.chunks.run(previous).prefetch();
+                leaf.lower - 1
+            });
+            kept.bytes.clear();
+            (kept.hlc, kept.lower, kept.count) = (leaf.hlc, leaf.lower, 0);
+            for (at, item) in leaf.items(LeafContext { kind: self.kind, actors: &self.actors }) {
+                let member = (score_of(&item.cell), item.name.bytes());
+                if compare_members(member, (first.0, &first.1)).is_lt()
+                    || compare_members(member, (last.0, &last.1)).is_gt()
+                {
+                    kept.append(&leaf.bytes[at..item.end]);
+                    continue;
+                }
+                if let Some(cached) = &mut self.cached_digest {
+                    let term = digest_of(cached.hasher, self.kind, member.1, &item.cell);
+                    cached.sum = cached.sum.minus(term);
+                }
+                visit(member.1, &item.cell);
+            }
+            if kept.count < leaf.count {
+                self.account_leaf(position, false);
+                self.chunks.replace(position, [kept.shrunk_copy()]);
+                self.account_leaf(position, true);
+                self.rebalance(position, 0);
             }
         }
     }

@@ -176,13 +176,6 @@ impl ScoreIndex {
         }
     }
 
-    /// The name of the first member, or of the last.
-    pub(super) fn end_member(&self, first: bool) -> Option<&[u8]> {
-        let mut items =
-            self.chunks.run(if first { self.chunks.first() } else { self.chunks.last() }).items();
-        if first { items.next() } else { items.last() }.map(|(_, name)| name)
-    }
-
     /// How many members come before that score and name.
     pub(super) fn rank(&self, score: f64, name: &[u8]) -> usize {
         let position = self.find_run(score, name);
@@ -217,7 +210,7 @@ impl ScoreIndex {
             at = run.bytes.len() - items.0.len();
         }
         self.chunks.update(position, |run| {
-            splice(&mut run.bytes, at..at, head.bytes(), name);
+            splice(&mut run.bytes, at..at, &[head.bytes(), name]);
             run.count += 1;
             if at == 0 {
                 run.first_score = score;
@@ -264,10 +257,28 @@ impl ScoreIndex {
             at = after;
         }
         let end = end.expect("the member to remove is in the index");
-        self.used_bytes -= end - at;
+        self.remove_from_run(position, at..end, 1);
+    }
+
+    /// Removes up to `count` members from an index on.
+    pub(super) fn remove_range(&mut self, index: usize, mut count: usize) {
+        while let Some((position, skip)) = self.chunks.locate(index).filter(|_| count > 0) {
+            let run = self.chunks.run(position);
+            let (taken, mut items) = (count.min(run.count() - skip), run.items());
+            let [start, end] = [skip, taken].map(|members| {
+                items.by_ref().take(members).for_each(drop);
+                run.bytes.len() - items.0.len()
+            });
+            self.remove_from_run(position, start..end, taken);
+            count -= taken;
+        }
+    }
+
+    fn remove_from_run(&mut self, position: ChunkPosition, bytes: Range<usize>, count: usize) {
+        self.used_bytes -= bytes.len();
         self.chunks.update(position, |run| {
-            run.bytes.drain(at..end);
-            run.count -= 1;
+            run.bytes.drain(bytes);
+            run.count -= count as u32;
             run.first_score = run.items().next().map_or(0.0, |(score, _)| score);
             shrink_if_sparse(&mut run.bytes);
         });

@@ -277,7 +277,7 @@ proptest! {
                         if first { queue.push_front(value) } else { queue.push_back(value) }
                     }
                     5..10 if queue.len() > 1 => {
-                        collection.pop(first, |_| {});
+                        collection.pop(first, &mut Vec::new());
                         let _ = if first { queue.pop_front() } else { queue.pop_back() };
                     }
                     10 if queue.len() > 1 => {

@@ -2,26 +2,35 @@
 //! indexes up to date.
 
 use crate::base::hash::Digest;
-use crate::base::id::Actor;
-use crate::base::time::{Dot, UnixMs};
-use crate::value::element::{NameTooLong, OwnedName, list_name, name_between, position_in_steps};
+use crate::base::time::Dot;
+use crate::value::element::{
+    FIRST_STEP, NameTooLong, OwnedName, list_name, name_between, position_in_steps,
+};
 
 use super::cell::{
     decode_score, digest_of, digest_of_register, expiry_of, for_each_cell_dot, score_of,
 };
 use super::chunk_list::ChunkPosition;
-use super::layout::LEAF_SIZE_MAX;
+use super::layout::{LEAF_SIZE_MAX, LEAF_SIZE_MIN, ONLY_LEAF_SIZE_MAX};
 use super::leaf::{ACTORS_MAX, Cell, CellUpdate, Leaf, LeafContext, LeafItem};
 use super::owner_index::OwnerIndex;
 use super::{CachedDigest, Collection};
 
-/// What an element that is about to be replaced contributes to the digest and indexes.
-pub(super) struct OldElement {
-    /// Offset of the next element.
+/// Where an element is, or would be inserted.
+#[derive(Clone, Copy)]
+struct ElementPlace {
+    position: ChunkPosition,
+    /// Its offset, and that of the next element. They are equal if it does not exist.
+    start: usize,
     end: usize,
+    /// Its share of the cached digest.
     digest: Digest,
-    score: f64,
-    expire_at: Option<UnixMs>,
+}
+
+impl ElementPlace {
+    const fn vacant(position: ChunkPosition, at: usize) -> ElementPlace {
+        ElementPlace { position, start: at, end: at, digest: Digest::NONE }
+    }
 }
 
 impl Collection {
@@ -31,36 +40,74 @@ impl Collection {
         name: &[u8],
         act: impl FnOnce(Option<&Cell<'_>>) -> CellUpdate<'n>,
     ) {
-        let (position, found) = self.find(name);
-        let item = found.ok().map(|at| self.chunks.run(position).item(self.leaf_context(), at));
-        let old = item.as_ref().map(|item| self.old_element(name, item));
-        let start = found.unwrap_or_else(|at| at);
-        let new = match act(item.as_ref().map(|item| &item.cell)) {
-            CellUpdate::Keep => return,
-            CellUpdate::Remove if item.is_none() => return,
-            CellUpdate::Register(register) if register.is_empty() && item.is_none() => return,
-            CellUpdate::Register(register) if register.is_empty() => CellUpdate::Remove,
-            // Use the shorter single-value encoding if possible.
-            CellUpdate::Register(register) => match register.as_single() {
-                Some((dot, value, expire_at)) if self.can_index_actor(dot.actor) => {
-                    let value = value.clone();
-                    let new = CellUpdate::Single { dot, value: value.as_packed(), expire_at };
-                    return self.put(name, position, start, old.as_ref(), &new);
-                }
-                _ => CellUpdate::Register(register),
-            },
-            new => new,
-        };
-        // Pushes arrive at a replica by name.
-        if self.kind.is_ordered_by_name() && old.is_none() {
-            let is_first = position == self.chunks.first() && start == 0;
-            let is_last =
-                position == self.chunks.last() && start == self.chunks.run(position).bytes.len();
-            if is_first || is_last {
-                return self.push(is_first, name, &new);
+        let (place, cell) = self.locate(name);
+        let new = act(cell.as_ref());
+        self.store(name, &place, &new);
+    }
+
+    /// Replaces or removes the named element, and appends the dots that it had to `replaced`.
+    #[inline(never)]
+    pub(in crate::value) fn replace(
+        &mut self,
+        name: &[u8],
+        new: &CellUpdate<'_>,
+        replaced: &mut Vec<Dot>,
+    ) {
+        let (place, cell) = self.locate(name);
+        if let Some(cell) = &cell {
+            for_each_cell_dot(cell, |dot| replaced.push(dot));
+        }
+        self.store(name, &place, new);
+    }
+
+    #[inline(never)]
+    fn locate(&self, name: &[u8]) -> (ElementPlace, Option<Cell<'_>>) {
+        match self.find(name) {
+            (position, Err(at)) => (ElementPlace::vacant(position, at), None),
+            (position, Ok(at)) => {
+                let item = self.chunks.run(position).item(self.leaf_context(), at);
+                (self.place_of(position, at, &item), Some(item.cell))
             }
         }
-        self.put(name, position, start, old.as_ref(), &new);
+    }
+
+    #[inline]
+    fn place_of(&self, position: ChunkPosition, start: usize, item: &LeafItem<'_>) -> ElementPlace {
+        let digest = self.cached_digest.as_ref().map_or(Digest::NONE, |cached| {
+            digest_of(cached.hasher, self.kind, item.name.bytes(), &item.cell)
+        });
+        ElementPlace { position, start, end: item.end, digest }
+    }
+
+    /// Applies an update at the place of `name`.
+    #[inline(never)]
+    fn store(&mut self, name: &[u8], place: &ElementPlace, new: &CellUpdate<'_>) {
+        let ElementPlace { position, start, end, .. } = *place;
+        match new {
+            CellUpdate::Keep => return,
+            CellUpdate::Remove if start == end => return,
+            CellUpdate::Register(register) if register.is_empty() => {
+                return self.store(name, place, &CellUpdate::Remove);
+            }
+            // Use the shorter single-value encoding if possible.
+            CellUpdate::Register(register) => {
+                if let Some((dot, value, expire_at)) = register.as_single() {
+                    let value = value.as_packed();
+                    return self.store(name, place, &CellUpdate::Single { dot, value, expire_at });
+                }
+            }
+            CellUpdate::Remove | CellUpdate::Single { .. } => {}
+        }
+        // Pushes arrive at a replica by name.
+        if self.kind.is_ordered_by_name() && start == end {
+            let is_first = position == self.chunks.first() && start == 0;
+            let is_last =
+                || position == self.chunks.last() && start == self.chunks.run(position).bytes.len();
+            if is_first || is_last() {
+                return self.push(is_first, name, new);
+            }
+        }
+        self.put(name, place, new);
     }
 
     /// Removes up to `count` list elements from `index` on, and visits each.
@@ -102,13 +149,15 @@ impl Collection {
         self.refresh_next_expiry();
     }
 
-    /// The name for an element that `dot` pushes at the front or back of a list. The list must not
-    /// be empty.
+    /// The name for an element that `dot` pushes at the front or back of a list.
     pub(in crate::value) fn name_for_push(
         &self,
         first: bool,
         dot: Dot,
     ) -> Result<OwnedName, NameTooLong> {
+        if self.is_empty() {
+            return Ok(OwnedName::from_slice(&list_name(FIRST_STEP, dot)));
+        }
         let position = if first { self.chunks.first() } else { self.chunks.last() };
         let (leaf, at) = (self.chunks.run(position), if first { 0 } else { self.last_offset() });
         if let Some(step) = leaf.list_position(at) {
@@ -129,124 +178,150 @@ impl Collection {
     }
 
     /// Pushes an element at the front or back of a list.
+    #[inline(never)]
     pub(in crate::value) fn push(&mut self, first: bool, name: &[u8], new: &CellUpdate<'_>) {
         let mut position = if first { self.chunks.first() } else { self.chunks.last() };
-        let leaf_size = self.chunks.run(position).bytes.len();
+        let mut size = self.chunks.run(position).bytes.len();
         // Start a new leaf instead of splitting the full one: more pushes are likely.
-        if self.is_large() && leaf_size + new.size() > LEAF_SIZE_MAX {
+        if self.is_large() && size + new.size() > LEAF_SIZE_MAX {
             let hlc = new.hlc().unwrap_or_default();
             let leaf = Leaf::with_capacity(hlc, position_in_steps(name), LEAF_SIZE_MAX);
             self.capacity_bytes += leaf.bytes.capacity();
-            position = self.chunks.push_run(first, leaf);
+            (position, size) = (self.chunks.push_run(first, leaf), 0);
         }
-        let at = if first { 0 } else { self.chunks.run(position).bytes.len() };
-        self.put(name, position, at, None, new);
+        self.put(name, &ElementPlace::vacant(position, if first { 0 } else { size }), new);
     }
 
-    /// Removes a list's first or last element and returns its name. It must not be the only
-    /// element.
-    pub(in crate::value) fn pop(&mut self, first: bool, visit: impl FnMut(Dot)) -> OwnedName {
+    /// Removes a list's first or last element, and returns its name. Its dots join `replaced`.
+    pub(in crate::value) fn pop(&mut self, first: bool, replaced: &mut Vec<Dot>) -> OwnedName {
         let (position, at) = self.locate_pop(first);
         let item = self.chunks.run(position).item(self.leaf_context(), at);
         let name = OwnedName::from_slice(item.name.bytes());
-        let old = self.old_element(&name, &item);
-        for_each_cell_dot(&item.cell, visit);
-        self.put(&name, position, at, Some(&old), &CellUpdate::Remove);
+        for_each_cell_dot(&item.cell, |dot| replaced.push(dot));
+        self.put(&name, &self.place_of(position, at, &item), &CellUpdate::Remove);
         name
     }
 
     /// The leaf and offset of a list's first or last element.
     #[inline]
-    pub(super) fn locate_pop(&mut self, first: bool) -> (ChunkPosition, usize) {
+    fn locate_pop(&mut self, first: bool) -> (ChunkPosition, usize) {
         if first {
             return (self.chunks.first(), 0);
         }
-        if self.tail_offsets.is_empty() {
+        if self.tail_offsets.is_empty() && self.is_large() {
             // Cache the offsets: one pop from the back is usually followed by more.
             self.chunks.run(self.chunks.last()).collect_offsets(self.kind, &mut self.tail_offsets);
         }
         (self.chunks.last(), self.last_offset())
     }
 
-    /// Whether an actor is in the actor table or can be added to it.
-    fn can_index_actor(&self, actor: Actor) -> bool {
-        self.actors.contains(&actor) || self.actors.len() < ACTORS_MAX
-    }
-
     /// Adds the author of a single value to the actor table, if there is space.
     #[inline]
     pub(super) fn index_actor(&mut self, new: &CellUpdate<'_>) {
         if let CellUpdate::Single { dot, .. } = new
-            && !self.actors.contains(&dot.actor)
+            && self.actors.iter().all(|actor| *actor != dot.actor)
             && self.actors.len() < ACTORS_MAX
         {
             self.actors.push(dot.actor);
         }
     }
 
-    /// Captures what an element contributes to the digest and indexes.
-    #[inline]
-    pub(super) fn old_element(&self, name: &[u8], item: &LeafItem<'_>) -> OldElement {
-        OldElement {
-            end: item.end,
-            digest: self.cached_digest.as_ref().map_or(Digest::NONE, |cached| {
-                digest_of(cached.hasher, self.kind, name, &item.cell)
-            }),
-            score: self.score_index.as_ref().map_or(0.0, |_| score_of(&item.cell)),
-            expire_at: expiry_of(&item.cell),
+    /// Writes an element at its place, or removes it.
+    #[inline(never)]
+    fn put(&mut self, name: &[u8], place: &ElementPlace, new: &CellUpdate<'_>) {
+        let has_indexes = self.score_index.is_some() || self.owner_index.is_some();
+        let may_expire =
+            !matches!(new, CellUpdate::Remove | CellUpdate::Single { expire_at: None, .. });
+        let is_balanced = match has_indexes || may_expire || self.expiring > 0 {
+            true => self.write_indexed(name, place, new),
+            false => self.write(name, place, new),
+        };
+        if !is_balanced {
+            self.rebalance(place.position, place.start);
         }
     }
 
-    /// Writes an element into a leaf at offset `start`, replacing `old` if there is one.
-    pub(super) fn put(
-        &mut self,
-        name: &[u8],
-        position: ChunkPosition,
-        start: usize,
-        old: Option<&OldElement>,
-        new: &CellUpdate<'_>,
-    ) {
+    /// Changes the leaf and the digest. Returns whether the leaf's size is still right.
+    #[inline(never)]
+    fn write(&mut self, name: &[u8], place: &ElementPlace, new: &CellUpdate<'_>) -> bool {
+        let (ElementPlace { position, start, end, digest }, kind) = (*place, self.kind);
         self.index_actor(new);
-        self.update_tail_offsets(position, start, new);
-        let has_same_score = self.has_same_score(old, new);
-        if let Some(old) = old {
-            self.remove_from_indexes(name, old, has_same_score);
+        if !self.tail_offsets.is_empty() {
+            self.update_tail_offsets(position, start, new);
         }
-        self.add_to_indexes(name, new, has_same_score);
-        let context = LeafContext { kind: self.kind, actors: &self.actors };
-        let is_owned = self.owner_index.is_some() && OwnerIndex::covers(name);
-        if is_owned
-            && old.is_some()
-            && let Some(index) = &mut self.owner_index
-        {
-            index.remove(name, &self.chunks.run(position).item(context, start).cell);
+        if let Some(CachedDigest { hasher, sum, .. }) = self.cached_digest.as_deref_mut() {
+            *sum = sum.minus(digest).plus(match new {
+                CellUpdate::Keep | CellUpdate::Remove => Digest::NONE,
+                CellUpdate::Single { dot, .. } => hasher.element(kind, name, *dot),
+                CellUpdate::Register(all) => {
+                    digest_of_register(*hasher, kind, name, all.siblings())
+                }
+            });
         }
-        let end = old.map_or(start, |old| old.end);
-        let (bytes, capacity) = (&mut self.used_bytes, &mut self.capacity_bytes);
-        let was_empty = self.chunks.len() == 0;
-        let is_ordered_by_name = self.kind.is_ordered_by_name();
+        let (was_empty, is_large) = (self.is_empty(), self.is_large());
         self.chunks.update(position, |leaf| {
             if was_empty {
                 // Use the first dot and position as the origin, so that later ones encode as small
                 // deltas.
                 leaf.hlc = new.hlc().map_or(leaf.hlc, |hlc| hlc.0);
-                if is_ordered_by_name {
+                if kind.is_ordered_by_name() {
                     leaf.lower = position_in_steps(name);
                 }
             }
-            let (before, had) = (leaf.bytes.len(), leaf.bytes.capacity());
-            leaf.write(context, start, end, name, new);
-            *bytes = *bytes + leaf.bytes.len() - before;
-            *capacity = *capacity + leaf.bytes.capacity() - had;
-        });
+            let (before, capacity) = (leaf.bytes.len(), leaf.bytes.capacity());
+            leaf.write(LeafContext { kind, actors: &self.actors }, start, end, name, new);
+            let (size, has_shrunk) = (leaf.bytes.len(), leaf.bytes.len() < before);
+            if has_shrunk && (is_large || capacity > 2 * ONLY_LEAF_SIZE_MAX) {
+                leaf.shrink(kind.is_ordered_by_name() && (start == 0 || end == before));
+            }
+            self.used_bytes = self.used_bytes + size - before;
+            self.capacity_bytes = self.capacity_bytes + leaf.bytes.capacity() - capacity;
+            match is_large {
+                true => size <= LEAF_SIZE_MAX && !(has_shrunk && size < LEAF_SIZE_MIN),
+                false => size <= ONLY_LEAF_SIZE_MAX,
+            }
+        })
+    }
+
+    /// The same, with the indexes of scores, owners and expiry times.
+    #[inline(never)]
+    fn write_indexed(&mut self, name: &[u8], place: &ElementPlace, new: &CellUpdate<'_>) -> bool {
+        let context = LeafContext { kind: self.kind, actors: &self.actors };
+        let old = (place.start < place.end)
+            .then(|| self.chunks.run(place.position).item(context, place.start).cell);
+        if let Some(index) = &mut self.score_index {
+            let new = match new {
+                CellUpdate::Keep | CellUpdate::Remove => None,
+                CellUpdate::Single { value, .. } => Some(decode_score(value)),
+                CellUpdate::Register(register) => Some(register.score()),
+            };
+            let old = old.as_ref().map(score_of);
+            if old.map(f64::to_bits) != new.map(f64::to_bits) {
+                old.into_iter().for_each(|score| index.remove(score, name));
+                new.into_iter().for_each(|score| index.insert(score, name));
+            }
+        }
+        let is_owned = self.owner_index.is_some() && OwnerIndex::covers(name);
+        if let (true, Some(index), Some(old)) = (is_owned, &mut self.owner_index, &old) {
+            index.remove(name, old);
+        }
+        let old_expiry = old.as_ref().and_then(expiry_of);
+        let new_expiry = match new {
+            CellUpdate::Keep | CellUpdate::Remove => None,
+            CellUpdate::Single { expire_at, .. } => *expire_at,
+            CellUpdate::Register(register) => register.expire_at(),
+        };
+        old_expiry.into_iter().for_each(|at| self.remove_expiry(name, at));
+        new_expiry.into_iter().for_each(|at| self.add_expiry(name, at));
+
+        let is_balanced = self.write(name, place, new);
         if is_owned && !matches!(new, CellUpdate::Remove) {
             self.add_to_owner_index(name);
         }
-        self.rebalance(position, start);
-        let old_expiry = old.and_then(|old| old.expire_at);
         if old_expiry.is_some_and(|at| at <= self.next_expiry) {
             self.refresh_next_expiry();
         }
+        is_balanced
     }
 
     /// The cached offsets of the last leaf stay valid only if its last element is removed.
@@ -258,60 +333,6 @@ impl Collection {
             self.tail_offsets.pop();
         } else {
             self.tail_offsets.clear();
-        }
-    }
-
-    /// Whether a sorted set member is rewritten with its current score.
-    fn has_same_score(&self, old: Option<&OldElement>, new: &CellUpdate<'_>) -> bool {
-        let (true, Some(old)) = (self.score_index.is_some(), old) else { return false };
-        let score = match new {
-            CellUpdate::Keep | CellUpdate::Remove => return false,
-            CellUpdate::Single { value, .. } => decode_score(value),
-            CellUpdate::Register(register) => register.score(),
-        };
-        old.score.to_bits() == score.to_bits()
-    }
-
-    /// Removes an element that is being replaced from the digest and indexes.
-    fn remove_from_indexes(&mut self, name: &[u8], old: &OldElement, has_same_score: bool) {
-        if let Some(cached) = &mut self.cached_digest {
-            cached.sum = cached.sum.minus(old.digest);
-        }
-        if let Some(score_index) = self.score_index.as_mut().filter(|_| !has_same_score) {
-            score_index.remove(old.score, name);
-        }
-        if let Some(at) = old.expire_at {
-            self.remove_expiry(name, at);
-        }
-    }
-
-    /// Adds an element that is being written to the digest and indexes.
-    fn add_to_indexes(&mut self, name: &[u8], new: &CellUpdate<'_>, has_same_score: bool) {
-        let (digest, score, expire_at) = match new {
-            CellUpdate::Keep | CellUpdate::Remove => return,
-            CellUpdate::Single { dot, value, expire_at } => {
-                let digest =
-                    self.cached_digest.as_ref().map(|t| t.hasher.element(self.kind, name, *dot));
-                (digest, self.score_index.as_ref().map(|_| decode_score(value)), *expire_at)
-            }
-            CellUpdate::Register(register) => {
-                let siblings = register.siblings();
-                let digest =
-                    |t: &CachedDigest| digest_of_register(t.hasher, self.kind, name, siblings);
-                let score = self.score_index.as_ref().map(|_| register.score());
-                (self.cached_digest.as_deref().map(digest), score, register.expire_at())
-            }
-        };
-        if let (Some(cached), Some(digest)) = (&mut self.cached_digest, digest) {
-            cached.sum = cached.sum.plus(digest);
-        }
-        if let (Some(score_index), Some(score), false) =
-            (&mut self.score_index, score, has_same_score)
-        {
-            score_index.insert(score, name);
-        }
-        if let Some(at) = expire_at {
-            self.add_expiry(name, at);
         }
     }
 

@@ -96,7 +96,7 @@ impl ReplicaPair {
         let dot = self.dot(at);
         let Ok(delta) = self.replicas[at].apply(&change, dot, NOW) else { return };
         let mut bytes = Vec::new();
-        match delta.decoded() {
+        match delta {
             crate::value::apply::Delta::Fragment(fragment) => {
                 crate::value::record::encode_delta(&mut bytes, b"k", &fragment);
             }

@@ -91,7 +91,7 @@ pub struct StreamView<'v> {
 impl<'v> StreamView<'v> {
     /// The stream in a view of that type.
     pub fn of(elements: &'v CollectionView<'_>) -> StreamView<'v> {
-        StreamView { collection: elements.collection().ok() }
+        StreamView { collection: elements.collection() }
     }
 
     /// Visits the elements whose names start with `prefix`, from the name `from` on, while `visit`

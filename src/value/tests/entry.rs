@@ -48,7 +48,7 @@ const fn add(amount: i128) -> Mutation<'static> {
 }
 
 pub(in crate::value) fn apply(entry: &mut Entry, change: &Mutation<'_>, dot: Dot) -> Delta {
-    entry.apply(change, dot, NOW).expect("room").decoded()
+    entry.apply(change, dot, NOW).expect("room")
 }
 
 /// Applies a mutation and returns the fragment it is replicated as.
@@ -191,7 +191,6 @@ fn reordered_and_duplicated_deltas_converge() {
             deltas.push(match apply(&mut writer, &change, dot) {
                 Delta::FullState => Record::FullState(writer.clone()),
                 Delta::Fragment(fragment) => Record::Delta(fragment),
-                Delta::Compact(_) => unreachable!("decoded"),
             });
         }
         for _ in 0..20 {
@@ -667,7 +666,9 @@ fn reencode(bytes: &[u8]) -> Result<Vec<u8>, WireError> {
         Record::Delta(fragment) => encode_delta(&mut out, key, fragment),
         Record::RangeDelta(part) => crate::value::record::encode_range_delta(&mut out, key, part),
         // Their own tests cover them.
-        Record::Patch(_) | Record::RangeRemoval(_) => out.extend_from_slice(bytes),
+        Record::Compact(_) | Record::Patch(_) | Record::RangeRemoval(_) => {
+            out.extend_from_slice(bytes)
+        }
     }
     // Whatever decodes can be verified, merged and viewed.
     let is_valid = record.verify();

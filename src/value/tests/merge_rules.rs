@@ -296,7 +296,7 @@ fn expired_data_is_not_resurrected() {
         assert_eq!(describe_at(&entry, after), "hash: c=3");
         let mut replica = entry.clone();
         let dot = Dot::new(entry.hlc_max().next(after), Actor(1));
-        let delta = entry.apply(&touch, dot, after).expect("room").decoded();
+        let delta = entry.apply(&touch, dot, after).expect("room");
         let crate::value::apply::Delta::Fragment(fragment) = delta else {
             panic!("{touch:?} is small")
         };

@@ -172,17 +172,15 @@ fn statistics(client: &mut Client) -> Vec<String> {
     lines.map(untimed).collect()
 }
 
-/// One node has the single-node path and same-key runs. Of three, the coordinator has same-key runs
-/// at W=1 and write groups at W=2.
 #[test]
-fn fast_paths_match_general_path_in_replies_data_and_statistics() {
+fn runs_match_routed_requests_in_replies_data_and_statistics() {
     let unlimited = [(1, 1, 1, "0"), (3, 1, 1, "0"), (3, 1, 2, "0"), (3, 2, 2, "0")];
     for (nodes, r, w, limit) in unlimited.into_iter().chain([(1, 1, 1, "1gb"), (3, 1, 2, "1gb")]) {
         let args = format!("--maxmemory {limit}");
         let options = || Options::new(nodes, nodes, r, w).together().args(&args);
         let clusters = [(); 2].map(|()| Cluster::with(options()));
         let [mut fast, mut general] = [0, 1].map(|nth| clusters[nth].client(1));
-        // A connection with NO-TOUCH takes no fast path.
+        // All requests of a connection with NO-TOUCH are routed.
         for (client, mode) in [(&mut fast, "OFF"), (&mut general, "ON")] {
             assert_eq!(client.call(&["CLIENT", "NO-TOUCH", mode]).expect("an answer"), Value::ok());
             assert_eq!(client.run("CONFIG RESETSTAT").expect("an answer"), Value::ok());

@@ -8,7 +8,7 @@ use crate::base::id::{NodeId, VnodeId};
 use crate::command::spec::ExecKind;
 use crate::coordinator::blocked_queue::{UnblockReason, WaiterId};
 use crate::linear::replica::GroupRoute;
-use crate::node::common::batch::{Batch, ReplyTo};
+use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::node::common::blocked_clients::{BlockedAt, session_of};
 use crate::node::common::held_output::{LeaderForward, WaitingRequest};
 use crate::node::common::reply_queue::ReplyBytes;
@@ -28,9 +28,6 @@ const NO_LEADER: &str =
     "CLUSTERDOWN no majority of this keyspace's replicas is reachable, nothing was done";
 const NOT_SERVING: &str =
     "TRYAGAIN this keyspace's leader is unreachable or overloaded, nothing was done";
-
-/// What takes the place for a reply that comes later.
-type TakeReplyTo<'t> = &'t mut dyn FnMut() -> ReplyTo;
 
 impl Executor {
     /// The group whose keys a request names. `Err` says why its keys cannot be combined.
@@ -71,12 +68,10 @@ impl Executor {
         group: &LinearGroup,
         request: &Request<'_>,
         out: &mut Reply,
-        reply_to: impl FnOnce() -> ReplyTo,
+        take: TakeReplyTo<'_>,
     ) -> RequestOutcome {
-        let mut reply_to = Some(reply_to);
-        let mut take = || reply_to.take().expect("the reply target is taken once")();
         if !group.queue.is_active()
-            && let Some(outcome) = self.dispatch_to_leader(batch, group, request, out, &mut take)
+            && let Some(outcome) = self.dispatch_to_leader(batch, group, request, out, take)
         {
             return outcome;
         }

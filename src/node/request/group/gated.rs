@@ -12,13 +12,14 @@ use crate::command::spec::ExecKind;
 use crate::coordinator::quorum::QuorumOverride;
 use crate::linear::held::Outcome;
 use crate::node::cluster::Cluster;
-use crate::node::common::batch::{Batch, ReplyTo};
+use crate::node::common::batch::{Batch, TakeReplyTo};
 use crate::node::common::held_output::{CommandGate, HeldOutput, HeldReply};
 use crate::node::common::reply_queue::ReplyBytes;
 use crate::node::common::{Request, RequestOutcome, VnodeRequest};
 use crate::node::engine::Engine;
 use crate::node::request::Executor;
 use crate::node::request::inflight::error_reply;
+use crate::node::request::permit::Permits;
 use crate::node::request::txn::with_single_command_txn;
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::Reply;
@@ -124,8 +125,10 @@ impl Executor {
         self.serve_blocked_clients(batch);
         batch.holding = None;
         let output = &mut batch.held[at].1;
-        output.events.extend(batch.events.messages.drain(marks.0..));
-        output.invalidations.extend(batch.events.changed.drain(marks.1..));
+        if marks != (batch.events.messages.len(), batch.events.changed.len()) {
+            output.events.extend(batch.events.messages.drain(marks.0..));
+            output.invalidations.extend(batch.events.changed.drain(marks.1..));
+        }
         (batch.now, batch.monotonic, batch.ready_keys) = (wall, monotonic, ready_keys);
         self.engine.store.spill_if_needed(UnixMs(0));
         Some(done)
@@ -137,7 +140,7 @@ impl Executor {
         batch: &mut Batch,
         request: &Request<'_>,
         out: &mut Reply,
-        take: &mut dyn FnMut() -> ReplyTo,
+        take: TakeReplyTo<'_>,
     ) -> Option<RequestOutcome> {
         let request =
             &Request { quorum_override: QuorumOverride::default(), readonly: false, ..*request };
@@ -159,7 +162,7 @@ impl Executor {
         batch: &mut Batch,
         request: &Request<'_>,
         out: &mut Reply,
-        take: &mut dyn FnMut() -> ReplyTo,
+        take: TakeReplyTo<'_>,
     ) -> RequestOutcome {
         let parts = request.args.len() - 1;
         match request.spec.run {
@@ -178,8 +181,8 @@ impl Executor {
             ExecKind::PerKey { stride, .. } if parts == stride && !request.writes() => {
                 self.execute_as_txn(batch, request, out, take)
             }
-            _ if request.spec.is_single_key_nonblocking()
-                && self.execute_single_node(batch, &mut None, request, out) =>
+            _ if request.spec.has_one_key(request.args)
+                && self.run_at_once(batch, &mut Permits::default(), request, out) =>
             {
                 RequestOutcome::Replied(FwdStatus::Ok)
             }
@@ -203,11 +206,11 @@ impl Executor {
             let (status, reply) = match outcome {
                 Outcome::Confirmed => (status, reply),
                 Outcome::Unknown if is_write => {
-                    self.metrics.uncertain.bump();
+                    self.metrics.uncertain.add(reply_to.request_count());
                     (FwdStatus::Uncertain, error_reply(UNCONFIRMED))
                 }
                 Outcome::Unknown | Outcome::NoEffect => {
-                    self.metrics.tryagain.bump();
+                    self.metrics.tryagain.add(reply_to.request_count());
                     (FwdStatus::NotRun, error_reply(LEADER_CHANGED))
                 }
             };

@@ -123,6 +123,12 @@ impl LinearGroups {
         self.contains(vnode).then(|| self.find(|spec| spec.vnodes.contains(&vnode.0)))?
     }
 
+    /// The executor of the default keyspace, if that is a group which this node serves without
+    /// delay.
+    pub(in crate::node) fn serving_leader(&self) -> Option<Arc<Executor>> {
+        self.of_vnode(VnodeId(0))?.serving_executor()
+    }
+
     pub(in crate::node) fn by_id(&self, id: GroupId) -> Option<Arc<LinearGroup>> {
         self.find(|spec| spec.id == id)
     }

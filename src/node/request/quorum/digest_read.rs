@@ -23,7 +23,7 @@ use crate::command::spec::ExecKind;
 use crate::coordinator::operation::{self, Effect};
 use crate::coordinator::quorum::{EffectiveQuorum, QuorumOverride};
 use crate::coordinator::sloppy_quorum::QuorumPlan;
-use crate::node::common::batch::{Batch, ReplyTo};
+use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::node::common::reply_queue::ReplyBytes;
 use crate::node::common::slab::SlabKey;
 use crate::node::common::{ColdKeys, OwnedRequest, RequestOutcome, VnodeRequest};
@@ -92,7 +92,7 @@ impl Executor {
         plan: &QuorumPlan,
         peer: MemberIndex,
         out: &mut Reply,
-        reply_to: impl FnOnce() -> ReplyTo,
+        reply_to: TakeReplyTo<'_>,
     ) -> Result<Result<RequestOutcome, ReplyTo>, ColdKeys> {
         let VnodeRequest { request, vnode } = task;
         let mut positions = request.key_indexes();

@@ -1,11 +1,11 @@
-//! Group prechecks: one quorum round for a run of pipelined writes, which may then use
-//! [write groups](crate::node::request::fast_path::write_group).
+//! Group prechecks: one quorum round for pipelined writes, which may then form a
+//! [run](crate::node::request::run).
 //!
 //! ```text
-//!  SET a │ SET b │ SET c ─► all digests to one replica ─► all "same" ─► write groups
+//!  SET a │ SET b │ SET c ─► all digests to one replica ─► all "same" ─► one run
 //!                                    │ any other answer, or a slow peer
 //!                                    ▼
-//!                          general path, one operation each
+//!                          routed, one operation each
 //! ```
 //!
 //! A precheck shows that this node has every write that was completed before the requests arrived.
@@ -17,16 +17,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::MutexGuard;
 
-use crate::base::id::MemberIndex;
+use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::time::MonotonicMs;
 use crate::node::common::batch::{Batch, ReplyTo};
 use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
 use crate::node::common::slab::{Slab, SlabKey};
 use crate::node::request::Executor;
-use crate::node::request::fast_path::write_group::ANY_VNODE;
 use crate::peer::message::{CHECK_DIGEST_READ, CheckResponse, FwdStatus, Message};
 
 use super::OperationSlot;
+
+/// Stands for any vnode of a ring with the layout `together`.
+const ANY_VNODE: VnodeId = VnodeId(0);
 
 /// Keys that are prefetched together.
 const PREFETCH_COUNT: usize = 16;

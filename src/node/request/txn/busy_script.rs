@@ -18,7 +18,7 @@ use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::{AtomicCommand, FanOutCommand};
 use crate::command::spec::{ExecKind, Spec};
 use crate::command::txn::specs;
-use crate::node::common::batch::{Batch, ReplyTo};
+use crate::node::common::batch::{Batch, TakeReplyTo};
 use crate::node::common::reply_queue::ReplyQueue;
 use crate::node::common::script_cache::{PeerLookup, PeerReplies};
 use crate::node::common::{OwnedRequest, Request, RequestOutcome, VnodeRequest, reply_error};
@@ -313,7 +313,7 @@ impl Executor {
         kind: FanOutCommand,
         vnodes: &[VnodeId],
         out: &mut Reply,
-        reply_to: impl FnOnce() -> ReplyTo,
+        reply_to: TakeReplyTo<'_>,
     ) -> Option<RequestOutcome> {
         if self.parked.is_idle() || kind == FanOutCommand::DbSize {
             return None;

@@ -22,7 +22,7 @@ use crate::node::common::batch::{Batch, ReplyTo};
 use crate::node::common::function_cache::{LIBRARIES_KEY, LibraryVersion};
 use crate::node::common::reply_queue::ReplyQueue;
 use crate::node::common::script_cache::PeerLookup;
-use crate::node::common::{Request, RequestOutcome, Submitted};
+use crate::node::common::{Request, RequestOutcome, ResolvedCommand, Submitted};
 use crate::resp::reply::{Protocol, Reply};
 use crate::ring::database::Database;
 use crate::script::libraries::FunctionLibraries;
@@ -118,7 +118,7 @@ impl Executor {
             touches: true,
         };
         let mut out = Reply::new(Protocol::Resp2);
-        let outcome = self.execute(batch, &request, &mut out, || {
+        let outcome = self.execute(batch, &request, &mut out, &mut || {
             let position = replies.reserve();
             let cache = self.scripting.libraries.clone();
             ReplyTo::Lookup(Arc::new(PeerLookup::libraries(
@@ -264,7 +264,8 @@ impl TxnExecutor<'_, '_> {
         }
         for args in [new, deletes].iter().filter(|args| args.len() > 2) {
             let mut reply = Reply::new(Protocol::Resp2);
-            self.run(resolve(args).expect("a known command"), args, &mut reply);
+            let spec = resolve(args).expect("a known command");
+            self.run(&ResolvedCommand { spec, args, slot: None }, &mut reply);
             if let Some(error) = reply.bytes.strip_prefix(b"-") {
                 return Err(error.trim_ascii_end().to_vec());
             }

@@ -21,11 +21,12 @@ mod script_user;
 use std::time::{Duration, Instant};
 
 use parking_lot::MutexGuard;
+use script::ScriptArgs;
 use smallvec::SmallVec;
 
 use crate::base::events::EventClass;
 use crate::base::hash::Digest;
-use crate::base::id::{MemberIndex, VnodeId};
+use crate::base::id::{MemberIndex, Slot, VnodeId};
 use crate::base::limits::PEER_FRAME_SIZE_MAX;
 use crate::base::time::UnixMs;
 use crate::command::key::sort::{has_cross_slot_pattern, has_key_patterns};
@@ -37,16 +38,20 @@ use crate::command::spec::{ExecKind, Spec};
 use crate::command::table::{lookup_internal, lookup_spec};
 use crate::command::txn::{self, TxnBuilder, TxnStep};
 use crate::coordinator::quorum::Quorum;
-use crate::node::common::batch::{Batch, ReplyTo};
+use crate::node::common::batch::{Batch, TakeReplyTo};
 use crate::node::common::command_trace::SlowCommand;
 use crate::node::common::hit_stats::{CountingViews, HitStats};
 use crate::node::common::publish_batch::PendingMessage;
 use crate::node::common::scatter_gather::{MergeRule, ScatterGather};
-use crate::node::common::{ColdKeys, Request, RequestOutcome, VnodeRequest, keys_of, reply_error};
+use crate::node::common::{
+    ColdKeys, LocatedKey, Request, RequestOutcome, ResolvedCommand, VnodeRequest, keys_of,
+    reply_error,
+};
 use crate::node::engine::WriteError;
 use crate::peer::message::{ForwardMode, FwdStatus};
 use crate::resp::reply::Reply;
 use crate::ring::keyspace_ring::Ring;
+use crate::script::source::ScriptSource;
 use crate::storage::store::cold_read::Tier;
 use crate::storage::store::no_touch::TouchGuard;
 use crate::storage::store::txn::TxnGuard;
@@ -56,6 +61,7 @@ use crate::value::view::KeyReader;
 use super::Executor;
 use super::execute::PART_REPLY_SIZE;
 use super::invoke::Invocation;
+use super::slowlog::is_timed;
 use super::write::WriteContext;
 
 /// A transaction makes no more changes once its frames reach this size, because they go to the WAL
@@ -94,7 +100,38 @@ pub(super) struct TxnExecutor<'r, 'u> {
     /// The SLOWLOG threshold for its commands.
     pub(super) slowlog_threshold: Option<Duration>,
     pub(super) slow: &'r mut Vec<SlowCommand>,
+    /// The keys that it has declared.
+    keys: &'r [LocatedKey<'r>],
+    /// Whether it may have taken a noticeable time.
+    may_be_long: bool,
 }
+
+/// What a transaction runs.
+pub(crate) enum TxnBody<'a> {
+    /// Its request, which is an encoded transaction or one command.
+    Request,
+    /// The commands of an EXEC, unless a watched key has changed.
+    Commands { watched: &'a [(Vec<u8>, Digest)], commands: &'a [ResolvedCommand<'a>] },
+    /// A script.
+    Script { source: &'a ScriptSource, parts: ScriptArgs<'a> },
+}
+
+/// A transaction that this node has admitted.
+#[derive(Clone, Copy)]
+pub(super) struct LocalTxn<'a> {
+    pub(super) request: &'a Request<'a>,
+    pub(super) body: &'a TxnBody<'a>,
+    pub(super) keys: &'a [LocatedKey<'a>],
+    /// The vnodes of the keys, in lock order.
+    pub(super) vnodes: &'a [VnodeId],
+    pub(super) quorum: Quorum,
+}
+
+/// So many short commands together may take a millisecond.
+const SHORT_COMMANDS_MAX: usize = 256;
+
+/// So many declared keys are searched for that of a command, before its slot is computed again.
+const SEARCHED_KEYS_MAX: usize = 16;
 
 impl Executor {
     /// Whether one node coordinates all keys, so that any of them can be changed atomically.
@@ -126,6 +163,13 @@ impl Executor {
         }
     }
 
+    /// Checks that a transaction may combine keys of several slots in these sorted vnodes.
+    pub(super) fn check_cross_slot(&self, vnodes: &[VnodeId]) -> Result<(), &'static str> {
+        self.check_together(vnodes)?;
+        self.record_cross_slot(vnodes);
+        if self.can_change_atomically(vnodes) { Ok(()) } else { Err(CROSS_LANE_ERROR) }
+    }
+
     /// Whether a request may read keys that it does not name, and one node has them all.
     pub(super) fn may_read_any_key(&self, request: &Request<'_>, vnode: VnodeId) -> bool {
         request.spec.flags.has(Flag::Movablekeys)
@@ -140,7 +184,7 @@ impl Executor {
     }
 
     /// The vnodes of a request's keys, sorted and deduplicated.
-    pub(super) fn vnodes_of(&self, request: &Request<'_>) -> SmallVec<[VnodeId; 4]> {
+    pub(super) fn vnodes_of(&self, request: &Request<'_>) -> Vec<VnodeId> {
         sorted_vnodes(keys_of(request).map(|key| self.cluster.vnode_of(key)))
     }
 
@@ -154,10 +198,8 @@ impl Executor {
             return Ok(Some(vnode));
         }
         let vnodes = self.vnodes_of(request);
-        self.check_together(&vnodes)?;
-        self.record_cross_slot(&vnodes);
+        self.check_cross_slot(&vnodes)?;
         match vnodes.first() {
-            Some(_) if !self.can_change_atomically(&vnodes) => Err(CROSS_LANE_ERROR),
             // It may touch undeclared keys.
             None if self.cluster.routes.is_together() => Ok(Some(VnodeId(0))),
             first => Ok(first.copied()),
@@ -185,7 +227,7 @@ impl Executor {
         batch: &mut Batch,
         request: &Request<'_>,
         out: &mut Reply,
-        reply_to: impl FnOnce() -> ReplyTo,
+        reply_to: TakeReplyTo<'_>,
     ) -> RequestOutcome {
         if request.can_block() {
             let vnodes = self.vnodes_of(request);
@@ -213,7 +255,7 @@ impl Executor {
         batch: &mut Batch,
         task: VnodeRequest<'_, '_>,
         out: &mut Reply,
-        reply_to: impl FnOnce() -> ReplyTo,
+        reply_to: TakeReplyTo<'_>,
     ) -> RequestOutcome {
         with_single_command_txn(task.request, |request| match self.routing_vnode(request) {
             Ok(_) => self.coordinate_now(batch, VnodeRequest { request, ..task }, out, reply_to),
@@ -245,88 +287,120 @@ impl Executor {
         &self,
         batch: &mut Batch,
         request: &Request<'_>,
-        what: AtomicCommand,
         out: &mut Reply,
     ) -> Result<(), ColdKeys> {
-        let mut vnodes = self.vnodes_of(request);
-        let (now, mark, store) = (batch.now, out.bytes.len(), &self.engine.store);
-        batch.records.clear();
-        batch.txn_messages.clear();
-        batch.slow.clear();
-        let home = vnodes.first().copied().unwrap_or(VnodeId(self.own_vnodes().start));
-        let (ring, owns_ring) =
-            (self.cluster.key_placement().ring_at(home), self.cluster.is_together_at(home));
-        let is_script =
-            !matches!(what, AtomicCommand::Exec | AtomicCommand::One | AtomicCommand::Watch);
-        let capacity_error = is_script.then(|| self.engine.capacity_error(now)).flatten();
-        let is_exec = what == AtomicCommand::Exec;
-        // A keyspace ring with one coordinator is a single vnode, whose lock is enough.
-        let _one = (owns_ring && ring.is_none()).then(|| self.lock_exclusive_txn());
-        let locked = SmallVec::<[VnodeId; 4]>::from_slice(&vnodes);
-        let changed = store.txn(&locked, now, |txn| {
-            if what == AtomicCommand::Watch {
-                write_watch_digests(txn, request, &mut batch.random, out);
-                let missed = txn.missing();
-                if missed.is_empty() {
-                    return Ok(SmallVec::new());
-                }
-                out.bytes.truncate(mark);
-                return Err(missed);
-            }
-            if txn.has_cold() && !loads_on_demand(request) {
-                let is_cold =
-                    |key: &&[u8]| txn.read(key).is_some_and(|keys| keys.tier(key) == Tier::Cold);
-                let cold: ColdKeys = keys_of(request).filter(is_cold).map(<[u8]>::to_vec).collect();
-                if !cold.is_empty() {
-                    return Err(cold);
-                }
-            }
-            if owns_ring {
-                txn.allow_any_key();
-            }
-            let mut executor = TxnExecutor {
-                executor: self,
-                ring,
-                owns_ring,
-                quorum: self.cluster.quorum_for(request),
-                capacity_error,
-                txn,
-                write: self.write_context(&vnodes, &mut batch.records, &mut batch.events),
-                publishes: &mut batch.txn_messages,
-                is_cleared: false,
-                random: &mut batch.random,
-                now,
-                origin: batch.origin,
-                slowlog_threshold: is_exec
-                    .then(|| self.pubsub.slowlog_threshold(batch.origin))
-                    .flatten(),
-                slow: &mut batch.slow,
-            };
-            match what {
-                AtomicCommand::One => executor.run_single(request.args, out),
-                AtomicCommand::Exec | AtomicCommand::Watch => executor.exec(request.args, out),
-                _ => executor.run_scripting_command(what, request.args, out),
-            }
-            vnodes = executor.txn.vnodes().collect();
-            Ok(executor.write.changed_keys)
-        })?;
-        self.finish_txn(batch, &vnodes, &changed);
-        Ok(())
+        let mut keys = Vec::new();
+        self.cluster.locate_keys(&request.command(), &mut keys);
+        let (vnodes, quorum) =
+            (&sorted_vnodes(keys.iter().map(|one| one.vnode)), self.cluster.quorum_for(request));
+        LocalTxn { request, body: &TxnBody::Request, keys: &keys, vnodes, quorum }
+            .run(self, batch, out)
+    }
+
+    /// Samples the clocks again after long work, so that the replicas' deadline starts now.
+    #[inline(never)]
+    pub(super) fn refresh_clocks(&self, batch: &mut Batch) {
+        if self.scope.is_none() {
+            batch.now = batch.now.max(crate::node::common::clock::now());
+            batch.monotonic = self.cluster.monotonic_now();
+        }
     }
 
     /// Combines a transaction's writes to these vnodes into one change.
     pub(super) fn finish_txn(&self, batch: &mut Batch, vnodes: &[VnodeId], changed: &[Vec<u8>]) {
-        // The transaction may have run for long, so the replicas' deadline starts now.
-        if self.scope.is_none() {
-            (batch.now, batch.monotonic) =
-                (batch.now.max(crate::node::common::clock::now()), self.cluster.monotonic_now());
-        }
         batch.records.is_txn = true;
         if self.cluster.routes.members() > 1 {
             batch.records.combine();
         }
         self.blocked.signal_changed_keys(batch, changed.iter().map(Vec::as_slice));
         vnodes.iter().for_each(|&vnode| self.engine.require_commit(batch, vnode));
+    }
+}
+
+impl LocalTxn<'_> {
+    /// Runs it with all its keys locked, and leaves its records in `batch.records`. `Err` lists the
+    /// cold keys that it needs; nothing was changed or written.
+    #[inline(never)]
+    pub(super) fn run(
+        &self,
+        executor: &Executor,
+        batch: &mut Batch,
+        out: &mut Reply,
+    ) -> Result<(), ColdKeys> {
+        let (LocalTxn { request, body, keys, vnodes, quorum }, now) = (*self, batch.now);
+        let Executor { cluster, engine, .. } = executor;
+        batch.records.clear();
+        batch.records.is_txn = true;
+        batch.txn_messages.clear();
+        batch.slow.clear();
+        let home = vnodes.first().copied().unwrap_or_else(|| VnodeId(executor.own_vnodes().start));
+        let (ring, owns_ring) =
+            (cluster.key_placement().ring_at(home), cluster.is_together_at(home));
+        let what =
+            if let ExecKind::Atomic(what) = request.spec.run { what } else { AtomicCommand::One };
+        let is_script =
+            !matches!(what, AtomicCommand::Exec | AtomicCommand::One | AtomicCommand::Watch);
+        let capacity_error = if is_script { engine.capacity_error(now) } else { None };
+        let slowlog_threshold = if what == AtomicCommand::Exec {
+            executor.pubsub.slowlog_threshold(batch.origin)
+        } else {
+            None
+        };
+        // A keyspace ring with one coordinator is a single vnode, whose lock is enough.
+        let _one = (owns_ring && ring.is_none()).then(|| executor.lock_exclusive_txn());
+        let (mut undeclared, mut changed, mut may_be_long) = (Vec::new(), Vec::new(), false);
+        engine.store.txn(vnodes, now, |txn| {
+            if what == AtomicCommand::Watch {
+                return write_watch_digests(txn, request, &mut batch.random, out);
+            }
+            if txn.has_cold() {
+                self.require_hot(txn)?;
+            }
+            if owns_ring {
+                txn.allow_any_key();
+            }
+            let mut running = TxnExecutor {
+                executor,
+                ring,
+                owns_ring,
+                quorum,
+                capacity_error,
+                txn,
+                write: executor.write_context(vnodes, &mut batch.records, &mut batch.events),
+                publishes: &mut batch.txn_messages,
+                is_cleared: false,
+                random: &mut batch.random,
+                now,
+                origin: batch.origin,
+                slowlog_threshold,
+                slow: &mut batch.slow,
+                keys,
+                may_be_long: false,
+            };
+            match body {
+                TxnBody::Commands { watched, commands } => running.exec(watched, commands, out),
+                TxnBody::Script { source, parts } => running.eval_source(what, source, parts, out),
+                TxnBody::Request => running.run_request(request, out),
+            }
+            running.txn.vnodes().skip(vnodes.len()).for_each(|vnode| undeclared.push(vnode));
+            (changed, may_be_long) = (running.write.changed_keys, running.may_be_long);
+            Ok(())
+        })?;
+        if may_be_long {
+            executor.refresh_clocks(batch);
+        }
+        undeclared.iter().for_each(|&vnode| engine.require_commit(batch, vnode));
+        executor.finish_txn(batch, vnodes, &changed);
+        Ok(())
+    }
+
+    #[inline(never)]
+    fn require_hot(&self, txn: &TxnGuard<'_>) -> Result<(), ColdKeys> {
+        let is_cold = |one: &&LocatedKey<'_>| {
+            txn.read_vnode(one.vnode).is_some_and(|keys| keys.tier(one.key) == Tier::Cold)
+        };
+        let cold: ColdKeys = self.keys.iter().filter(is_cold).map(|one| one.key.to_vec()).collect();
+        if cold.is_empty() || loads_on_demand(self.request) { Ok(()) } else { Err(cold) }
     }
 }
 
@@ -366,11 +440,14 @@ pub(super) fn is_single_read(request: &Request<'_>) -> bool {
 }
 
 /// Sorts and deduplicates vnodes into lock order.
-pub(super) fn sorted_vnodes(vnodes: impl Iterator<Item = VnodeId>) -> SmallVec<[VnodeId; 4]> {
-    let mut vnodes: SmallVec<[VnodeId; 4]> = vnodes.collect();
-    vnodes.sort_unstable();
-    vnodes.dedup();
-    vnodes
+pub(super) fn sorted_vnodes(vnodes: impl Iterator<Item = VnodeId>) -> Vec<VnodeId> {
+    let mut sorted = Vec::with_capacity(8);
+    for vnode in vnodes {
+        if let Err(at) = sorted.binary_search(&vnode) {
+            sorted.insert(at, vnode);
+        }
+    }
+    sorted
 }
 
 /// The digest by which WATCH detects a change: that of the key's state, or the ticket that `absence`
@@ -386,67 +463,98 @@ fn watch_digest(
     }
 }
 
+#[inline(never)]
 fn write_watch_digests(
     txn: &mut TxnGuard<'_>,
     request: &Request<'_>,
     random: &mut fastrand::Rng,
     out: &mut Reply,
-) {
+) -> Result<(), ColdKeys> {
     let digests = keys_of(request).flat_map(|key| {
         let digest = watch_digest(txn, key, |keys| Some(keys.watch_absence(key, random.u64(..))));
         digest.unwrap_or(Digest::NONE).0.to_le_bytes()
     });
-    out.bulk(&digests.collect::<Vec<u8>>());
+    let (digests, cold) = (digests.collect::<Vec<u8>>(), txn.missing());
+    if !cold.is_empty() {
+        return Err(cold);
+    }
+    out.bulk(&digests);
+    Ok(())
 }
 
 impl TxnExecutor<'_, '_> {
     /// Runs EXEC and writes the array of replies, or a null if a watched key has changed.
-    fn exec(&mut self, args: &[&[u8]], out: &mut Reply) {
-        let Some(txn::TxnRequest { watched, steps }) = txn::TxnRequest::decode(args) else {
-            return out.error("ERR malformed internal transaction request, nothing was done");
-        };
-        let is_unchanged = |&(key, before): &(&[u8], Digest)| {
-            watch_digest(self.txn, key, |keys| keys.absence_ticket(key)) == Some(before)
-        };
-        if !watched.iter().all(is_unchanged) {
+    fn exec(
+        &mut self,
+        watched: &[(Vec<u8>, Digest)],
+        commands: &[ResolvedCommand<'_>],
+        out: &mut Reply,
+    ) {
+        if !watched.iter().all(|(key, before)| self.is_unchanged(key, *before)) {
             return out.null_array();
         }
-        out.array(steps.len());
-        self.run_all(&steps, false, out);
+        self.may_be_long = commands.len() > SHORT_COMMANDS_MAX;
+        out.array(commands.len());
+        commands.iter().for_each(|command| self.run_step(command, false, out));
     }
 
-    /// Runs one command and writes its reply.
-    fn run_single(&mut self, args: &[&[u8]], out: &mut Reply) {
-        if let Some(txn) = txn::TxnRequest::decode(args) {
-            self.run_all(&txn.steps, true, out);
+    #[inline(never)]
+    fn is_unchanged(&mut self, key: &[u8], before: Digest) -> bool {
+        watch_digest(self.txn, key, |keys| keys.absence_ticket(key)) == Some(before)
+    }
+
+    /// Runs an encoded transaction, or one command.
+    #[inline(never)]
+    fn run_request(&mut self, request: &Request<'_>, out: &mut Reply) {
+        self.may_be_long = !request.can_block();
+        let is_alone = match request.spec.run {
+            ExecKind::Atomic(AtomicCommand::Exec) => false,
+            ExecKind::Atomic(AtomicCommand::One) => true,
+            ExecKind::Atomic(what) => return self.run_scripting_command(what, request.args, out),
+            _ => return self.run(&request.command(), out),
+        };
+        let Some(txn::TxnRequest { watched, steps }) = txn::TxnRequest::decode(request.args) else {
+            return out.error("ERR malformed internal transaction request, nothing was done");
+        };
+        if !watched.iter().all(|&(key, before)| self.is_unchanged(key, before)) {
+            return out.null_array();
         }
-    }
-
-    /// Runs commands in order. `is_alone`: they stand for one command outside a transaction.
-    fn run_all(&mut self, steps: &[TxnStep<'_>], is_alone: bool, out: &mut Reply) {
-        let mut begun = self.slowlog_threshold.map(|_| Instant::now());
-        for step in steps {
+        if !is_alone {
+            out.array(steps.len());
+        }
+        for step in &steps {
             match *step {
                 TxnStep::Replied(reply) => out.bytes.extend_from_slice(reply),
                 // The session has checked the arity, and may have appended arguments.
                 TxnStep::Command(args) => match lookup_internal(args) {
                     Ok(spec) => {
-                        match spec.run {
-                            ExecKind::Atomic(what) => self.run_scripting_command(what, args, out),
-                            ExecKind::FanOut(whole) => {
-                                self.run_all_keys_command(whole, args, is_alone, out)
-                            }
-                            _ => self.run(spec, args, out),
-                        }
-                        if let Some(begun) = &mut begun {
-                            let now = Instant::now();
-                            self.record_slow(spec, args, now - std::mem::replace(begun, now));
-                        }
+                        self.run_step(&ResolvedCommand { spec, args, slot: None }, is_alone, out)
                     }
                     Err(error) => error.write(args, out),
                 },
             }
         }
+    }
+
+    /// Runs and times a command. `is_alone`: it stands for one command outside a transaction.
+    #[inline(never)]
+    fn run_step(&mut self, command: &ResolvedCommand<'_>, is_alone: bool, out: &mut Reply) {
+        let ResolvedCommand { spec, args, .. } = *command;
+        let begun = is_timed(spec, args, self.slowlog_threshold).then(Instant::now);
+        match spec.run {
+            ExecKind::Atomic(what) => self.run_scripting_command(what, args, out),
+            ExecKind::FanOut(whole) => self.run_all_keys_command(whole, args, is_alone, out),
+            _ => self.run(command, out),
+        }
+        if let Some(begun) = begun {
+            self.may_be_long = true;
+            self.record_slow(spec, args, begun.elapsed());
+        }
+    }
+
+    /// The slot of a key, if it is among the first that the transaction has declared.
+    pub(super) fn declared_slot(&self, key: &[u8]) -> Option<Slot> {
+        self.keys.iter().take(SEARCHED_KEYS_MAX).find(|one| one.key == key).map(|one| one.slot)
     }
 
     /// Whether anything was changed.
@@ -516,7 +624,9 @@ impl TxnExecutor<'_, '_> {
     }
 
     /// Runs one command and writes its reply.
-    pub(super) fn run(&mut self, spec: &'static Spec, args: &[&[u8]], out: &mut Reply) {
+    #[inline(never)]
+    pub(super) fn run(&mut self, command: &ResolvedCommand<'_>, out: &mut Reply) {
+        let ResolvedCommand { spec, args, slot } = *command;
         let size_max = match spec.flags.has(Flag::Denyoom) {
             true => self.executor.engine.script_memory_limit(SIZE_MAX),
             false => SIZE_MAX,
@@ -524,6 +634,21 @@ impl TxnExecutor<'_, '_> {
         if spec.flags.has(Flag::Write) && self.txn.size() > size_max {
             return out.error("ERR the transaction has changed too much: this command was not run");
         }
+        let _touch = spec.is_touch().then(|| TouchGuard::set(true));
+        if spec.has_one_key(args)
+            && !self.write.events.classes.contains(EventClass::Miss)
+            && let Some(mut keys) =
+                self.txn.write_vnode(self.executor.cluster.locate(args[1], slot).vnode)
+            && self.write.run(&mut keys, (spec, args), (self.now, self.random), out).is_ok()
+        {
+            return;
+        }
+        self.run_on_any_keys(spec, args, out);
+    }
+
+    /// The same for a command whose keys may be in several vnodes, or not yet locked or loaded.
+    #[inline(never)]
+    fn run_on_any_keys(&mut self, spec: &'static Spec, args: &[&[u8]], out: &mut Reply) {
         if self.owns_ring
             && self.ring.is_none()
             && spec.flags.has(Flag::Movablekeys)
@@ -531,7 +656,6 @@ impl TxnExecutor<'_, '_> {
         {
             self.executor.cluster.require_together();
         }
-        let _touch = spec.is_touch().then(|| TouchGuard::set(true));
         match spec.run {
             ExecKind::Slot(_) => self.run_handler(spec, args, out),
             ExecKind::PerKey { stride, merge, .. } => {
@@ -589,7 +713,8 @@ impl TxnExecutor<'_, '_> {
                 }
             }
             let mut cold = self.txn.missing();
-            for (key, change, _) in &call.mutations {
+            let has_cold = self.txn.has_cold();
+            for (key, change, _) in call.mutations.iter().filter(|_| has_cold) {
                 if self.txn.write_key(key).is_some_and(|keys| keys.needs_load(key, change)) {
                     cold.push(key.to_vec());
                 }

@@ -9,7 +9,7 @@
 //! client's own PUBLISH commands.
 
 use crate::command::spec::handler::Pubsub;
-use crate::node::common::batch::{Batch, ReplyTo};
+use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::node::common::publish_batch::{ChannelKind, PendingMessage};
 use crate::node::common::reply_queue::ReplyBytes;
 use crate::node::common::{DONE, RequestOutcome};
@@ -40,7 +40,7 @@ impl Executor {
         batch: &mut Batch,
         mark: usize,
         out: &mut Reply,
-        reply_to: impl FnOnce() -> ReplyTo,
+        reply_to: TakeReplyTo<'_>,
     ) -> RequestOutcome {
         if batch.txn_messages.is_empty() {
             return DONE;

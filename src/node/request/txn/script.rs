@@ -20,7 +20,7 @@ use smallvec::SmallVec;
 use crate::base::hash::Digest;
 use crate::command::acl::user::User;
 use crate::command::args::blocking::parse_timeout_ms;
-use crate::command::key::database::{KeyRewrite, parse_db_index};
+use crate::command::key::database::{KeyRewrite, is_stored_verbatim, parse_db_index};
 use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::{AtomicCommand, Connection, Info, Pubsub, SessionCommand};
 use crate::command::spec::parse::parse_i64;
@@ -29,6 +29,7 @@ use crate::command::table::error::LookupError;
 use crate::command::table::resolve;
 use crate::command::txn::{ScriptScope, specs};
 use crate::node::cluster::Cluster;
+use crate::node::common::ResolvedCommand;
 use crate::node::common::batch::Batch;
 use crate::node::common::function_cache::FunctionCache;
 use crate::node::common::reply_queue::ReplyQueue;
@@ -198,14 +199,14 @@ struct ScriptHost<'h, 'r, 'u> {
     last_yield: Instant,
 }
 
-/// A script's keys and arguments, as encoded in its transaction.
-pub(in crate::node::request) struct ScriptArgs<'a> {
+/// A script's keys and arguments.
+pub(crate) struct ScriptArgs<'a> {
     /// The keys, by their stored names.
-    pub(in crate::node::request) keys: &'a [&'a [u8]],
-    pub(in crate::node::request) args: &'a [&'a [u8]],
-    pub(in crate::node::request) scope: ScriptScope<'a>,
+    pub(crate) keys: &'a [&'a [u8]],
+    pub(crate) args: &'a [&'a [u8]],
+    pub(crate) scope: ScriptScope<'a>,
     /// The function's name, for FCALL.
-    pub(in crate::node::request) function: Option<&'a [u8]>,
+    pub(crate) function: Option<&'a [u8]>,
 }
 
 /// The arguments of a request.
@@ -273,6 +274,25 @@ impl TxnExecutor<'_, '_> {
         self.executor.scripting.scripts.record_duration(digest, None, length);
     }
 
+    /// Runs the script of a local client.
+    #[inline(never)]
+    pub(super) fn eval_source(
+        &mut self,
+        what: AtomicCommand,
+        source: &ScriptSource,
+        parts: &ScriptArgs<'_>,
+        out: &mut Reply,
+    ) {
+        let length =
+            self.run_script(parts, what == AtomicCommand::EvalRo, |engine, request, host| {
+                engine.eval(source, request, host, out);
+            });
+        // That a script is short matters only once a peer forwards it.
+        if length == ScriptDuration::Long {
+            self.executor.scripting.scripts.record_duration(&source.digest.digits(), None, length);
+        }
+    }
+
     /// Sets up the host for a script with these arguments, and calls `run`.
     pub(in crate::node::request) fn run_script(
         &mut self,
@@ -304,7 +324,9 @@ impl TxnExecutor<'_, '_> {
         };
         let request = ScriptRequest { keys: &keys, args: parts.args, now, random };
         requests.scripting.with_engine(|engine| run(engine, &request, &mut host));
-        if begun.elapsed() < BUSY_AFTER { ScriptDuration::Short } else { ScriptDuration::Long }
+        let elapsed = begun.elapsed();
+        host.txn.may_be_long |= elapsed >= Duration::from_millis(1);
+        if elapsed < BUSY_AFTER { ScriptDuration::Short } else { ScriptDuration::Long }
     }
 }
 
@@ -336,7 +358,33 @@ impl ScriptHost<'_, '_, '_> {
         }
     }
 
+    /// Runs a command whose keys are locked.
+    #[inline]
+    fn run_locked(&mut self, command: &ResolvedCommand<'_>, reply: &mut Reply) {
+        let ResolvedCommand { spec, args, .. } = *command;
+        if spec.flags.has(Flag::Readonly) {
+            let keys = spec.key_positions(args).into_iter().flatten().map(|index| args[index]);
+            self.txn.executor.pubsub.record_script_reads(self.txn.write.events, keys);
+        }
+        self.txn.run(command, reply);
+    }
+
+    #[inline]
     fn run(&mut self, spec: &'static Spec, args: &[&[u8]], reply: &mut Reply) -> CallOutcome {
+        let placement = self.txn.executor.cluster.key_placement();
+        if spec.has_one_key(args)
+            && is_stored_verbatim(self.database, args[1], placement)
+            && let slot @ Some(_) = self.txn.declared_slot(args[1])
+        {
+            self.run_locked(&ResolvedCommand { spec, args, slot }, reply);
+            return CallOutcome::Replied;
+        }
+        self.run_any(spec, args, reply)
+    }
+
+    /// Runs a command whose keys may need other names, or locks.
+    #[inline(never)]
+    fn run_any(&mut self, spec: &'static Spec, args: &[&[u8]], reply: &mut Reply) -> CallOutcome {
         match spec.run {
             ExecKind::Slot(_) | ExecKind::PerKey { .. } => {
                 let key_placement = self.txn.executor.cluster.key_placement();
@@ -358,12 +406,7 @@ impl ScriptHost<'_, '_, '_> {
                     return CallOutcome::Refused(ScriptCallError::Other(why.into()));
                 }
                 self.publish_locked_vnodes();
-                if spec.flags.has(Flag::Readonly) {
-                    let keys =
-                        spec.key_positions(args).into_iter().flatten().map(|index| args[index]);
-                    self.txn.executor.pubsub.record_script_reads(self.txn.write.events, keys);
-                }
-                self.txn.run(spec, args, reply);
+                self.run_locked(&ResolvedCommand { spec, args, slot: None }, reply);
             }
             ExecKind::FanOut(whole) => {
                 let strictest = self.txn.executor.cluster.strictest();
@@ -378,7 +421,7 @@ impl ScriptHost<'_, '_, '_> {
                 self.txn.run_all_keys_command(whole, &args, false, reply);
                 self.publish_locked_vnodes();
             }
-            ExecKind::Session(SessionCommand::Pubsub(_)) => self.txn.run(spec, args, reply),
+            ExecKind::Session(SessionCommand::Pubsub(what)) => self.txn.pubsub(what, args, reply),
             ExecKind::Session(SessionCommand::Connection(Connection::Ping)) => match args.get(1) {
                 Some(text) => reply.bulk(text),
                 None => reply.simple("PONG"),

@@ -26,6 +26,8 @@ use crate::base::id::{Actor, Boot, NodeId};
 use crate::base::rng::SplitMix64;
 use crate::base::time::{Dot, Hlc, UnixMs};
 use crate::causality::context::CausalContext;
+use crate::value::editor::Editor;
+use crate::value::editor::tests::assert_same_by_editor;
 
 use crate::value::apply::{ApplyError, AuthorRole, Delta};
 use crate::value::collection::cell::register_of;
@@ -335,7 +337,7 @@ impl Simulation {
         let own = &own;
         self.fallback_overwrote |=
             forgotten_up_to.is_some() && matches!(change, Mutation::Put { .. });
-        let mut before = entry.clone();
+        let before = entry.clone();
         let applied =
             match forgotten_up_to.filter(|_| self.mutant != Mutant::FallbackAdvancesVector) {
                 None if at != FALLBACK && self.mutant == Mutant::ExpiredStays => entry
@@ -349,7 +351,7 @@ impl Simulation {
                 None if at != FALLBACK => entry.apply(change, dot, self.now),
                 since => entry.apply_as_fallback(change, dot, self.now, since),
             };
-        let delta = match applied {
+        let mut delta = match applied {
             Ok(delta) => delta,
             // A fallback replica that has dropped writes rejects too many further updates.
             Err(ApplyError::TooManySingleDots) if forgotten_up_to.is_some() => {
@@ -358,18 +360,13 @@ impl Simulation {
             }
             Err(error) => panic!("write rejected: {error}"),
         };
-        let is_compact = matches!(delta, Delta::Compact(_));
-        let mut delta = delta.decoded();
-        if let (Mutation::Edit(edits), true) = (change, is_compact) {
-            let same = before.edit_general(
-                edits,
-                dot,
-                self.now,
-                AuthorRole::Replica,
-                ExpiredData::default(),
+        if at != FALLBACK {
+            assert_same_by_editor(
+                &mut Editor::default(),
+                (&before, entry),
+                (change, dot, self.now),
+                &delta,
             );
-            assert_eq!(same.as_ref(), Ok(&delta), "the fast path matches the general path");
-            assert_eq!(before, *entry);
         }
         if self.mutant == Mutant::SharedDot {
             let oracle = &self.oracle;
@@ -418,7 +415,6 @@ impl Simulation {
                 }
                 sent_facts
             }
-            Delta::Compact(_) => unreachable!("decoded"),
         };
         let lost = if at == 3 { 30 } else { 15 };
         // Replicas also send to the fallback replica, as when another replica is unreachable.

@@ -9,11 +9,12 @@ use fastrand::Rng;
 use proptest::prelude::*;
 use smallvec::SmallVec;
 
+use crate::anti_entropy::merkle::BucketSet;
 use crate::base::fsync::FsyncPolicy;
 use crate::base::hash::HashSeed;
 use crate::base::id::{Actor, VnodeId};
 use crate::base::time::{Hlc, UnixMs};
-use crate::command::spec::fast_path::{FastPath, reply_element_op, reply_string};
+use crate::command::spec::fast_path::{FastPath, reply_string};
 use crate::command::spec::{CommandContext, ExecKind};
 use crate::command::table::resolve;
 use crate::resp::reply::{Protocol, Reply};
@@ -85,44 +86,16 @@ impl Observed {
         }
     }
 
-    /// Returns how many requests took the fast path.
-    fn try_fast_path(
-        &mut self,
-        keys: &mut VnodeWrite<'_>,
-        requests: &[Vec<&[u8]>],
-        actor: Actor,
-    ) -> usize {
-        let mut records = BytesMut::new();
-        match (resolve(&requests[0]).unwrap().fast_path, &requests[0][..]) {
-            (FastPath::Put, [_, key, value]) if keys.put_plain(key, value, actor, &mut records) => {
-                self.records.extend((!records.is_empty()).then(|| records.to_vec()));
-                self.reply.ok();
-                1
-            }
-            (FastPath::Get, [_, key]) => {
-                let string = keys.read().plain_string(key);
-                string.map(|string| reply_string(&mut self.reply, string)).iter().len()
-            }
-            (FastPath::Increment(amount_of), args) => {
-                let sum = amount_of(args)
-                    .and_then(|by| keys.increment_single_node(KEY, by, actor, &mut records));
-                sum.map(|sum| self.reply.integer(sum)).iter().len()
-            }
-            (FastPath::ElementOp(op_of), _) => {
-                let ops: Vec<_> = requests.iter().map_while(|args| op_of(args)).collect();
-                let (taken, ends) =
-                    keys.apply_element_ops(KEY, &ops, actor, &mut records, |stepped| {
-                        reply_element_op(&mut self.reply, stepped);
-                        // Occasionally stop early, as if the reply buffer were full.
-                        !self.reply.bytes.len().is_multiple_of(11)
-                    });
-                let starts = std::iter::once(&0).chain(&ends);
-                self.records
-                    .extend(starts.zip(&ends).map(|(&from, &to)| records[from..to].to_vec()));
-                taken
-            }
-            _ => 0,
+    /// Returns whether the request took the fast path.
+    fn try_fast_path(&mut self, keys: &mut VnodeWrite<'_>, args: &[&[u8]], actor: Actor) -> bool {
+        let (spec, mut record) = (resolve(args).unwrap(), BytesMut::new());
+        if let FastPath::Get = spec.fast_path {
+            let string = keys.read().plain_string(args[1]);
+            return string.map(|string| reply_string(&mut self.reply, string)).is_some();
         }
+        let is_done = super::write_plain(keys, (spec, args), actor, &mut record, &mut self.reply);
+        self.records.extend((!record.is_empty()).then(|| record.to_vec()));
+        is_done
     }
 }
 
@@ -165,16 +138,12 @@ fn compare(family: &[&str], is_sole: bool, protocol: Protocol, mut random: Rng) 
         let observe = |store: &Store, actor: Actor, uses_fast_path: bool| {
             let mut observed =
                 Observed { reply: Reply::new(protocol), records: Vec::new(), fast_path_count: 0 };
-            let mut left = &requests[..];
-            while let [args, ..] = left {
+            for args in &requests {
                 store.write(VNODE, now, |keys| {
-                    let taken =
-                        if uses_fast_path { observed.try_fast_path(keys, left, actor) } else { 0 };
-                    if taken == 0 {
-                        observed.run(keys, args, actor, now);
+                    match uses_fast_path && observed.try_fast_path(keys, args, actor) {
+                        true => observed.fast_path_count += 1,
+                        false => observed.run(keys, args, actor, now),
                     }
-                    observed.fast_path_count += taken;
-                    left = &left[taken.max(1)..];
                 });
             }
             observed
@@ -202,6 +171,7 @@ fn compare(family: &[&str], is_sole: bool, protocol: Protocol, mut random: Rng) 
         assert_eq!(sums(&fast), sums(&general), "{pattern}");
         taken += one.fast_path_count;
     }
+    assert_eq!(fast.recompute_tree(VNODE, BucketSet::ALL), 0, "the Merkle tree is up to date");
     let entry = |store: &Store| store.read(VNODE, UnixMs(0), |keys| keys.entry(KEY));
     assert!(entry(&fast) == entry(&general), "stored entries must match");
     assert!(wal_bytes(&fast) == wal_bytes(&general), "WAL contents must match");
@@ -221,7 +191,7 @@ proptest! {
 
 #[test]
 fn generated_requests_take_fast_paths() {
-    for family in FAMILIES {
+    for family in FAMILIES.iter().filter(|family| family[0].starts_with("SET")) {
         let taken = |seed| compare(family, true, Protocol::Resp2, Rng::with_seed(seed));
         assert!((0..3).map(taken).sum::<usize>() > 200, "{}", family[0]);
     }

@@ -1,0 +1,130 @@
+//! Permits: the routing and admission of one request, reused for the next ones of its connection.
+//!
+//! A permit is issued if a request would run here and now, on this node's own replica and without
+//! fallback replicas. Of a later request, only what differs from key to key is checked. Nothing is
+//! rejected here: a request without a permit is routed, and gets its error there.
+
+use crate::base::id::VnodeId;
+use crate::base::time::UnixMs;
+use crate::command::spec::flags::Flag;
+use crate::coordinator::quorum::{Quorum, QuorumOverride};
+use crate::node::common::{LocatedKey, Request};
+
+use super::Executor;
+
+/// The admission of a request, which also holds for the next few that it [covers](Permit::covers).
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Permit {
+    /// The first and last vnode that have the same coordinator and replicas.
+    vnodes: (VnodeId, VnodeId),
+    routes_version: u64,
+    quorum_override: QuorumOverride,
+    pub(super) quorum: Quorum,
+    /// How many nodes must have a write before it is acknowledged, and the contract's W.
+    pub(super) w: (u8, u8),
+    /// Whether it holds only for writes that have passed a
+    /// [precheck](super::quorum::group_precheck).
+    pub(super) needs_precheck: bool,
+    /// Whether large writes need not wait for a lagging replica.
+    pub(super) allows_large: bool,
+    allows_growth: bool,
+}
+
+/// The last permits for reading and for writing.
+#[derive(Debug, Default)]
+pub(super) struct Permits([Option<Permit>; 2]);
+
+impl Permits {
+    /// Admits a request with these keys, which are all that it will lock.
+    #[inline]
+    pub(super) fn admit(
+        &mut self,
+        executor: &Executor,
+        request: &Request<'_>,
+        keys: &[LocatedKey<'_>],
+        now: UnixMs,
+    ) -> Option<&Permit> {
+        let permit = &mut self.0[usize::from(request.writes())];
+        if !permit.as_ref().is_some_and(|permit| permit.covers(executor, request, keys, now)) {
+            *permit = Permit::issue(executor, request, keys.first()?.vnode, now);
+            permit.take_if(|permit| !permit.covers(executor, request, keys, now));
+        }
+        permit.as_ref()
+    }
+}
+
+impl Permit {
+    #[inline(never)]
+    fn issue(
+        executor: &Executor,
+        request: &Request<'_>,
+        vnode: VnodeId,
+        now: UnixMs,
+    ) -> Option<Permit> {
+        let Executor { cluster, engine, replication, .. } = executor;
+        let (routes, writes) = (&cluster.routes, request.writes());
+        let routes_version = routes.version();
+        let runs_here = routes.route(vnode).coordinator == Some(routes.me())
+            && routes.is_serving(vnode, routes.me())
+            && !routes.is_moving()
+            && executor.parked.is_idle()
+            && (writes || cluster.quorum_for(request).r == 1);
+        if !runs_here {
+            return None;
+        }
+        let allows_large =
+            !writes || executor.scope.is_some() || !replication.must_throttle_large_writes(vnode);
+        if !allows_large && executor.must_throttle_write(request, vnode) {
+            return None;
+        }
+        let plan = executor.admit(request, vnode, now).ok()?;
+        let is_ring_wide = vnode.0 < routes.main_vnodes()
+            && !engine.damaged.any()
+            && (routes.members() == 1 || routes.common_replica_set().is_some());
+        let needs_precheck = plan.needs_quorum_round(writes);
+        let can_precheck = writes && is_ring_wide && plan.needs_one_peer();
+        (plan.fallbacks.is_empty() && (!needs_precheck || can_precheck)).then(|| Permit {
+            vnodes: if is_ring_wide {
+                (VnodeId(0), VnodeId(routes.main_vnodes() - 1))
+            } else {
+                (vnode, vnode)
+            },
+            routes_version,
+            quorum_override: request.quorum_override,
+            quorum: cluster.quorum_for(request),
+            w: (plan.effective.w, plan.contract_w),
+            needs_precheck,
+            allows_large,
+            allows_growth: request.spec.flags.has(Flag::Denyoom),
+        })
+    }
+
+    #[inline(never)]
+    fn covers(
+        &self,
+        executor: &Executor,
+        request: &Request<'_>,
+        keys: &[LocatedKey<'_>],
+        now: UnixMs,
+    ) -> bool {
+        let Executor { cluster, engine, .. } = executor;
+        let grows = request.spec.flags.has(Flag::Denyoom);
+        // Under a memory limit, each write may be the one that does not fit.
+        let may_not_fit = grows && engine.store.may_lack_memory();
+        let has_keyspaces = cluster.has_keyspaces();
+        let covers_key = |&LocatedKey { key, vnode, .. }: &LocatedKey<'_>| {
+            (self.vnodes.0..=self.vnodes.1).contains(&vnode)
+                && !executor.handover.has_queued_requests(vnode)
+                && !cluster.unsettled.contains(vnode)
+                && (!has_keyspaces
+                    || cluster.key_placement().serves(key) && cluster.quorum_of(key) == self.quorum)
+                && (!may_not_fit || engine.store.can_hold(vnode, key, now))
+        };
+        self.routes_version == cluster.routes.version()
+            && self.quorum_override == request.quorum_override
+            && (self.allows_growth || !grows)
+            && executor.parked.is_idle()
+            && (!may_not_fit || engine.capacity_error(now).is_none())
+            && keys.iter().all(covers_key)
+    }
+}

@@ -1,0 +1,381 @@
+//! Runs: consecutive requests of one connection that this node executes at once.
+//!
+//! ```text
+//!  SET a 1 │ MULTI │ LPUSH q x │ EXEC │ BRPOP q 2 │ EVALSHA …
+//!  └ admitted once ─► each: lock, run, log, replicate ─► confirmed once ─► all replies
+//! ```
+//!
+//! Each request keeps its own dots, records and reply, so nothing depends on how the network has
+//! split a pipeline. A request that would have to wait before it runs is declined, and is
+//! [routed](super::execute) instead.
+//!
+//! A run is confirmed at once, by the commit of its `linear` group, or by the acknowledgements of
+//! its last write: a replica that acknowledges a write has all earlier ones. Only a large or
+//! dependent record may be overtaken, so no write joins a run after one.
+
+use std::sync::Arc;
+
+use crate::base::id::VnodeId;
+use crate::base::time::UnixMs;
+use crate::command::args::blocking::is_null_reply;
+use crate::command::spec::ExecKind;
+use crate::command::spec::flags::Flag;
+use crate::command::spec::handler::AtomicCommand;
+use crate::coordinator::quorum::QuorumOverride;
+use crate::node::common::batch::{AckWaiter, Batch, ReplyTo};
+use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
+use crate::node::common::run_replies::RunReplies;
+use crate::node::common::{LocatedKey, Request, VnodeRequest};
+use crate::node::pubsub::monitor::RequestOrigin;
+use crate::node::replication::backpressure::LARGE;
+use crate::peer::message::FwdStatus;
+use crate::resp::reply::Reply;
+
+use super::Executor;
+use super::permit::{Permit, Permits};
+use super::txn::{LocalTxn, TxnBody, sorted_vnodes};
+
+/// The state of a connection's current run.
+#[derive(Default)]
+pub(crate) struct Run {
+    permits: Permits,
+    /// The executor of the default keyspace, if that is a group which this node leads.
+    leader: Option<Arc<Executor>>,
+    waiting: Option<WaitingReplies>,
+}
+
+impl std::fmt::Debug for Run {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Run").field("permits", &self.permits).finish_non_exhaustive()
+    }
+}
+
+/// Replies that later ones may join.
+#[derive(Clone, Copy)]
+struct WaitingReplies {
+    position: u64,
+    confirmation: Confirmation,
+    /// Bytes of their requests' records.
+    size: usize,
+}
+
+/// What replies wait for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Confirmation {
+    /// W acknowledgements, counting this node, from so many peers.
+    Acks { w: u8, peers: usize },
+    /// The group's commit. Reads and writes fail with different errors.
+    Commit { writes: bool },
+}
+
+/// A request that is offered to a run. Its reads count as accesses.
+#[derive(Clone, Copy)]
+pub(crate) struct RunRequest<'r> {
+    /// With a `body`, the request names only the first key.
+    pub(crate) request: &'r Request<'r>,
+    pub(crate) body: Option<&'r TxnBody<'r>>,
+    pub(crate) replies: &'r Arc<ReplyQueue>,
+    /// Whether it has passed a [precheck](super::quorum::group_precheck).
+    pub(crate) is_prechecked: bool,
+}
+
+/// What becomes of the reply to a request that has run. In each case it is in the output buffer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ReplyState {
+    /// The reply may be sent.
+    Replied,
+    /// A copy of it waits at the next position of the reply queue.
+    Waiting,
+    /// A copy of it has joined the replies at the last position.
+    Joined,
+}
+
+impl Run {
+    /// Has the next request admitted again.
+    #[inline]
+    pub(crate) fn expire_permits(&mut self) {
+        (self.permits, self.leader) = Default::default();
+    }
+
+    /// Keeps later replies from joining those that wait.
+    #[inline]
+    pub(crate) fn close_replies(&mut self) {
+        self.waiting = None;
+    }
+
+    /// Adds a reply that needs no confirmation to those that wait. Returns `false` if none do.
+    pub(crate) fn append_reply(&self, batch: &mut Batch, reply: &[u8]) -> bool {
+        let replies = self.waiting.and_then(|waiting| batch.run_replies(waiting.position));
+        replies.map(|replies| replies.push(reply, false)).is_some()
+    }
+
+    /// Whether a write of one key could run after a precheck, and only then.
+    pub(crate) fn needs_precheck(
+        &mut self,
+        executor: &Executor,
+        request: &Request<'_>,
+        now: UnixMs,
+    ) -> bool {
+        let key = executor.cluster.locate(request.args[1], request.slot);
+        !executor.groups.contains(VnodeId(0))
+            && self
+                .permits
+                .admit(executor, request, &[key], now)
+                .is_some_and(|permit| permit.needs_precheck)
+    }
+
+    /// Runs a request. `None` if it is declined; nothing was changed or written.
+    #[inline]
+    pub(crate) fn execute(
+        &mut self,
+        executor: &Executor,
+        batch: &mut Batch,
+        offered: &RunRequest<'_>,
+        out: &mut Reply,
+    ) -> Option<ReplyState> {
+        let Request { spec, args, slot, .. } = *offered.request;
+        let keys: &[LocatedKey<'_>] = match spec.has_one_key(args) {
+            true => &[executor.cluster.locate(args[1], slot)],
+            false => &offered.keys(executor)?,
+        };
+        if executor.groups.contains(VnodeId(0)) {
+            return self.execute_as_leader(executor, batch, offered, keys, out);
+        }
+        let outcome = self.execute_on(executor, batch, offered, keys, out);
+        executor.serve_blocked_clients(batch);
+        outcome
+    }
+
+    #[inline(never)]
+    fn execute_as_leader(
+        &mut self,
+        node: &Executor,
+        batch: &mut Batch,
+        offered: &RunRequest<'_>,
+        keys: &[LocatedKey<'_>],
+        out: &mut Reply,
+    ) -> Option<ReplyState> {
+        let (placement, main) = (node.cluster.key_placement(), node.cluster.routes.main_vnodes());
+        let is_in_group = |one: &LocatedKey<'_>| one.vnode.0 < main && placement.serves(one.key);
+        if offered.request.quorum_override != QuorumOverride::default()
+            || !keys.iter().all(is_in_group)
+        {
+            return None;
+        }
+        let leader = self.leader.take().or_else(|| node.groups.serving_leader())?;
+        let run = |batch: &mut Batch| self.execute_on(&leader, batch, offered, keys, out);
+        let outcome = leader.run_gated(batch, offered.request.writes(), run);
+        self.leader = Some(leader);
+        outcome?
+    }
+
+    #[inline(never)]
+    fn execute_on(
+        &mut self,
+        executor: &Executor,
+        batch: &mut Batch,
+        offered: &RunRequest<'_>,
+        keys: &[LocatedKey<'_>],
+        out: &mut Reply,
+    ) -> Option<ReplyState> {
+        let (request, mark) = (offered.request, out.bytes.len());
+        let permit = self.permits.admit(executor, request, keys, batch.now)?;
+        if permit.needs_precheck && !offered.is_prechecked
+            || !permit.allows_large && offered.size() >= LARGE
+        {
+            return None;
+        }
+        let vnode = keys[0].vnode;
+        match request.spec.has_one_key(request.args) {
+            true => executor.run_command(batch, VnodeRequest { request, vnode }, out).ok()?,
+            false => offered.run_on_keys(executor, batch, permit, keys, out)?,
+        }
+        let has_written = request.writes() && !batch.records.ends.is_empty();
+        if permit.needs_precheck {
+            if !has_written {
+                // Its reply reveals a state, which must be confirmed like that of a read.
+                out.bytes.truncate(mark);
+                return None;
+            }
+            executor.metrics.quorum_prechecks.bump();
+        }
+        // Asked after the write, because a node may have joined meanwhile.
+        let (w, has_peers) = (permit.w, has_written && !executor.is_single_node());
+        if has_peers && (w.0 > 1 || executor.cluster.routes.is_moving()) {
+            return Some(self.await_acks(executor, batch, (vnode, w), offered, &out.bytes[mark..]));
+        }
+        if has_peers {
+            executor.replicate(batch, vnode, &[], None, 1);
+        }
+        Some(match batch.holding.is_some() || !batch.txn_messages.is_empty() {
+            true => self.await_commit(executor, batch, offered, &out.bytes[mark..]),
+            false => ReplyState::Replied,
+        })
+    }
+
+    /// Replicates a write, whose reply waits for W copies.
+    #[inline(never)]
+    fn await_acks(
+        &mut self,
+        executor: &Executor,
+        batch: &mut Batch,
+        (vnode, w): (VnodeId, (u8, u8)),
+        offered: &RunRequest<'_>,
+        reply: &[u8],
+    ) -> ReplyState {
+        let waiter = AckWaiter::BatchWrite(batch.pending_writes.len());
+        let (candidates, replicas) = executor.replicate(batch, vnode, &[], Some(waiter), w.0);
+        let (peers, is_joint) = (candidates.count_ones() as usize, replicas.is_joint());
+        let (confirmation, size) =
+            (Confirmation::Acks { w: w.0, peers }, batch.records.bytes.len());
+        let deadline = executor.deadline(batch, size);
+        let outcome = if !is_joint
+            && self.can_join(batch, confirmation)
+            && batch.join_ack_waits(peers, deadline)
+        {
+            self.join(batch, reply, size)
+        } else {
+            let reply_to = self.start_waiting(offered, confirmation, reply, size);
+            let reply_to = executor.attach_publishes(batch, reply_to);
+            executor.await_acks(batch, (candidates, replicas), w, reply_to, ReplyBytes::new());
+            ReplyState::Waiting
+        };
+        if is_joint || batch.records.has_dependent {
+            self.close_replies();
+        }
+        outcome
+    }
+
+    /// Holds a reply until its group has committed, or until its messages are published.
+    #[inline(never)]
+    fn await_commit(
+        &mut self,
+        executor: &Executor,
+        batch: &mut Batch,
+        offered: &RunRequest<'_>,
+        reply: &[u8],
+    ) -> ReplyState {
+        let confirmation = Confirmation::Commit { writes: offered.request.writes() };
+        if self.can_join(batch, confirmation) {
+            return self.join(batch, reply, 0);
+        }
+        let reply_to = self.start_waiting(offered, confirmation, reply, 0);
+        let reply_to = executor.attach_publishes(batch, reply_to);
+        batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::new());
+        ReplyState::Waiting
+    }
+
+    fn can_join(&self, batch: &mut Batch, confirmation: Confirmation) -> bool {
+        self.waiting.is_some_and(|waiting| {
+            waiting.confirmation == confirmation
+                && waiting.size < LARGE
+                && batch.txn_messages.is_empty()
+                && batch.run_replies(waiting.position).is_some()
+        })
+    }
+
+    fn join(&mut self, batch: &mut Batch, reply: &[u8], size: usize) -> ReplyState {
+        let waiting = self.waiting.as_mut().expect("the reply can join");
+        waiting.size += size;
+        batch.run_replies(waiting.position).expect("the reply can join").push(reply, true);
+        ReplyState::Joined
+    }
+
+    fn start_waiting(
+        &mut self,
+        offered: &RunRequest<'_>,
+        confirmation: Confirmation,
+        reply: &[u8],
+        size: usize,
+    ) -> ReplyTo {
+        let mut replies = RunReplies::new(offered.replies);
+        replies.push(reply, true);
+        self.waiting = Some(WaitingReplies { position: replies.position, confirmation, size });
+        ReplyTo::Run(replies)
+    }
+}
+
+impl<'r> RunRequest<'r> {
+    /// Its keys; `None` if it has none, or is of a kind that no run takes.
+    #[inline(never)]
+    fn keys(&self, executor: &Executor) -> Option<Vec<LocatedKey<'r>>> {
+        let (Request { spec, args, .. }, cluster) = (*self.request, &executor.cluster);
+        let is_taken = match spec.run {
+            // The first may run outside the lock, and the last may change a key before it blocks.
+            ExecKind::Slot(_) => {
+                !(spec.flags.has(Flag::BuildsCollection)
+                    || spec.has_derived_keys()
+                    || spec.is_stream_read() && spec.can_block(args))
+            }
+            ExecKind::Atomic(what) => {
+                !matches!(what, AtomicCommand::Watch | AtomicCommand::Function)
+            }
+            _ => false,
+        };
+        let mut keys = is_taken.then(|| Vec::with_capacity(8))?;
+        match self.body {
+            Some(TxnBody::Commands { watched, commands }) => {
+                watched.iter().for_each(|(key, _)| keys.push(cluster.locate(key, None)));
+                commands.iter().for_each(|command| cluster.locate_keys(command, &mut keys));
+            }
+            Some(TxnBody::Script { parts, .. }) => {
+                parts.keys.iter().for_each(|key| keys.push(cluster.locate(key, None)));
+            }
+            _ => cluster.locate_keys(&self.request.command(), &mut keys),
+        }
+        (!keys.is_empty()).then_some(keys)
+    }
+
+    /// Bytes of its arguments.
+    #[cold]
+    fn size(&self) -> usize {
+        let size_of = |args: &[&[u8]]| args.iter().map(|arg| arg.len()).sum::<usize>();
+        match self.body {
+            Some(TxnBody::Commands { commands, .. }) => {
+                commands.iter().map(|one| size_of(one.args)).sum()
+            }
+            Some(TxnBody::Script { parts, .. }) => size_of(parts.args),
+            _ => self.request.size(),
+        }
+    }
+
+    /// Runs a transaction, or a command that may have several keys or block.
+    #[inline(never)]
+    fn run_on_keys(
+        &self,
+        executor: &Executor,
+        batch: &mut Batch,
+        permit: &Permit,
+        keys: &[LocatedKey<'_>],
+        out: &mut Reply,
+    ) -> Option<()> {
+        let (request, mark, can_block) = (self.request, out.bytes.len(), self.request.can_block());
+        // Earlier clients are served first.
+        if can_block && keys.iter().any(|one| executor.blocked.any_at(&[one.key])) {
+            return None;
+        }
+        let is_one_slot = keys.iter().all(|one| one.slot == keys[0].slot);
+        if is_one_slot && matches!(request.spec.run, ExecKind::Slot(_)) {
+            executor
+                .run_command(batch, VnodeRequest { request, vnode: keys[0].vnode }, out)
+                .ok()?;
+        } else {
+            let vnodes = sorted_vnodes(keys.iter().map(|one| one.vnode));
+            // A read of several slots may run outside the locks.
+            if !request.writes() || !is_one_slot && executor.check_cross_slot(&vnodes).is_err() {
+                return None;
+            }
+            let body = self.body.unwrap_or(&TxnBody::Request);
+            let txn = LocalTxn { request, body, keys, vnodes: &vnodes, quorum: permit.quorum };
+            txn.run(executor, batch, out).ok()?;
+            if !batch.slow.is_empty() {
+                executor.report_slow(batch, &RequestOrigin::Session(self.replies.clone()));
+            }
+        }
+        if can_block && batch.records.ends.is_empty() && is_null_reply(&out.bytes[mark..]) {
+            out.bytes.truncate(mark);
+            return None;
+        }
+        Some(())
+    }
+}

@@ -1,0 +1,334 @@
+//! Changes an entry where it is stored, for a local write and for a merge alike.
+//!
+//! ```text
+//!  large   the entry itself ─────────────┐             ┌► stays in its block
+//!                                        ├► change ─► log
+//!  small   copied into a reused entry ───┘             └► encoded into its block
+//! ```
+//!
+//! The key is looked up once, and only the elements that change are hashed. A single node hashes
+//! none of a small entry's: it has no peer to compare with, and marks the Merkle bucket as stale.
+
+use std::cell::RefCell;
+
+use crate::anti_entropy::merkle::bucket_of;
+use crate::base::hash::{Digest, HashSeed};
+use crate::storage::log::frame::FrameKind;
+use crate::storage::log::position::LogPosition;
+use crate::value::editor::Editor;
+use crate::value::entry::Entry;
+use crate::value::packed_entry::PackedEntry;
+use crate::value::record::{encode_entry, encode_plain, encoded_size, is_dependent};
+
+use super::accounting::{BlockStats, decoded};
+use super::block::{Block, Encoding};
+use super::concurrent_rewrite::capture_change;
+use super::vnode_write::{LoggableRecord, VnodeWrite};
+use super::{VnodeLog, VnodeState};
+
+/// What a thread reuses from one change to the next.
+#[derive(Default)]
+struct ChangeBuffers {
+    /// The small entry that is being changed, and its record as a full state.
+    entry: Entry,
+    state: Vec<u8>,
+    editor: Editor,
+}
+
+thread_local! {
+    static BUFFERS: RefCell<ChangeBuffers> = RefCell::default();
+}
+
+/// The form in which an entry is stored.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StoredForm {
+    Absent,
+    Plain,
+    Encoded,
+    Large,
+}
+
+impl StoredForm {
+    #[inline(never)]
+    fn of(entry: &Entry, record: &LoggableRecord<'_>, is_only_replica: bool) -> StoredForm {
+        // A patched string stays an entry, so that the next patch changes it in place.
+        let is_patched = || matches!(record, LoggableRecord::Delta(bytes) if is_dependent(bytes));
+        match entry.is_live() {
+            false if is_only_replica || entry.is_absent() => StoredForm::Absent,
+            true if entry.as_plain().is_some() && !is_patched() => StoredForm::Plain,
+            _ if entry.is_large() => StoredForm::Large,
+            _ => StoredForm::Encoded,
+        }
+    }
+}
+
+/// A key that is being changed.
+#[derive(Clone, Copy)]
+struct ChangedKey<'k> {
+    hash: u64,
+    key: &'k [u8],
+    journal: VnodeLog<'k>,
+    /// The position of its State frame; `None` if it has no block.
+    base: Option<LogPosition>,
+}
+
+impl VnodeWrite<'_> {
+    /// Calls `change` with the entry of `key`, and logs and stores the result. `change` returns
+    /// the record that has produced it, or `None` if there is nothing to store.
+    ///
+    /// The key must not be a cold entry. A cold plain string is passed without its value.
+    #[inline]
+    pub(super) fn change_entry<'r>(
+        &mut self,
+        hash: u64,
+        key: &[u8],
+        change: impl FnOnce(&mut Entry, &mut Editor) -> Option<LoggableRecord<'r>>,
+    ) {
+        let mut change = Some(change);
+        let change = &mut |entry: &mut Entry, editor: &mut Editor| change.take()?(entry, editor);
+        BUFFERS.with_borrow_mut(|buffers| self.change_with(hash, key, buffers, change));
+    }
+
+    #[inline(never)]
+    fn change_with<'r>(
+        &mut self,
+        hash: u64,
+        key: &[u8],
+        ChangeBuffers { entry, state, editor }: &mut ChangeBuffers,
+        change: &mut dyn FnMut(&mut Entry, &mut Editor) -> Option<LoggableRecord<'r>>,
+    ) {
+        let (seed, defers_digest) = (self.seed(), self.store.is_single_node());
+        let mut block = self.table.find_mut(hash, key);
+        let base = block.as_ref().map(|block| block.position().unwrap_or_default());
+        let changed = ChangedKey { hash, key, journal: self.journal, base };
+
+        if let Some(block) = &mut block
+            && let Some(large) = block.large_ref()
+        {
+            let old = BlockStats::of_large(seed, hash, key, large, block);
+            let moving =
+                changed.change_large(block, self.vnode, &mut |large| change(large, editor));
+            let large = block.large_ref().expect("a large block");
+            let new = BlockStats::of_large(seed, hash, key, large, block);
+            self.reaccount(hash, &old, &new);
+            return moving.into_iter().for_each(|record| self.move_large(&changed, record));
+        }
+
+        let stats_of = |entry: &Entry, len: usize, block: &Block| {
+            let elements =
+                if defers_digest { Digest::NONE } else { entry.elements_digest(seed, hash) };
+            let digest = entry.head_digest(seed, hash).plus(elements);
+            BlockStats::with_digest(digest, key, entry, (len, block.footprint()))
+        };
+        let len = load_small(block.as_deref(), entry, seed);
+        if !defers_digest {
+            entry.start_relative_digest(seed, hash);
+        }
+        let was_relative = entry.has_relative_digest();
+        let old = block.as_deref().zip(len).map(|(block, len)| stats_of(entry, len, block));
+        let Some(record) = change(entry, editor) else { return entry.reset(seed) };
+        self.vnode.hlc = self.vnode.hlc.max(entry.hlc_max());
+        let form = StoredForm::of(entry, &record, self.vnode.is_only_replica);
+        if matches!(form, StoredForm::Plain | StoredForm::Large) {
+            return self.move_small(&changed, entry, record);
+        }
+
+        // Both digests must leave out the same elements.
+        let old = match (old, block.as_deref()) {
+            (Some(old), _) if was_relative == entry.has_relative_digest() => old,
+            (_, Some(block)) => BlockStats::of(seed, hash, block),
+            (_, None) => BlockStats::NONE,
+        };
+        if defers_digest {
+            self.vnode.stale.insert(bucket_of(hash));
+        }
+        if form == StoredForm::Absent {
+            return self.remove_changed(&changed, entry, &old);
+        }
+        let encoded = encode_state(state, key, entry);
+        let frame = changed.log(self.vnode, entry, Some(state), record);
+        let (encoded, mut fresh) = (&state[encoded..], None);
+        let block = match block {
+            Some(block) => {
+                block.set_entry(key, encoded);
+                if self.tracks_access && !old.cold {
+                    block.visit();
+                }
+                block
+            }
+            None => fresh.insert(Block::entry(hash, key, encoded, frame.0, frame.1)),
+        };
+        block.record_frame(frame);
+        block.classify(entry);
+        let new = stats_of(entry, encoded.len(), block);
+        if let Some(fresh) = fresh {
+            self.insert(hash, fresh);
+        }
+        self.reaccount(hash, &old, &new);
+    }
+
+    #[inline(never)]
+    fn remove_changed(&mut self, changed: &ChangedKey<'_>, entry: &Entry, old: &BlockStats) {
+        if self.unlink(changed.hash, changed.key).is_some() {
+            self.reaccount(changed.hash, old, &BlockStats::NONE);
+            self.forget_flush_marker(changed.key);
+            self.log_removal(changed.key, || entry.clone());
+        }
+    }
+
+    #[inline(never)]
+    fn move_large(&mut self, changed: &ChangedKey<'_>, record: LoggableRecord<'_>) {
+        let entry = self.take_entry(changed.hash, changed.key);
+        self.log_and_store(changed.hash, changed.key, entry, changed.base, record);
+    }
+
+    #[inline(never)]
+    fn move_small(
+        &mut self,
+        changed: &ChangedKey<'_>,
+        entry: &mut Entry,
+        record: LoggableRecord<'_>,
+    ) {
+        self.log_and_store(changed.hash, changed.key, entry.take_fitted(), changed.base, record);
+    }
+
+    /// Logs and stores an entry that `record` has produced, in a new block. `base` is the position
+    /// of the key's State frame, if it has a block.
+    pub(super) fn log_and_store(
+        &mut self,
+        hash: u64,
+        key: &[u8],
+        entry: Entry,
+        base: Option<LogPosition>,
+        record: LoggableRecord<'_>,
+    ) {
+        let changed = ChangedKey { hash, key, journal: self.journal, base };
+        match (StoredForm::of(&entry, &record, self.vnode.is_only_replica), entry.as_plain()) {
+            (StoredForm::Absent, _) => self.delete_without_tombstone(hash, key, || entry),
+            (StoredForm::Plain, Some(plain)) => {
+                let position =
+                    self.journal.append(FrameKind::State, |out| encode_plain(out, key, &plain));
+                self.release(hash, key);
+                self.store_plain(hash, key, &plain, position);
+            }
+            (StoredForm::Large, _) => {
+                let (base, no_deltas) = changed.log(self.vnode, &entry, None, record);
+                self.store_large(hash, key, entry, base, no_deltas);
+            }
+            _ => {
+                let mut state = Vec::new();
+                let encoded = encode_state(&mut state, key, &entry);
+                let (base, no_deltas) = changed.log(self.vnode, &entry, Some(&state), record);
+                self.release(hash, key);
+                self.store_entry(hash, key, &entry, &state[encoded..], base, no_deltas);
+            }
+        }
+    }
+}
+
+impl ChangedKey<'_> {
+    /// Changes the entry of a large block and logs that. If the entry needs another form now, it
+    /// returns the record instead.
+    #[inline]
+    fn change_large<'r>(
+        &self,
+        block: &mut Block,
+        vnode: &mut VnodeState,
+        change: &mut dyn FnMut(&mut Entry) -> Option<LoggableRecord<'r>>,
+    ) -> Option<LoggableRecord<'r>> {
+        let (entry, seed) = (block.large_mut().expect("a large block"), self.journal.store.seed());
+        entry.set_seed(seed);
+        let record = change(entry);
+        if !entry.has_cached_digest() {
+            entry.cache_digest(seed, self.hash);
+        }
+        let record = record?;
+        vnode.hlc = vnode.hlc.max(entry.hlc_max());
+        if StoredForm::of(entry, &record, vnode.is_only_replica) != StoredForm::Large {
+            return Some(record);
+        }
+        let frame = self.log(vnode, entry, None, record);
+        block.record_frame(frame);
+        None
+    }
+
+    /// Logs the change to `entry`, whose full record is `state` unless it is large. Returns the
+    /// position of its State frame, and whether that is its newest frame.
+    ///
+    /// A Join frame makes replay slower, so it is only used if it is shorter than a State frame.
+    #[inline(never)]
+    fn log(
+        &self,
+        vnode: &mut VnodeState,
+        entry: &Entry,
+        state: Option<&[u8]>,
+        record: LoggableRecord<'_>,
+    ) -> (LogPosition, bool) {
+        let ChangedKey { hash, key, journal, base } = *self;
+        if let LoggableRecord::Delta(record) = record {
+            capture_change(&mut vnode.concurrent_rewrite, hash, key, |out| {
+                out.extend_from_slice(record)
+            });
+            if is_dependent(record) {
+                vnode.record_dependent_change(hash, entry);
+            }
+            let size = state.map_or_else(|| encoded_size(key.len(), entry.size()), <[u8]>::len);
+            if let Some(base) = base.filter(|_| record.len() < size) {
+                journal.append_bytes(FrameKind::Join, record);
+                return (base, false);
+            }
+        } else {
+            vnode.cancel_capture(hash);
+        }
+        match (record, state) {
+            (LoggableRecord::State(state), _) | (_, Some(state)) => {
+                (journal.append_bytes(FrameKind::State, state), true)
+            }
+            (_, None) => self.log_large_state(entry, record),
+        }
+    }
+
+    #[cold]
+    fn log_large_state(&self, entry: &Entry, record: LoggableRecord<'_>) -> (LogPosition, bool) {
+        // With a record, the entry is about as large as that, and so fits in a frame.
+        if matches!(record, LoggableRecord::Insufficient) && entry.needs_parts() {
+            return (self.journal.append_in_parts(self.key, entry), false);
+        }
+        (self.journal.append(FrameKind::State, |out| encode_entry(out, self.key, entry)), true)
+    }
+}
+
+/// Copies the value of a block that is not large into `entry`. Returns its size if it is encoded.
+#[inline]
+fn load_small(block: Option<&Block>, entry: &mut Entry, seed: HashSeed) -> Option<usize> {
+    let Some(block) = block else {
+        entry.reset(seed);
+        return None;
+    };
+    let Some(bytes) = block.packed() else { return load_unpacked(block, entry, seed) };
+    PackedEntry::new(bytes).unpack_into(entry, seed);
+    Some(bytes.len())
+}
+
+#[inline(never)]
+fn load_unpacked(block: &Block, entry: &mut Entry, seed: HashSeed) -> Option<usize> {
+    let len;
+    (*entry, len) = match block.encoding() {
+        Encoding::Plain(plain) => (Entry::from_plain(&plain), None),
+        Encoding::ColdPlain(stub) => (Entry::from_plain(&stub.plain), None),
+        Encoding::Entry(bytes) => (decoded(bytes), Some(bytes.len())),
+        Encoding::ColdEntry(_) | Encoding::Large(_) => {
+            panic!("a cold key is loaded before its entry is changed")
+        }
+    };
+    entry.set_seed(seed);
+    len
+}
+
+/// Replaces `state` by the full record of `entry`. Returns where the entry begins in it.
+#[inline(never)]
+fn encode_state(state: &mut Vec<u8>, key: &[u8], entry: &Entry) -> usize {
+    state.clear();
+    encode_entry(state, key, entry);
+    encoded_size(key.len(), 0)
+}

@@ -1,0 +1,164 @@
+//! Differential tests: the editor, compact deltas and packed entries against the general code.
+
+use std::borrow::Cow;
+
+use bytes::BytesMut;
+use fastrand::Rng;
+use proptest::prelude::*;
+
+use crate::base::hash::HashSeed;
+use crate::base::id::Actor;
+use crate::base::time::{Dot, Hlc, UnixMs};
+use crate::value::apply::Delta;
+use crate::value::entry::Entry;
+use crate::value::fragment::Fragment;
+use crate::value::mutation::{Amount, Edit, Expire, Mutation};
+use crate::value::packed_entry::PackedEntry;
+use crate::value::record::{Record, decode, encode_write};
+use crate::value::view::{ValueKind, ViewValue};
+
+use super::Editor;
+
+const SEED: HashSeed = HashSeed(0);
+
+/// Repeats by the editor a write that `Entry::apply` has made to `before`, and compares entry and
+/// delta. Returns the editor's record, if it accepts the write.
+pub(crate) fn assert_same_by_editor(
+    editor: &mut Editor,
+    (before, after): (&Entry, &Entry),
+    (mutation, dot, now): (&Mutation<'_>, Dot, UnixMs),
+    delta: &Delta,
+) -> Option<Vec<u8>> {
+    if !Editor::accepts(before, mutation, now) {
+        return None;
+    }
+    let (mut entry, mut unrecorded, mut bytes) = (before.clone(), before.clone(), BytesMut::new());
+    entry.cache_digest(SEED, 1);
+    editor.apply(&mut entry, mutation, dot, Some((b"k", &mut bytes))).unwrap();
+    editor.apply(&mut unrecorded, mutation, dot, None).unwrap();
+    assert_eq!((&entry, &unrecorded), (after, after), "{mutation:?}");
+    assert_eq!(entry.state_digest(SEED, 1), after.state_digest(SEED, 1));
+    let record = decode(&bytes).unwrap().1;
+    assert!(record.verify(), "{mutation:?}");
+    let Record::Delta(sent) = record.expanded() else { panic!("the editor writes fragments") };
+    let sorted =
+        Fragment::new(sent.dot(), sent.prev(), sent.entry().clone(), sent.removed().to_vec());
+    assert_eq!(&Delta::Fragment(sorted), delta, "{mutation:?}");
+    Some(bytes.to_vec())
+}
+
+fn random_edit(
+    kind: ValueKind,
+    (names, len): (u16, usize),
+    now: UnixMs,
+    rng: &mut Rng,
+) -> Edit<'static> {
+    let name = Cow::Owned(format!("n{}", rng.u16(..names)).into_bytes());
+    let value = Cow::Owned(match kind {
+        ValueKind::Set => Vec::new(),
+        ValueKind::Zset => f64::from(rng.i8(..)).to_le_bytes().to_vec(),
+        _ => b"7".repeat(if rng.u8(..20) == 0 { 400 } else { rng.usize(..30) }),
+    });
+    let index = [0, len.saturating_sub(1), rng.usize(..=len)][rng.usize(..3)];
+    let count = [1, 1, 3][rng.usize(..3)].min(len - index);
+    match (kind, rng.u8(..10)) {
+        (ValueKind::List, 0..3) => Edit::PushLeft(value),
+        (ValueKind::List, 3..6) => Edit::PushRight(value),
+        (ValueKind::List, 6) if rng.bool() => Edit::SetAt { index, value },
+        (ValueKind::List, 6) => Edit::Insert { index, value },
+        (ValueKind::List, _) | (ValueKind::Zset, 0) => Edit::RemoveRange { index, count },
+        (ValueKind::Hash, 0) => {
+            Edit::Set { name, value, expire_at: Some(UnixMs(now.0 + rng.u64(..9))) }
+        }
+        (ValueKind::Hash | ValueKind::Zset, 1..3) => Edit::Add { name, amount: Amount::Int(2) },
+        (_, 3..6) => Edit::Remove { name },
+        _ => Edit::Set { name, value, expire_at: None },
+    }
+}
+
+fn random_mutation(
+    entry: &Entry,
+    (kind, names): (ValueKind, u16),
+    now: UnixMs,
+    rng: &mut Rng,
+) -> Mutation<'static> {
+    let len = entry.view(now).and_then(|view| Some(view.collection(kind).ok()?.len()));
+    match rng.u8(..40) {
+        0 => Mutation::Delete,
+        1..5 => Mutation::Expire(rng.bool().then(|| UnixMs(now.0 + rng.u64(..90)))),
+        5..9 if kind == ValueKind::String => {
+            Mutation::Put { value: b"5".into(), expire: Expire::Keep }
+        }
+        _ if kind == ValueKind::String => Mutation::Increment(Amount::Int(3)),
+        _ => {
+            let count = [1, 1, 1, 2, 4, names / 8 + 1][rng.usize(..6)];
+            let edit = |_| random_edit(kind, (names, len.unwrap_or(0)), now, rng);
+            Mutation::edit(kind, (0..count).map(edit))
+        }
+    }
+}
+
+fn assert_same_when_packed(entry: &Entry, reused: &mut Entry, now: UnixMs) {
+    let mut bytes = Vec::new();
+    entry.encode(&mut bytes);
+    let packed = PackedEntry::new(&bytes);
+    packed.unpack_into(reused, SEED);
+    assert_eq!(reused, entry);
+    let (ours, theirs) = (packed.view(now), entry.view(now));
+    assert_eq!(ours, theirs);
+    if let Some((ViewValue::Collection(ours), ViewValue::Collection(theirs))) =
+        ours.zip(theirs).map(|(ours, theirs)| (ours.value, theirs.value))
+    {
+        assert!(ours.range_rev(1..5).eq(theirs.range_rev(1..5)));
+        assert_eq!(ours.at(2), theirs.at(2));
+        assert!(ours.kind() == ValueKind::List || ours.get(b"n1") == theirs.get(b"n1"));
+    }
+}
+
+/// Two replicas write, and merge records late, twice or never. Returns how many writes the editor
+/// has accepted.
+fn compare(shape: (ValueKind, u16), mut rng: Rng) -> usize {
+    let (mut editor, mut reused) = (Editor::default(), Entry::new());
+    let (mut replicas, mut records) = ([Entry::new(), Entry::new()], Vec::new());
+    let mut accepted = 0;
+    for now in (1_000..1_100).map(UnixMs) {
+        let at = usize::from(rng.u8(..5) == 0);
+        let (dot, before) = (Dot::new(Hlc::at(now), Actor(at as u32 + 1)), replicas[at].clone());
+        let mutation = random_mutation(&before, shape, now, &mut rng);
+        let delta = replicas[at].apply(&mutation, dot, now).unwrap();
+        let mut general = Vec::new();
+        encode_write(&mut general, b"k", &delta, &replicas[at]);
+        let record = assert_same_by_editor(
+            &mut editor,
+            (&before, &replicas[at]),
+            (&mutation, dot, now),
+            &delta,
+        );
+        accepted += usize::from(record.is_some());
+        records.push(record.unwrap_or(general));
+
+        for _ in 0..2 {
+            let late = if rng.u8(..4) == 0 { rng.usize(..records.len().min(6)) } else { 0 };
+            let record = decode(&records[records.len() - 1 - late]).unwrap().1;
+            let mut expected = replicas[1 - at].clone();
+            record.merge_into(&mut replicas[1 - at]);
+            record.expanded().merge_into(&mut expected);
+            assert_eq!(replicas[1 - at], expected);
+        }
+        for entry in replicas.iter().filter(|entry| entry.is_packable() && !entry.is_large()) {
+            assert_same_when_packed(entry, &mut reused, now);
+        }
+    }
+    accepted
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(12))]
+
+    #[test]
+    fn editor_and_general_merge_agree(seed: u64) {
+        let shapes = ValueKind::ALL[..5].iter().flat_map(|&kind| [2, 12, 900].map(|names| (kind, names)));
+        let accepted: usize = shapes.map(|shape| compare(shape, Rng::with_seed(seed))).sum();
+        prop_assert!(accepted > 300, "the editor has accepted only {accepted} of 1,500 writes");
+    }
+}
