@@ -142,7 +142,9 @@ impl<'b> LookAhead<'b> {
         let mut last: Option<(&[u8], Slot)> = None;
         for (request, count) in &mut self.requests {
             at += *count;
-            let Some(spec) = request.spec.ok().filter(|spec| spec.keys.first == 1) else {
+            // The first key may be optional, as in SUNSUBSCRIBE.
+            let Some(spec) = request.spec.ok().filter(|spec| spec.keys.first == 1 && *count > 1)
+            else {
                 continue;
             };
             let key = args[at - *count + 1];
