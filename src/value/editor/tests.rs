@@ -82,7 +82,8 @@ fn random_mutation(
     now: UnixMs,
     rng: &mut Rng,
 ) -> Mutation<'static> {
-    let len = entry.view(now).and_then(|view| Some(view.collection(kind).ok()?.len()));
+    let view = entry.view(now).filter(|_| kind != ValueKind::String);
+    let len = view.and_then(|view| Some(view.collection(kind).ok()?.len()));
     match rng.u8(..40) {
         0 => Mutation::Delete,
         1..5 => Mutation::Expire(rng.bool().then(|| UnixMs(now.0 + rng.u64(..90)))),
