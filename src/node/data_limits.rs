@@ -102,7 +102,9 @@ impl Node {
     fn head_start(&self, topology: &Topology) -> f64 {
         let is_main = |vnode: &VnodeId| vnode.0 < topology.main_vnodes();
         let stored = topology.vnodes_of(self.cluster.id()).filter(is_main);
-        let of = |vnode| (self.engine.store.counts(vnode).stored, self.executor.evicts_from(vnode));
+        let of = |vnode| {
+            (self.engine.store.counts(vnode).stored, self.executor.coordinator.evicts_from(vnode))
+        };
         head_start(&stored.map(of).collect::<Vec<_>>())
     }
 }

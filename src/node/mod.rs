@@ -163,7 +163,7 @@ impl Node {
             meta,
             prefix_search: topology::prefix_move::PrefixSearch::default(),
             users: topology::users::UserReplication::default(),
-            access: executor.access.clone(),
+            access: executor.local.access.clone(),
             metrics,
             apply_lock,
             engine,
@@ -274,10 +274,10 @@ impl Node {
         for tick in 0u32.. {
             ticks.tick().await;
             self.executor.begin(&mut batch);
-            self.executor.expire_inflight(&mut batch);
-            self.executor.expire_operations(&mut batch);
-            self.executor.poll_blocked(&mut batch);
-            self.executor.poll_handover_queue(&mut batch);
+            self.executor.coordinator.expire_inflight(&mut batch);
+            self.executor.coordinator.expire_operations(&mut batch);
+            self.executor.router.poll_blocked(&mut batch);
+            self.executor.router.poll_handover_queue(&mut batch);
             self.repair.poll_log_health();
             self.replication.tick();
             self.replication.update_peer_formats(&self.engine);
@@ -316,12 +316,12 @@ impl Node {
             ExecKind::Admin(AdminCommand::Keyspace) => self.execute_keyspace(request, out, place),
             ExecKind::Admin(AdminCommand::Linear) => self.execute_linear(request, out, place),
             ExecKind::Admin(what) => self.repair.execute(batch, request, what, out, place),
-            _ => self.executor.execute(batch, request, out, &mut { place }),
+            _ => self.executor.router.execute(batch, request, out, &mut { place }),
         };
         if !batch.slow.is_empty() {
-            self.executor.report_slow(batch, &RequestOrigin::Session(replies.clone()));
+            self.executor.local.report_slow(batch, &RequestOrigin::Session(replies.clone()));
         }
-        self.executor.serve_blocked_clients(batch);
+        self.executor.router.serve_blocked_clients(batch);
         outcome.into()
     }
 
@@ -341,7 +341,7 @@ impl Node {
             let reply_to = Box::new(ReplyTo::Session { replies, position });
             ReplyTo::Watch { watched: watched.clone(), from, reply_to }
         };
-        let outcome = self.executor.execute(batch, request, out, &mut take_once(reply_to));
+        let outcome = self.executor.router.execute(batch, request, out, &mut take_once(reply_to));
         if let RequestOutcome::Replied(_) = outcome {
             let reply = watched.on_digests(from, &out.bytes[mark..]);
             out.bytes.truncate(mark);

@@ -208,11 +208,11 @@ impl PeerHandler for NodePeerHandler {
         node.check_fenced();
         let mut batch = node.executor.batch();
         node.executor.begin(&mut batch);
-        node.executor.drop_blocked_of_peer(index);
+        node.executor.router.drop_blocked_of_peer(index);
         node.executor.on_stream_lost(&mut batch, index);
-        node.executor.on_operations_link_lost(&mut batch, index);
-        node.executor.on_stepped_back(&mut batch, index);
-        node.executor.on_unfollowed(&mut batch, index, node.cluster.peers());
+        node.executor.coordinator.on_operations_link_lost(&mut batch, index);
+        node.executor.router.on_stepped_back(&mut batch, index);
+        node.executor.router.on_unfollowed(&mut batch, index, node.cluster.peers());
         node.repair.on_hint_link_lost(index);
         node.executor.spawn_commit(batch);
     }
@@ -244,13 +244,14 @@ impl PeerHandler for NodePeerHandler {
             node.prefetch(ahead.iter().map(|(message, _)| message));
             for (message, number) in &ahead {
                 node.handle_message(reader, index, message, *number);
-                node.executor.serve_blocked_clients(&mut reader.batch);
+                node.executor.router.serve_blocked_clients(&mut reader.batch);
             }
         }
-        let waited = node.executor.retry_waiting_records(&mut reader.batch, index, &reader.waiting);
+        let waited =
+            node.executor.receiver.retry_waiting_records(&mut reader.batch, index, &reader.waiting);
         if !waited.is_empty() {
             reader.must_ack = true;
-            node.executor.serve_blocked_clients(&mut reader.batch);
+            node.executor.router.serve_blocked_clients(&mut reader.batch);
             if reader.waiting.lock().take_caught_up() {
                 node.repair.on_stream_caught_up(index);
             }
@@ -272,7 +273,7 @@ impl PeerHandler for NodePeerHandler {
                 node.replication.record_committed(index, upto);
             }
             node.replication.record_waiting_committed(index, &waited);
-            node.executor.flush(&mut reader.batch);
+            node.executor.coordinator.flush(&mut reader.batch);
             return None;
         }
         let mut reader = reader_slot.take()?;
@@ -432,7 +433,7 @@ impl Node {
             self.replication.record_reply(peer, batch.monotonic);
         }
         match *message {
-            Message::Rep { vnode, record } => self.executor.merge_replicated(
+            Message::Rep { vnode, record } => self.executor.receiver.merge_replicated(
                 batch,
                 (peer, number),
                 vnode,
@@ -477,13 +478,13 @@ impl Node {
                 self.executor.inflight.on_forward_reply(batch, peer, id, status, reply);
             }
             Message::FwdCancel { id, reason } => {
-                self.executor.on_forward_end(batch, peer, id, reason)
+                self.executor.router.on_forward_end(batch, peer, id, reason)
             }
             Message::Check { id, vnode, flags, digest, key } => {
                 self.answer_check(batch, peer, id, vnode, flags, digest, key);
             }
             Message::CheckReply { id, verdict } => {
-                self.executor.on_check_reply(batch, peer, id, verdict)
+                self.executor.coordinator.on_check_reply(batch, peer, id, verdict)
             }
             Message::Put { id, vnode, record } => {
                 self.on_direct_put(batch, peer, id, vnode, record, &Watermark::NONE);
@@ -510,7 +511,7 @@ impl Node {
                 Some(PendingRpc::Hint(sent)) => self.repair.on_hint_ack(&sent, ok),
                 Some(PendingRpc::Transfer(shipped)) => self.repair.on_transfer_ack(&shipped),
                 Some(PendingRpc::Quorum(_)) | None => {
-                    self.executor.on_put_ack(batch, peer, id, ok);
+                    self.executor.coordinator.on_put_ack(batch, peer, id, ok);
                 }
             },
             Message::Tree { vnode, body, .. } => self.repair.on_tree_message(peer, vnode, body),
@@ -529,7 +530,7 @@ impl Node {
                     self.repair.exchanges.mailbox(peer).wake();
                 }
                 if word.stepped_back {
-                    self.executor.on_stepped_back(batch, peer);
+                    self.executor.router.on_stepped_back(batch, peer);
                 }
                 if let Some((lost, belief)) = word.lost_member
                     && let Some(lost) = self.cluster.routes.index(lost)
@@ -584,7 +585,7 @@ impl Node {
             self.repair.on_declared_dead_by(peer, lost, belief == DeathVote::DeadAck);
         }
         if belief != DeathVote::Dead {
-            self.executor.on_unfollowed(batch, peer, std::iter::once(lost));
+            self.executor.router.on_unfollowed(batch, peer, std::iter::once(lost));
         } else {
             let doubts = self.cluster.may_have_paused(lost);
             self.repair
@@ -619,7 +620,7 @@ impl Node {
             let repair = self.repair.clone();
             let pass_on = move |vnode| repair.schedule_propagation(vnode);
             let link = (reader.announced_lossy, reader.waiting.clone());
-            self.executor.merge_large_record(peer, complete, link, pass_on);
+            self.executor.receiver.merge_large_record(peer, complete, link, pass_on);
         }
     }
 
@@ -633,7 +634,7 @@ impl Node {
         part: &[u8],
     ) {
         self.repair.on_part_received(peer, vnode, part.len());
-        match self.executor.add_state_part(&mut reader.arriving_state, part) {
+        match self.executor.receiver.add_state_part(&mut reader.arriving_state, part) {
             Ok(None) => reader.batch.to(peer).send(&Message::PutAck { id, ok: true }),
             Ok(Some(assembly)) => {
                 let (node, link) = (self.clone(), self.replication.outbox(peer));
@@ -645,7 +646,12 @@ impl Node {
                     let ack = Message::PutAck { id, ok: merged.is_stored };
                     link.into_iter().for_each(|link| _ = link.send(&ack));
                 };
-                self.executor.merge_assembled((peer, peer_watermark), vnode, assembly, done);
+                self.executor.receiver.merge_assembled(
+                    (peer, peer_watermark),
+                    vnode,
+                    assembly,
+                    done,
+                );
             }
             Err(reason) => {
                 error!(vnode = vnode.0, %reason, "a peer sent an unreadable part of an entry");
@@ -655,7 +661,7 @@ impl Node {
     }
 
     fn on_replication_ack(&self, batch: &mut Batch, peer: MemberIndex, upto: u64, except: &[u64]) {
-        if self.executor.on_replication_ack(batch, peer, upto, except) {
+        if self.executor.coordinator.on_replication_ack(batch, peer, upto, except) {
             self.repair.check_caught_up(peer);
             self.repair.exchanges.mailbox(peer).wake();
         }
@@ -672,7 +678,7 @@ impl Node {
         record: &[u8],
         peer_watermark: &Watermark,
     ) {
-        let merged = self.executor.merge_direct(batch, vnode, record, peer_watermark);
+        let merged = self.executor.receiver.merge_direct(batch, vnode, record, peer_watermark);
         if merged.is_orphan {
             self.repair.schedule_propagation(vnode);
         }
@@ -706,7 +712,7 @@ impl Node {
         let mut payload = BytesMut::new();
         let seen = self.engine.store.read(vnode, batch.now, |keys| {
             // The coordinator evicts, and this is all that it sees of a read at another replica.
-            keys.record_remote_read(key, || self.executor.evicts_from(vnode));
+            keys.record_remote_read(key, || self.executor.coordinator.evicts_from(vnode));
             keys.read_summary(key)
         });
         let has_purged =

@@ -51,8 +51,8 @@ fn apply_settings(node: &Node, settings: &Settings) {
     node.pubsub.set_push_limit(settings.client_output_buffer_limit.pubsub.hard);
     node.pubsub.set_tracked_keys_max(settings.tracking_table_max_keys);
     node.pubsub.set_slowlog_threshold(settings.slowlog_log_slower_than);
-    node.executor.scripting.set_busy_after(settings.busy_reply_threshold);
-    node.executor.set_scan_own_slots(settings.scan_own_slots);
+    node.executor.local.scripting.set_busy_after(settings.busy_reply_threshold);
+    node.executor.router.set_scan_own_slots(settings.scan_own_slots);
     let topology = node.cluster.topology();
     let members = topology.members().iter().map(|member| member.node);
     let peers: Vec<_> = members.filter(|member| *member != node.cluster.id()).collect();
@@ -140,7 +140,7 @@ impl Server {
             stop,
         });
         let weak = Arc::downgrade(&server);
-        server.node.executor.scripting.set_info_source(move |sections| {
+        server.node.executor.local.scripting.set_info_source(move |sections| {
             let report = |server: Arc<Server>| handlers::info::report_for_script(&server, sections);
             weak.upgrade().map(report).unwrap_or_default()
         });

@@ -2,7 +2,7 @@
 //!
 //! A session or link submits many requests at a time. Their frames for peers, and the waiters for
 //! those peers, are collected here and sent at the end of the batch under one lock per peer
-//! ([`crate::node::request::Executor::flush`]). The buffers live as long as their task.
+//! ([`crate::node::request::Executor::commit_batch`]). The buffers live as long as their task.
 
 use std::collections::VecDeque;
 use std::ops::Deref;

@@ -335,7 +335,7 @@ impl GroupDriver {
         let topology = node.cluster.topology();
         let members = topology.members().iter().map(|member| member.node).collect();
         self.replica.set_plan(members, topology.planned_replicas(&group.spec));
-        self.store.iter().for_each(|store| store.executor.follow_topology(&topology));
+        self.store.iter().for_each(|store| store.executor.local.follow_topology(&topology));
     }
 
     fn offer_copy(&mut self, to: NodeId, term: Term, now: (MonotonicMs, UnixMs)) {
@@ -501,10 +501,10 @@ impl GroupDriver {
         let (released, node) = (self.replica.take_released(), &self.handle.loader.node);
         if !released.is_empty() {
             node.begin(&mut self.batch);
-            released
-                .into_iter()
-                .for_each(|(output, outcome)| node.release_held(&mut self.batch, output, outcome));
-            node.flush(&mut self.batch);
+            released.into_iter().for_each(|(output, outcome)| {
+                node.router.release_held(&mut self.batch, output, outcome)
+            });
+            node.coordinator.flush(&mut self.batch);
         }
     }
 

@@ -112,7 +112,7 @@ impl LinearService {
             driver.post(GroupEvent::Topology);
             // Requests for a prefix that is being closed must stop at once.
             if let Some(executor) = driver.loader.group.executor() {
-                executor.follow_topology(&topology);
+                executor.local.follow_topology(&topology);
             }
             tasks.entry(*id).or_insert_with(|| {
                 tokio::spawn(upkeep::keep_up(driver.clone(), self.links.clone()));

@@ -116,7 +116,7 @@ impl Lane for Option<GroupStore> {
     }
 
     fn has_parked_commands(&self) -> bool {
-        self.as_ref().is_some_and(|store| store.executor.has_parked_requests())
+        self.as_ref().is_some_and(|store| store.executor.local.has_parked_requests())
     }
 
     fn open_size(&self) -> usize {
@@ -243,7 +243,7 @@ impl StoreLoader {
             index = last.id.index.0,
             "loaded a linear group"
         );
-        let gate = executor.scope.as_ref().expect("the executor of a group").gate.clone();
+        let gate = executor.local.scope.as_ref().expect("the executor of a group").gate.clone();
         let vnodes = self.group.spec.vnodes.clone();
         let store = GroupStore { executor, log, gate, vnodes, served_term: Term(0) };
         Ok((LoadedLane::Entries(stored, end), Some(store)))

@@ -31,13 +31,13 @@ pub(super) async fn keep_up(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
     loop {
         let is_stopped =
             handle.is_stopped.load(Ordering::Acquire) && group.route() == GroupRoute::Down;
-        let term = group.executor().and_then(|executor| executor.scope.as_ref()?.gate.term());
+        let term = group.executor().and_then(|executor| executor.local.scope.as_ref()?.gate.term());
         node.begin(&mut batch);
         // Their keys may change elsewhere from now on.
         if std::mem::replace(&mut served_term, term) != term
             || term.is_none() && group.blocked.any()
         {
-            node.reroute_group_blocked(&mut batch, group);
+            node.router.reroute_group_blocked(&mut batch, group);
         }
         let (heard_at, now) = (links.heard_at(), links.now());
         let silence_ms = |peer| heard_at.get(&peer).map_or(u64::MAX, |at| now.since(*at));
@@ -51,7 +51,7 @@ pub(super) async fn keep_up(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
         }
         let is_silent =
             |peer| handed_over != Some(peer) && silence_ms(peer) >= TIMING.election_timeout_ms;
-        node.abandon_forwards(&mut batch, group, is_silent);
+        node.forwarder.abandon_forwards(&mut batch, group, is_silent);
         // On failure, waiting requests are answered at their next deadline.
         let _ = node.commit_batch(&mut batch).await;
         node.dispatch_waiting(&mut batch, group).await;
@@ -70,13 +70,13 @@ async fn expire(StoreLoader { node, group, .. }: &StoreLoader, batch: &mut Batch
     let Some(executor) = group.executor() else { return };
     if matches!(group.route(), GroupRoute::Forward(_)) {
         let newest_write: UnixMs = executor.engine.store.ceiling().ms();
-        return executor.expire_as_follower(newest_write);
+        return executor.local.expire_as_follower(newest_write);
     }
     let (until, mut vnodes) = (Instant::now() + EXPIRY_WORK_MAX, group.spec.vnodes.clone());
     while group.route() == GroupRoute::Serve && Instant::now() < until {
         node.begin(batch);
-        let has_more = executor.expire_as_leader(batch, &mut vnodes);
-        node.flush(batch);
+        let has_more = executor.router.expire_as_leader(batch, &mut vnodes);
+        node.coordinator.flush(batch);
         if has_more != Some(true) {
             return;
         }

@@ -192,7 +192,9 @@ impl RepairService {
             batch.complete(of(peers.len()), status, ReplyBytes::from_slice(&part.bytes));
         }
         for (index, &peer) in peers.iter().enumerate() {
-            self.executor.forward_vnode_part(batch, request, peer, &[], &mut || of(index));
+            self.executor
+                .forwarder
+                .forward_vnode_part(batch, request, peer, &[], &mut || of(index));
         }
         RequestOutcome::Pending
     }

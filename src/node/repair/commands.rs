@@ -216,7 +216,13 @@ impl RepairService {
             let outcome = if *peer == self.cluster.routes.me() {
                 self.run_repair_part(batch, request, what, vnodes, &mut part, || of(index))
             } else {
-                self.executor.forward_vnode_part(batch, request, *peer, vnodes, &mut || of(index))
+                self.executor.forwarder.forward_vnode_part(
+                    batch,
+                    request,
+                    *peer,
+                    vnodes,
+                    &mut || of(index),
+                )
             };
             if let RequestOutcome::Replied(status) = outcome {
                 batch.complete(of(index), status, ReplyBytes::from_slice(&part.bytes));

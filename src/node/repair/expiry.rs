@@ -103,12 +103,12 @@ impl Executor {
                 is_swept &= !self.engine.store.has_expiry_due(vnode, now);
             }
             if is_swept {
-                self.expired_events.sweep(now);
+                self.local.expired_events.sweep(now);
             }
             if batch.events.is_enabled() {
                 let own = self.cluster.vnodes().filter(|vnode| announced[vnode.index()]);
                 self.pubsub.broadcast_expiry_watermarks(&mut batch, own);
-                self.flush(&mut batch);
+                self.coordinator.flush(&mut batch);
             }
             // All work of this batch is committed.
             batch.grace_guard.leave();
@@ -130,7 +130,7 @@ impl Executor {
             let coordinates = self.update_expiry_role(batch, vnode, announced);
             if !self.engine.store.has_expiry_due(vnode, now) {
                 if coordinates {
-                    self.expired_events.raise(vnode, now);
+                    self.local.expired_events.raise(vnode, now);
                 }
                 return;
             }
@@ -141,12 +141,12 @@ impl Executor {
             let (mut seen, events) = (HashSet::new(), &mut batch.events);
             let announces = *announced;
             let keys = self.engine.store.write(vnode, now, |locked| {
-                let keys = match events.is_enabled() || self.blocked.any() {
+                let keys = match events.is_enabled() || self.local.blocked.any() {
                     true => locked.take_expired_observed(now, KEYS_MAX, |key, at| {
-                        self.blocked.signal_expiry(key);
+                        self.local.blocked.signal_expiry(key);
                         if announces
                             && seen.insert(key.to_vec())
-                            && self.expired_events.should_announce(vnode, key, at)
+                            && self.local.expired_events.should_announce(vnode, key, at)
                         {
                             events.on_expired(key);
                         }
@@ -161,11 +161,11 @@ impl Executor {
             });
             if !seen.is_empty() && !self.engine.store.has_expiry_due(vnode, now) {
                 // Send it with the events: the next batch may already see another coordinator.
-                self.expired_events.raise(vnode, now);
+                self.local.expired_events.raise(vnode, now);
                 self.pubsub.broadcast_expiry_watermarks(batch, std::iter::once(vnode));
             }
             if keys.is_empty() {
-                self.flush(batch);
+                self.coordinator.flush(batch);
                 continue;
             }
             self.load_expired(batch, vnode, &keys);
@@ -194,7 +194,7 @@ impl Executor {
             });
             self.metrics.expired_keys.add(collected);
             self.engine.require_commit(batch, vnode);
-            self.replicate(batch, vnode, &[], None, 1);
+            self.coordinator.replicate(batch, vnode, &[], None, 1);
             // A removal that is not committed is repeated after a restart.
             let _ = self.commit_batch(batch).await;
         }
@@ -207,7 +207,7 @@ impl Executor {
         let coordinates = routes.route(vnode).coordinator == Some(routes.me());
         let announces = coordinates && batch.events.is_enabled();
         if announces && !*announced {
-            let since = self.expired_events.watermark(vnode);
+            let since = self.local.expired_events.watermark(vnode);
             self.engine.store.write(vnode, batch.now, |locked| locked.reindex_expired(since));
         }
         *announced = announces;
@@ -235,6 +235,7 @@ impl Executor {
 
     /// Loads the cold values that collecting `keys` needs.
     fn load_expired(&self, batch: &mut Batch, vnode: VnodeId, keys: &[Vec<u8>]) {
-        self.load_matching(batch, vnode, keys, |locked, key| locked.needs_load_to_expire(key));
+        self.local
+            .load_matching(batch, vnode, keys, |locked, key| locked.needs_load_to_expire(key));
     }
 }

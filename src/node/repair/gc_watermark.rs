@@ -394,7 +394,7 @@ impl RepairService {
         for key in keys {
             let (record, mut bytes) = (Record::FullState(Entry::new()), Vec::new());
             encode_full_state(&mut bytes, &key, &Entry::new());
-            if self.executor.merge(&mut batch, vnode, &key, &record, &bytes, watermark)
+            if self.executor.receiver.merge(&mut batch, vnode, &key, &record, &bytes, watermark)
                 == MergeOutcome::Cold
             {
                 error!(vnode = vnode.0, "cannot read a deleted key from disk; it is not purged");

@@ -1,7 +1,7 @@
 //! The executor's admission check: whether a request that this node coordinates may run, and with
 //! which quorum.
 //!
-//! Invariant: no request runs on its coordinator without [`Executor::admit`], its own or that of a
+//! Invariant: no request runs on its coordinator without [`QuorumCoordinator::admit`], its own or that of a
 //! [permit](super::permit) that covers it.
 
 use crate::base::id::VnodeId;
@@ -15,7 +15,7 @@ use crate::node::common::{Request, RequestOutcome, reply_error};
 use crate::node::engine::WriteError;
 use crate::resp::reply::Reply;
 
-use super::Executor;
+use super::quorum::QuorumCoordinator;
 
 /// Why the coordinator does not run a request. Nothing was changed.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ pub(super) enum Rejection {
     Write(WriteError),
 }
 
-impl Executor {
+impl QuorumCoordinator {
     /// Decides whether a request that is routed to this node may run, and plans its quorum. Has no
     /// side effects.
     pub(super) fn admit(
@@ -80,7 +80,7 @@ impl Executor {
 
     /// Whether a write must wait for the replication streams. A group does not use them.
     pub(super) fn must_throttle_write(&self, request: &Request<'_>, vnode: VnodeId) -> bool {
-        self.scope.is_none() && self.replication.must_throttle_write(request, vnode)
+        self.local.scope.is_none() && self.replication.must_throttle_write(request, vnode)
     }
 
     /// Replies with the reason for a rejection, and counts it.
@@ -104,6 +104,41 @@ impl Executor {
                 reply_refused(out, request.spec, &error.to_string())
             }
         }
+    }
+
+    /// Replies with the reason for a rejection, and counts it.
+    pub(super) fn reject(&self, out: &mut Reply, error: AdmissionError) -> RequestOutcome {
+        match error {
+            AdmissionError::NoReplica if self.cluster.config_check.is_removed() => {
+                return self.cluster_down(
+                    out,
+                    "CLUSTERDOWN this node is no longer a member of its cluster, nothing was done",
+                );
+            }
+            // A node that has met no peer yet is not compatible either, but nothing differs.
+            AdmissionError::NoReplica
+                if !self.cluster.config_check.is_compatible()
+                    && !self.cluster.differing_peers().is_empty() =>
+            {
+                return self.cluster_down(
+                    out,
+                    "CLUSTERDOWN this node was started with other settings than its peers (see its \
+                     log), nothing was done",
+                );
+            }
+            AdmissionError::NoReplica => self.metrics.clusterdown.bump(),
+            AdmissionError::CoordinatorReconnecting
+            | AdmissionError::CoordinatorChanging
+            | AdmissionError::PrefixMoving => self.metrics.tryagain.bump(),
+            AdmissionError::HintsFull | AdmissionError::NoQuorum(_) => self.metrics.noquorum.bump(),
+            AdmissionError::Contract(_) => {}
+        }
+        reply_error(out, error.to_string())
+    }
+
+    pub(super) fn cluster_down(&self, out: &mut Reply, text: &str) -> RequestOutcome {
+        self.metrics.clusterdown.bump();
+        reply_error(out, text)
     }
 }
 

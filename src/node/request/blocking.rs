@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::local::LocalExecutor;
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::time::MonotonicMs;
 use crate::command::args::blocking::{awaited_keys, awaited_kind, is_null_reply};
@@ -46,6 +47,7 @@ use crate::value::view::KeyReader;
 
 use super::inflight::Inflight;
 use super::invoke::run_keyless;
+use super::router::Router;
 use super::slowlog::with_caller;
 use super::{Executor, run_detached};
 
@@ -66,7 +68,7 @@ fn conditions_of(request: &Request<'_>, keys: &[&[u8]]) -> Vec<(Vec<u8>, WaitCon
     keys.map(|key| (key, condition.clone())).collect()
 }
 
-impl Executor {
+impl Router {
     /// Coordinates a blocking request: serves it at once if possible, or blocks it.
     pub(super) fn coordinate_blocking(
         &self,
@@ -75,7 +77,7 @@ impl Executor {
         out: &mut Reply,
         reply_to: TakeReplyTo<'_>,
     ) -> RequestOutcome {
-        let pinned = match self.pin_stream_ids(batch, task.request) {
+        let pinned = match self.local.pin_stream_ids(batch, task.request) {
             Ok(pinned) if pinned.is_empty() => {
                 return self.serve_or_block(batch, task, out, reply_to);
             }
@@ -93,6 +95,215 @@ impl Executor {
         self.serve_or_block(batch, VnodeRequest { request, ..task }, out, reply_to)
     }
 
+    fn serve_or_block(
+        &self,
+        batch: &mut Batch,
+        task: VnodeRequest<'_, '_>,
+        out: &mut Reply,
+        reply_to: TakeReplyTo<'_>,
+    ) -> RequestOutcome {
+        let VnodeRequest { request, vnode } = task;
+        let keys = awaited_keys(request.spec, request.args);
+        let reply_to = Cell::new(Some(reply_to));
+        let enter = |runs: bool| {
+            let blocked = BlockedClient {
+                request: Arc::new(OwnedRequest::of(request)),
+                vnode,
+                reply_to: reply_to.take().expect("the reply target is taken once")(),
+                coordinator: self.cluster.routes.route(vnode).coordinator,
+            };
+            let (id, ending) =
+                self.local.blocked.enter(conditions_of(request, &keys), runs, blocked);
+            (id, ending.and_then(|ending| self.local.blocked.end(id, ending)))
+        };
+        let mark = out.bytes.len();
+        if !request.spec.is_stream_read()
+            && self.local.blocked.any_at(&keys)
+            && !self.local.has_wrong_type(batch, request, vnode, &keys)
+        {
+            // Queue behind earlier clients, but validate the arguments first.
+            run_keyless(batch, request, out);
+            if !is_null_reply(&out.bytes[mark..]) {
+                return RequestOutcome::Replied(FwdStatus::NotRun);
+            }
+        } else {
+            let runs =
+                &mut || ReplyTo::Blocked { blocked: self.local.blocked.clone(), id: enter(true).0 };
+            match self.coordinate_now(batch, task, out, runs) {
+                RequestOutcome::Pending => {
+                    self.local.blocked.release_served(batch);
+                    return RequestOutcome::Pending;
+                }
+                RequestOutcome::Replied(FwdStatus::Ok) if is_null_reply(&out.bytes[mark..]) => {}
+                replied => return replied,
+            }
+        }
+        out.bytes.truncate(mark);
+        if let (_, Some((reply_to, reply))) = enter(false) {
+            batch.complete(reply_to, FwdStatus::Ok, reply);
+            return RequestOutcome::Pending;
+        }
+        // A key may have changed between the read and the enqueue.
+        batch.ready_keys.extend(keys.iter().map(|key| key.to_vec()));
+        RequestOutcome::Pending
+    }
+
+    /// Serves the clients blocked on changed keys. Runs after every command, so that its client's
+    /// next command sees their effects.
+    #[inline]
+    pub(in crate::node) fn serve_blocked_clients(&self, batch: &mut Batch) {
+        if !batch.ready_keys.is_empty() || self.local.blocked.is_due.load(Ordering::Relaxed) {
+            self.serve_ready_keys(batch);
+        }
+    }
+
+    #[inline(never)]
+    fn serve_ready_keys(&self, batch: &mut Batch) {
+        // A group's clients are served only behind its gate.
+        if self.local.scope.is_some() && batch.holding.is_none() {
+            return;
+        }
+        if self.local.blocked.is_due.load(Ordering::Relaxed)
+            && self.local.blocked.is_due.swap(false, Ordering::AcqRel)
+        {
+            let due = std::mem::take(&mut self.local.blocked.table.lock().due);
+            batch.ready_keys.extend(due);
+        }
+        while let Some(key) = batch.ready_keys.pop_front() {
+            // Each waiter that was served has signalled its key again.
+            if batch.ready_keys.front() == Some(&key) {
+                continue;
+            }
+            // Those are other clients' requests.
+            let has_run = batch.has_run;
+            with_caller(batch, None, |batch| self.serve_key(batch, &key));
+            batch.has_run = has_run;
+        }
+    }
+
+    /// Serves the clients whose conditions hold at `key`. If a stream cannot be read from disk, its
+    /// readers run, and so get that error.
+    fn serve_key(&self, batch: &mut Batch, key: &[u8]) {
+        let demand = self.local.blocked.table.lock().waits.demand(key);
+        let Some((has_poppers, has_readers, groups)) = demand else { return };
+        let vnode = self.cluster.vnode_of(key);
+        if has_poppers {
+            let read_kind = |keys: &dyn KeyReader| keys.view(key).map(|view| view.kind);
+            self.serve_while(batch, key, vnode, |batch| {
+                self.engine
+                    .store
+                    .read(vnode, batch.now, |keys| read_kind(keys))
+                    .map(WaitCondition::Value)
+            });
+        }
+        if has_readers {
+            self.serve_while(batch, key, vnode, |batch| {
+                let last = self.local.read_loaded(batch, key, |keys| last_entry_id(keys, key));
+                last.unwrap_or(Some(StreamId::MAX))?.predecessor().map(WaitCondition::EntryAfter)
+            });
+        }
+        for group in groups {
+            self.serve_while(batch, key, vnode, |batch| {
+                let is_ready =
+                    self.local.read_loaded(batch, key, |keys| is_group_ready(keys, key, &group));
+                is_ready.unwrap_or(true).then(|| WaitCondition::Group(group.clone()))
+            });
+        }
+    }
+
+    /// Serves the clients for the condition that `met` returns, until one finds nothing or the next
+    /// must wait for its turn.
+    fn serve_while(
+        &self,
+        batch: &mut Batch,
+        key: &[u8],
+        vnode: VnodeId,
+        met: impl Fn(&mut Batch) -> Option<WaitCondition>,
+    ) {
+        while let Some((id, request)) =
+            met(batch).and_then(|met| self.local.blocked.begin(key, &met))
+        {
+            let mut out = Reply::new(request.protocol);
+            let reply_to = || ReplyTo::Blocked { blocked: self.local.blocked.clone(), id };
+            let caller = batch.events.is_tracked.then(|| RequestOrigin::of(&reply_to())).flatten();
+            let outcome = request.with(|request| {
+                with_caller(batch, caller.as_ref(), |batch| {
+                    self.coordinate_now(batch, VnodeRequest { request, vnode }, &mut out, &mut {
+                        reply_to
+                    })
+                })
+            });
+            match outcome {
+                RequestOutcome::Pending => _ = self.local.blocked.release_served(batch),
+                RequestOutcome::Replied(status) => {
+                    let reply = ReplyBytes::from_slice(&out.bytes);
+                    match self.local.blocked.on_attempt_done(id, status, reply) {
+                        Some((reply_to, reply)) => batch.complete(reply_to, status, reply),
+                        None => return,
+                    }
+                }
+            }
+        }
+    }
+
+    /// The number of requests blocked here, from any node's clients, and of the keys that they wait
+    /// on.
+    pub fn blocked_counts(&self) -> (usize, usize) {
+        let groups = self.groups.all();
+        let tables = groups.iter().map(|group| &group.blocked).chain([&self.local.blocked]);
+        tables.fold((0, 0), |(requests, keys), blocked| {
+            let table = blocked.table.lock();
+            (requests + table.waits.len(), keys + table.waits.key_count())
+        })
+    }
+
+    /// Periodic work: resends endings that peers may have missed, reroutes requests blocked on the
+    /// wrong node, and retries reads whose coordinator is lost.
+    pub(in crate::node) fn poll_blocked(&self, batch: &mut Batch) {
+        self.forwarder.inflight.resend_endings(batch);
+        self.retry_unserved(batch);
+        self.retry_lost_reads(batch);
+        if self.local.blocked.any() {
+            self.reroute_blocked(batch);
+        }
+    }
+
+    /// Routes again the requests that another node has not served.
+    fn retry_unserved(&self, batch: &mut Batch) {
+        for forward in self.forwarder.inflight.take_unserved() {
+            if let Some(remote) = forward.remote_block {
+                self.execute_again(batch, &remote.request, forward.reply_to);
+            }
+        }
+    }
+
+    /// Moves blocked requests to their vnode's new coordinator. Those whose keys move to another
+    /// ring are rejected.
+    fn reroute_blocked(&self, batch: &mut Batch) {
+        let has_prefix_move = !self.cluster.key_placement().is_main_ring_only();
+        let moved = |blocked: &BlockedClient| {
+            blocked.coordinator != self.cluster.routes.route(blocked.vnode).coordinator
+                || has_prefix_move
+                    && blocked.request.with(|request| self.cluster.has_moving_key(request))
+        };
+        for blocked in self.local.blocked.take(moved) {
+            match blocked.reply_to {
+                ReplyTo::Peer { .. } => {
+                    batch.complete(blocked.reply_to, FwdStatus::Unserved, ReplyBytes::new());
+                }
+                reply_to => self.execute_again(batch, &blocked.request, reply_to),
+            }
+        }
+    }
+
+    fn execute_again(&self, batch: &mut Batch, request: &OwnedRequest, reply_to: ReplyTo) {
+        run_detached(batch, request.protocol, reply_to, |batch, out, take| {
+            request.with(|request| self.execute(batch, request, out, take))
+        });
+    }
+}
+
+impl LocalExecutor {
     /// The ids, with their positions, that stand for the current end of a stream in an XREAD. A
     /// later attempt must not take its end for them.
     fn pin_stream_ids(
@@ -124,58 +335,6 @@ impl Executor {
         })
     }
 
-    fn serve_or_block(
-        &self,
-        batch: &mut Batch,
-        task: VnodeRequest<'_, '_>,
-        out: &mut Reply,
-        reply_to: TakeReplyTo<'_>,
-    ) -> RequestOutcome {
-        let VnodeRequest { request, vnode } = task;
-        let keys = awaited_keys(request.spec, request.args);
-        let reply_to = Cell::new(Some(reply_to));
-        let enter = |runs: bool| {
-            let blocked = BlockedClient {
-                request: Arc::new(OwnedRequest::of(request)),
-                vnode,
-                reply_to: reply_to.take().expect("the reply target is taken once")(),
-                coordinator: self.cluster.routes.route(vnode).coordinator,
-            };
-            let (id, ending) = self.blocked.enter(conditions_of(request, &keys), runs, blocked);
-            (id, ending.and_then(|ending| self.blocked.end(id, ending)))
-        };
-        let mark = out.bytes.len();
-        if !request.spec.is_stream_read()
-            && self.blocked.any_at(&keys)
-            && !self.has_wrong_type(batch, request, vnode, &keys)
-        {
-            // Queue behind earlier clients, but validate the arguments first.
-            run_keyless(batch, request, out);
-            if !is_null_reply(&out.bytes[mark..]) {
-                return RequestOutcome::Replied(FwdStatus::NotRun);
-            }
-        } else {
-            let runs =
-                &mut || ReplyTo::Blocked { blocked: self.blocked.clone(), id: enter(true).0 };
-            match self.coordinate_now(batch, task, out, runs) {
-                RequestOutcome::Pending => {
-                    self.blocked.release_served(batch);
-                    return RequestOutcome::Pending;
-                }
-                RequestOutcome::Replied(FwdStatus::Ok) if is_null_reply(&out.bytes[mark..]) => {}
-                replied => return replied,
-            }
-        }
-        out.bytes.truncate(mark);
-        if let (_, Some((reply_to, reply))) = enter(false) {
-            batch.complete(reply_to, FwdStatus::Ok, reply);
-            return RequestOutcome::Pending;
-        }
-        // A key may have changed between the read and the enqueue.
-        batch.ready_keys.extend(keys.iter().map(|key| key.to_vec()));
-        RequestOutcome::Pending
-    }
-
     /// Whether the first existing key has another type than the request waits for. The request is
     /// then rejected, which overtakes no earlier client.
     fn has_wrong_type(
@@ -194,114 +353,9 @@ impl Executor {
         };
         keys.iter().find_map(|key| kind_of(key)).is_some_and(|kind| kind != wanted)
     }
+}
 
-    /// Serves the clients blocked on changed keys. Runs after every command, so that its client's
-    /// next command sees their effects.
-    #[inline]
-    pub(in crate::node) fn serve_blocked_clients(&self, batch: &mut Batch) {
-        if !batch.ready_keys.is_empty() || self.blocked.is_due.load(Ordering::Relaxed) {
-            self.serve_ready_keys(batch);
-        }
-    }
-
-    #[inline(never)]
-    fn serve_ready_keys(&self, batch: &mut Batch) {
-        // A group's clients are served only behind its gate.
-        if self.scope.is_some() && batch.holding.is_none() {
-            return;
-        }
-        if self.blocked.is_due.load(Ordering::Relaxed)
-            && self.blocked.is_due.swap(false, Ordering::AcqRel)
-        {
-            let due = std::mem::take(&mut self.blocked.table.lock().due);
-            batch.ready_keys.extend(due);
-        }
-        while let Some(key) = batch.ready_keys.pop_front() {
-            // Each waiter that was served has signalled its key again.
-            if batch.ready_keys.front() == Some(&key) {
-                continue;
-            }
-            // Those are other clients' requests.
-            let has_run = batch.has_run;
-            with_caller(batch, None, |batch| self.serve_key(batch, &key));
-            batch.has_run = has_run;
-        }
-    }
-
-    /// Serves the clients whose conditions hold at `key`. If a stream cannot be read from disk, its
-    /// readers run, and so get that error.
-    fn serve_key(&self, batch: &mut Batch, key: &[u8]) {
-        let demand = self.blocked.table.lock().waits.demand(key);
-        let Some((has_poppers, has_readers, groups)) = demand else { return };
-        let vnode = self.cluster.vnode_of(key);
-        if has_poppers {
-            let read_kind = |keys: &dyn KeyReader| keys.view(key).map(|view| view.kind);
-            self.serve_while(batch, key, vnode, |batch| {
-                self.engine
-                    .store
-                    .read(vnode, batch.now, |keys| read_kind(keys))
-                    .map(WaitCondition::Value)
-            });
-        }
-        if has_readers {
-            self.serve_while(batch, key, vnode, |batch| {
-                let last = self.read_loaded(batch, key, |keys| last_entry_id(keys, key));
-                last.unwrap_or(Some(StreamId::MAX))?.predecessor().map(WaitCondition::EntryAfter)
-            });
-        }
-        for group in groups {
-            self.serve_while(batch, key, vnode, |batch| {
-                let is_ready =
-                    self.read_loaded(batch, key, |keys| is_group_ready(keys, key, &group));
-                is_ready.unwrap_or(true).then(|| WaitCondition::Group(group.clone()))
-            });
-        }
-    }
-
-    /// Serves the clients for the condition that `met` returns, until one finds nothing or the next
-    /// must wait for its turn.
-    fn serve_while(
-        &self,
-        batch: &mut Batch,
-        key: &[u8],
-        vnode: VnodeId,
-        met: impl Fn(&mut Batch) -> Option<WaitCondition>,
-    ) {
-        while let Some((id, request)) = met(batch).and_then(|met| self.blocked.begin(key, &met)) {
-            let mut out = Reply::new(request.protocol);
-            let reply_to = || ReplyTo::Blocked { blocked: self.blocked.clone(), id };
-            let caller = batch.events.is_tracked.then(|| RequestOrigin::of(&reply_to())).flatten();
-            let outcome = request.with(|request| {
-                with_caller(batch, caller.as_ref(), |batch| {
-                    self.coordinate_now(batch, VnodeRequest { request, vnode }, &mut out, &mut {
-                        reply_to
-                    })
-                })
-            });
-            match outcome {
-                RequestOutcome::Pending => _ = self.blocked.release_served(batch),
-                RequestOutcome::Replied(status) => {
-                    let reply = ReplyBytes::from_slice(&out.bytes);
-                    match self.blocked.on_attempt_done(id, status, reply) {
-                        Some((reply_to, reply)) => batch.complete(reply_to, status, reply),
-                        None => return,
-                    }
-                }
-            }
-        }
-    }
-
-    /// The number of requests blocked here, from any node's clients, and of the keys that they wait
-    /// on.
-    pub fn blocked_counts(&self) -> (usize, usize) {
-        let groups = self.groups.all();
-        let tables = groups.iter().map(|group| &group.blocked).chain([&self.blocked]);
-        tables.fold((0, 0), |(requests, keys), blocked| {
-            let table = blocked.table.lock();
-            (requests + table.waits.len(), keys + table.waits.key_count())
-        })
-    }
-
+impl Executor {
     /// Ends a connection's blocking command; returns `false` if it has none. The reply is delivered
     /// like any other.
     pub fn unblock(&self, replies: &ReplyQueue, ending: UnblockReason) -> bool {
@@ -310,68 +364,23 @@ impl Executor {
         self.begin(&mut batch);
         match location {
             BlockedAt::Local(id) => {
-                if let Some((reply_to, reply)) = self.blocked.end(id, ending) {
+                if let Some((reply_to, reply)) = self.local.blocked.end(id, ending) {
                     batch.complete(reply_to, FwdStatus::Ok, reply);
                 }
             }
             BlockedAt::Group(group, id) => {
                 if let Some(group) = self.groups.by_id(group) {
-                    self.unblock_in_group(&mut batch, &group, id, ending);
+                    self.router.unblock_in_group(&mut batch, &group, id, ending);
                 }
             }
             BlockedAt::Remote(key) => {
-                let deadline = self.deadline(&batch, 0);
+                let deadline = self.local.deadline(&batch, 0);
                 self.inflight.unblock_remote(&mut batch, key, ending, deadline)
             }
-            BlockedAt::Queued => self.handover.unblock_queued(&mut batch, replies, ending),
+            BlockedAt::Queued => self.router.handover.unblock_queued(&mut batch, replies, ending),
         }
-        self.flush(&mut batch);
+        self.coordinator.flush(&mut batch);
         true
-    }
-
-    /// Periodic work: resends endings that peers may have missed, reroutes requests blocked on the
-    /// wrong node, and retries reads whose coordinator is lost.
-    pub(in crate::node) fn poll_blocked(&self, batch: &mut Batch) {
-        self.inflight.resend_endings(batch);
-        self.retry_unserved(batch);
-        self.retry_lost_reads(batch);
-        if self.blocked.any() {
-            self.reroute_blocked(batch);
-        }
-    }
-
-    /// Routes again the requests that another node has not served.
-    fn retry_unserved(&self, batch: &mut Batch) {
-        for forward in self.inflight.take_unserved() {
-            if let Some(remote) = forward.remote_block {
-                self.execute_again(batch, &remote.request, forward.reply_to);
-            }
-        }
-    }
-
-    /// Moves blocked requests to their vnode's new coordinator. Those whose keys move to another
-    /// ring are rejected.
-    fn reroute_blocked(&self, batch: &mut Batch) {
-        let has_prefix_move = !self.cluster.key_placement().is_main_ring_only();
-        let moved = |blocked: &BlockedClient| {
-            blocked.coordinator != self.cluster.routes.route(blocked.vnode).coordinator
-                || has_prefix_move
-                    && blocked.request.with(|request| self.cluster.has_moving_key(request))
-        };
-        for blocked in self.blocked.take(moved) {
-            match blocked.reply_to {
-                ReplyTo::Peer { .. } => {
-                    batch.complete(blocked.reply_to, FwdStatus::Unserved, ReplyBytes::new());
-                }
-                reply_to => self.execute_again(batch, &blocked.request, reply_to),
-            }
-        }
-    }
-
-    fn execute_again(&self, batch: &mut Batch, request: &OwnedRequest, reply_to: ReplyTo) {
-        run_detached(batch, request.protocol, reply_to, |batch, out, take| {
-            request.with(|request| self.execute(batch, request, out, take))
-        });
     }
 
     /// At shutdown, returns the requests of other nodes' clients for rerouting. Waits briefly for
@@ -380,15 +389,15 @@ impl Executor {
         let mut batch = self.batch();
         self.begin(&mut batch);
         let from_peers = |blocked: &BlockedClient| matches!(blocked.reply_to, ReplyTo::Peer { .. });
-        for blocked in self.blocked.take(from_peers) {
+        for blocked in self.local.blocked.take(from_peers) {
             if let ReplyTo::Peer { peer, id } = blocked.reply_to {
-                self.blocked.table.lock().released.insert((peer, id));
+                self.local.blocked.table.lock().released.insert((peer, id));
             }
             batch.complete(blocked.reply_to, FwdStatus::Unserved, ReplyBytes::new());
         }
-        self.flush(&mut batch);
+        self.coordinator.flush(&mut batch);
         let deadline = Instant::now() + RELEASE_WAIT;
-        while !self.blocked.table.lock().released.is_empty() && Instant::now() < deadline {
+        while !self.local.blocked.table.lock().released.is_empty() && Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }

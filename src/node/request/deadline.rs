@@ -7,13 +7,12 @@
 //! A write that has been sent, and a request that has begun to run, wait one timeout for their
 //! peers. A shorter wait would only turn more writes uncertain.
 
+use super::local::LocalExecutor;
 use crate::base::time::MonotonicMs;
 use crate::command::spec::ExecKind;
 use crate::command::spec::handler::{AdminCommand, PeerQuery};
 use crate::node::common::Request;
 use crate::node::common::batch::Batch;
-
-use super::Executor;
 
 /// Timeout for one node's part of KV.DIVERGENCE or KV.REPORT, which may walk all of its vnodes.
 const DIVERGENCE_TIMEOUT_MS: u32 = 60_000;
@@ -21,7 +20,7 @@ const DIVERGENCE_TIMEOUT_MS: u32 = 60_000;
 /// What each hop is charged, because no node can measure the time that a request spent on a link.
 const HOP_MS: u32 = 20;
 
-impl Executor {
+impl LocalExecutor {
     /// The deadline for a round trip of `size` bytes to other nodes.
     pub(super) fn deadline(&self, batch: &Batch, size: usize) -> MonotonicMs {
         MonotonicMs(batch.monotonic.0 + u64::from(self.timeout_ms(size)))

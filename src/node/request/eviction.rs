@@ -9,12 +9,12 @@ use crate::node::common::batch::Batch;
 use crate::ring::database::name_of;
 use crate::storage::store::eviction::{EvictOutcome, PolicyLookup, Victim};
 
-use super::Executor;
+use super::quorum::QuorumCoordinator;
 
 /// Victims per batch: a few milliseconds of work. Later batches and the node's timer do the rest.
 const VICTIMS_MAX: usize = 4_096;
 
-impl Executor {
+impl QuorumCoordinator {
     /// Evicts keys while the store holds too much. Returns whether it evicted any.
     #[inline]
     pub(in crate::node) fn evict_if_needed(&self, batch: &mut Batch) -> bool {
@@ -85,7 +85,7 @@ impl Executor {
         };
         let outcome = match attempt(batch) {
             EvictOutcome::Cold(key) => {
-                self.load_for_delete(batch, vnode, &[key]);
+                self.local.load_for_delete(batch, vnode, &[key]);
                 attempt(batch)
             }
             outcome => outcome,
@@ -96,7 +96,7 @@ impl Executor {
         self.engine.require_commit(batch, vnode);
         self.replicate(batch, vnode, &[], None, 1);
         // A client that is blocked on a stream's group gets an error when the stream is gone.
-        self.blocked.signal_changed_keys(batch, [&key[..]]);
+        self.local.blocked.signal_changed_keys(batch, [&key[..]]);
         true
     }
 }

@@ -14,6 +14,7 @@ use crate::ring::slot::slot_of;
 use crate::storage::store::cold_read::Tier;
 
 use super::Executor;
+use super::router::Router;
 
 /// What a node knows about one key.
 #[derive(Clone, Debug)]
@@ -69,32 +70,16 @@ impl Executor {
                 .map(|&node| (node, self.cluster.reachability(node)))
                 .collect(),
             is_linear: self.groups.contains(vnode),
-            coordinator: self.leader_or_coordinator(vnode),
+            coordinator: self.router.leader_or_coordinator(vnode),
             local: is_replica.then(|| self.local_key_state(vnode, key)),
         }
-    }
-
-    /// Asks the other replicas of a local key whether their state equals `state`. The reply is
-    /// `head` followed by an array of the matching nodes, including this one; it is delivered to
-    /// the next position in `replies`.
-    pub fn probe_replicas(
-        &self,
-        batch: &mut Batch,
-        request: &Request<'_>,
-        state: &LocalKeyState,
-        head: &[u8],
-        replies: &Arc<ReplyQueue>,
-    ) -> Submitted {
-        let reply_to = ReplyTo::Session { replies: replies.clone(), position: replies.reserve() };
-        self.begin_probe(batch, request, state.digest, ReplyBytes::from_slice(head), reply_to);
-        Submitted::Pending
     }
 
     fn local_key_state(&self, vnode: VnodeId, key: &[u8]) -> LocalKeyState {
         let mut batch = self.batch();
         self.begin(&mut batch);
-        let engine = self.engine_of(vnode);
-        batch.now = self.read_time_of(vnode, batch.now);
+        let engine = self.router.engine_of(vnode);
+        batch.now = self.router.read_time_of(vnode, batch.now);
         let tier = engine.store.read(vnode, batch.now, |keys| keys.tier(key));
         let read = engine.run_loading_blocking(&mut batch, |batch| {
             engine.store.read(vnode, batch.now, |keys| {
@@ -125,5 +110,29 @@ impl Executor {
             },
             digest,
         }
+    }
+}
+
+impl Router {
+    /// Asks the other replicas of a local key whether their state equals `state`. The reply is
+    /// `head` followed by an array of the matching nodes, including this one; it is delivered to
+    /// the next position in `replies`.
+    pub fn probe_replicas(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        state: &LocalKeyState,
+        head: &[u8],
+        replies: &Arc<ReplyQueue>,
+    ) -> Submitted {
+        let reply_to = ReplyTo::Session { replies: replies.clone(), position: replies.reserve() };
+        self.coordinator.begin_probe(
+            batch,
+            request,
+            state.digest,
+            ReplyBytes::from_slice(head),
+            reply_to,
+        );
+        Submitted::Pending
     }
 }

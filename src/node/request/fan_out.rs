@@ -31,7 +31,8 @@ use crate::storage::store::vnode_write::VnodeWrite;
 use crate::value::mutation::Mutation;
 use crate::value::view::KeyReader;
 
-use super::Executor;
+use super::quorum::QuorumCoordinator;
+use super::router::Router;
 use super::scan::{self, PerVnodeReader};
 
 /// Keys whose causal contexts are loaded together before they are deleted.
@@ -41,7 +42,7 @@ const DELETES_AT_ONCE: usize = 256;
 pub const ONE_DATABASE_ERROR: &str = "ERR a node of the cluster runs an earlier release, which has only database 0: upgrade it \
      first, nothing was done";
 
-impl Executor {
+impl Router {
     pub(super) fn execute_fan_out(
         &self,
         batch: &mut Batch,
@@ -73,7 +74,7 @@ impl Executor {
         for vnode in self.cluster.used_vnodes().filter(is_wanted) {
             let Some(peer) = serving_node(vnode) else {
                 let text = "CLUSTERDOWN some vnodes have no reachable replica, nothing was done";
-                return self.cluster_down(out, text);
+                return self.coordinator.cluster_down(out, text);
             };
             match parts.iter_mut().find(|(at, _)| *at == peer) {
                 Some((_, vnodes)) => vnodes.push(vnode),
@@ -107,7 +108,7 @@ impl Executor {
             let outcome = if *peer == me {
                 self.run_vnode_part(batch, request, kind, vnodes, &mut part, reply_to)
             } else {
-                self.forward_vnode_part(batch, request, *peer, vnodes, reply_to)
+                self.forwarder.forward_vnode_part(batch, request, *peer, vnodes, reply_to)
             };
             if let RequestOutcome::Replied(status) = outcome {
                 batch.complete(reply_to(), status, ReplyBytes::from_slice(&part.bytes));
@@ -198,15 +199,72 @@ impl Executor {
                 Err(error) => return reply_error(out, error.to_string()),
             },
             FanOutCommand::Flush => {
-                return self.flush_vnodes(batch, request, None, vnodes, out, reply_to);
+                return self.coordinator.flush_vnodes(batch, request, None, vnodes, out, reply_to);
             }
             FanOutCommand::FlushDb => {
-                return self.flush_vnodes(batch, request, Some(database), vnodes, out, reply_to);
+                return self.coordinator.flush_vnodes(
+                    batch,
+                    request,
+                    Some(database),
+                    vnodes,
+                    out,
+                    reply_to,
+                );
             }
         }
         DONE
     }
 
+    fn scan(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        out: &mut Reply,
+        reply_to: TakeReplyTo<'_>,
+    ) -> RequestOutcome {
+        let scan = match ScanArgs::parse(request.args) {
+            Ok(scan) => scan,
+            Err(error) => return reply_error(out, error.to_string()),
+        };
+        let vnodes = self.cluster.routes.vnodes();
+        if !scan::is_valid_cursor(scan.cursor, vnodes) {
+            return reply_error(out, "ERR invalid cursor");
+        }
+        let is_covered = self.covered_vnodes(request);
+        if !is_covered(scan.cursor.vnode) {
+            let next = (scan.cursor.vnode.0..vnodes).map(VnodeId).find(|vnode| is_covered(*vnode));
+            let next = next.map_or(ScanCursor::START, |vnode| ScanCursor { vnode, position: 0 });
+            out.array(2);
+            out.bulk(next.pack().to_string().as_bytes());
+            out.array(0);
+            return DONE;
+        }
+        if let Some(group) = self.groups.of_vnode(scan.cursor.vnode) {
+            return self.execute_in_group(batch, &group, request, out, reply_to);
+        }
+        let me = self.cluster.routes.me();
+        let rest = (scan.cursor.vnode.0..vnodes).map(VnodeId);
+        let rest = rest.take_while(|vnode| !self.groups.contains(*vnode) && is_covered(*vnode));
+        let (mut here, serving_node) =
+            (Vec::with_capacity(vnodes.into()), self.serving_nodes(false));
+        here.extend(rest.take_while(|&vnode| serving_node(vnode) == Some(me)));
+        if !here.is_empty() {
+            return self.run_vnode_part(batch, request, FanOutCommand::Scan, &here, out, reply_to);
+        }
+        match serving_node(scan.cursor.vnode) {
+            Some(peer) => {
+                let vnodes = [scan.cursor.vnode];
+                self.forwarder.forward_vnode_part(batch, request, peer, &vnodes, reply_to)
+            }
+            None => self.coordinator.cluster_down(
+                out,
+                "CLUSTERDOWN a vnode has no reachable replica, nothing was done",
+            ),
+        }
+    }
+}
+
+impl QuorumCoordinator {
     /// Deletes every key of `vnodes`, which this node coordinates, or those of one database.
     fn flush_vnodes(
         &self,
@@ -241,7 +299,7 @@ impl Executor {
             }
         });
         batch.events.on_flushed();
-        self.blocked.signal_flush();
+        self.local.blocked.signal_flush();
         if waiting.iter().all(|(_, plan, _)| plan.effective.w <= 1) {
             for (vnode, _, records) in waiting {
                 batch.records = records;
@@ -308,7 +366,7 @@ impl Executor {
             let mut keys = self.engine.store.read(vnode, batch.now, |keys| keys.live_keys());
             keys.retain(is_target);
             for keys in keys.chunks(DELETES_AT_ONCE) {
-                self.load_for_delete(batch, vnode, keys);
+                self.local.load_for_delete(batch, vnode, keys);
             }
         }
         let records = &mut batch.records;
@@ -328,54 +386,6 @@ impl Executor {
             }
         });
         self.engine.require_commit(batch, vnode);
-    }
-
-    fn scan(
-        &self,
-        batch: &mut Batch,
-        request: &Request<'_>,
-        out: &mut Reply,
-        reply_to: TakeReplyTo<'_>,
-    ) -> RequestOutcome {
-        let scan = match ScanArgs::parse(request.args) {
-            Ok(scan) => scan,
-            Err(error) => return reply_error(out, error.to_string()),
-        };
-        let vnodes = self.cluster.routes.vnodes();
-        if !scan::is_valid_cursor(scan.cursor, vnodes) {
-            return reply_error(out, "ERR invalid cursor");
-        }
-        let is_covered = self.covered_vnodes(request);
-        if !is_covered(scan.cursor.vnode) {
-            let next = (scan.cursor.vnode.0..vnodes).map(VnodeId).find(|vnode| is_covered(*vnode));
-            let next = next.map_or(ScanCursor::START, |vnode| ScanCursor { vnode, position: 0 });
-            out.array(2);
-            out.bulk(next.pack().to_string().as_bytes());
-            out.array(0);
-            return DONE;
-        }
-        if let Some(group) = self.groups.of_vnode(scan.cursor.vnode) {
-            return self.execute_in_group(batch, &group, request, out, reply_to);
-        }
-        let me = self.cluster.routes.me();
-        let rest = (scan.cursor.vnode.0..vnodes).map(VnodeId);
-        let rest = rest.take_while(|vnode| !self.groups.contains(*vnode) && is_covered(*vnode));
-        let (mut here, serving_node) =
-            (Vec::with_capacity(vnodes.into()), self.serving_nodes(false));
-        here.extend(rest.take_while(|&vnode| serving_node(vnode) == Some(me)));
-        if !here.is_empty() {
-            return self.run_vnode_part(batch, request, FanOutCommand::Scan, &here, out, reply_to);
-        }
-        match serving_node(scan.cursor.vnode) {
-            Some(peer) => {
-                let vnodes = [scan.cursor.vnode];
-                self.forward_vnode_part(batch, request, peer, &vnodes, reply_to)
-            }
-            None => self.cluster_down(
-                out,
-                "CLUSTERDOWN a vnode has no reachable replica, nothing was done",
-            ),
-        }
     }
 }
 

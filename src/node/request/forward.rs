@@ -12,6 +12,7 @@ use std::sync::atomic::Ordering;
 
 use smallvec::SmallVec;
 
+use super::local::LocalExecutor;
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::limits::FORWARD_SIZE_MAX;
 use crate::base::time::MonotonicMs;
@@ -21,6 +22,8 @@ use crate::command::spec::{ExecKind, Spec};
 use crate::command::table::lookup_internal;
 use crate::coordinator::admission::AdmissionError;
 use crate::coordinator::quorum::QuorumOverride;
+use crate::metrics::counters::Metrics;
+use crate::node::cluster::Cluster;
 use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::node::common::blocked_clients::{BlockedAt, session_of};
 use crate::node::common::forwarded_request::{ForwardedRequest, RemoteBlock};
@@ -29,6 +32,7 @@ use crate::node::common::reply_queue::ReplyBytes;
 use crate::node::common::script_cache::PeerLookup;
 use crate::node::common::{DONE, Request, RequestOutcome, VnodeRequest, reply_error};
 use crate::node::pubsub::monitor::RequestOrigin;
+use crate::node::replication::Replication;
 use crate::peer::message::{ForwardMode, ForwardOptions, FwdStatus, Message};
 use crate::resp::reply::{Protocol, Reply};
 use crate::resp::scanner::{RequestLimits, RequestScanner};
@@ -36,6 +40,8 @@ use crate::ring::database::Database;
 
 use super::Executor;
 use super::blocking::FOREVER;
+use super::inflight::Inflight;
+use super::router::Router;
 use super::txn::busy_script::{is_script, may_be_silent};
 
 /// The reply to a request that exceeds the frame size.
@@ -186,7 +192,16 @@ pub(super) fn with_decoded(
     }
 }
 
-impl Executor {
+/// Sends requests to the nodes that run them.
+pub(crate) struct Forwarder {
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) replication: Arc<Replication>,
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) local: Arc<LocalExecutor>,
+    pub(super) inflight: Arc<Inflight>,
+}
+
+impl Forwarder {
     /// Forwards a request to its coordinator. Once sent it is never retried elsewhere, unless it is
     /// a read of keys in `failover_vnode` that another replica may run.
     pub(super) fn forward(
@@ -232,9 +247,9 @@ impl Executor {
     ) -> RequestOutcome {
         let writes = request.writes();
         let remote_block = RemoteBlock::of(request);
-        batch.is_deferred |= reply_to.is_whole_request() && self.pubsub.is_peer_active(peer);
+        batch.is_deferred |= reply_to.is_whole_request() && self.local.pubsub.is_peer_active(peer);
         if let Some(origin) = reply_to.peer().filter(|_| is_script(request)) {
-            self.pubsub.lose_script_reads(batch, origin);
+            self.local.pubsub.lose_script_reads(batch, origin);
         }
         encode_request(request.args, &mut batch.records.bytes);
         if batch.records.bytes.len() > FORWARD_SIZE_MAX {
@@ -242,7 +257,7 @@ impl Executor {
             return RequestOutcome::Pending;
         }
         let size = batch.records.bytes.len();
-        let routing_deadline = self.routing_deadline(batch, size);
+        let routing_deadline = self.local.routing_deadline(batch, size);
         let left_ms = routing_deadline.since(batch.monotonic) as u32;
         if left_ms == 0 {
             self.metrics.tryagain.bump();
@@ -254,7 +269,7 @@ impl Executor {
         let deadline = match remote_block {
             Some(_) => FOREVER,
             None if may_be_silent(request) => MonotonicMs(batch.monotonic.0 + LONG_MS_MAX),
-            None => self.part_deadline(batch, request, size),
+            None => self.local.part_deadline(batch, request, size),
         };
         let (retry, leader) = match failover {
             Failover::None => (None, None),
@@ -285,14 +300,14 @@ impl Executor {
                 && let Some(forward) = forwards.find(id)
             {
                 // The coordinator is notified at the next tick, and repeatedly until it replies.
-                forward.end(ending, self.deadline(batch, 0));
+                forward.end(ending, self.local.deadline(batch, 0));
             }
             id
         };
         if can_hedge {
             batch.forwards.started.push(id);
         }
-        let is_no_touch = !request.touches && self.pubsub.is_peer_active(peer);
+        let is_no_touch = !request.touches && self.local.pubsub.is_peer_active(peer);
         let message = Message::Fwd {
             id: id.number(),
             options: ForwardOptions { is_no_touch, ..options_of(request, mode) },
@@ -339,7 +354,9 @@ impl Executor {
         }
         true
     }
+}
 
+impl Executor {
     /// Runs a request that a peer has forwarded, and replies now or later. `scanner` and `reply`
     /// are reusable buffers.
     pub(in crate::node) fn on_forward(
@@ -355,7 +372,7 @@ impl Executor {
         reply.bytes.clear();
         reply.protocol = protocol_of(options);
         batch.events.forwarded = Some((peer, id));
-        let deadline = self.deadline_after_hop(batch, deadline_ms);
+        let deadline = self.local.deadline_after_hop(batch, deadline_ms);
         let outcome = with_decoded(scanner, request, options, reply, |request, out| {
             batch.with_routing_deadline(deadline, |batch| {
                 self.dispatch_forward(batch, forward, request, out, run_admin)
@@ -378,27 +395,30 @@ impl Executor {
         let mode = forward.options.mode;
         // MOVE arrives with more arguments than its arity: the target's stored key was added.
         let is_complete = request.args.len() >= request.spec.arity.unsigned_abs() as usize;
-        if is_complete && self.is_linear(request) {
+        if is_complete && self.router.is_linear(request) {
             let origin = RequestOrigin::Peer(forward.peer, forward.id);
-            let execute =
-                |batch: &mut Batch| self.execute(batch, request, out, &mut || forward.reply_to());
-            return self.run_timed(batch, Some(&origin), request, execute);
+            let execute = |batch: &mut Batch| {
+                self.router.execute(batch, request, out, &mut || forward.reply_to())
+            };
+            return self.local.run_timed(batch, Some(&origin), request, execute);
         }
         let of_first_key =
             || request.args.get(request.first_key()).map(|key| self.cluster.vnode_of(key));
         let vnode = match request.spec.run {
             ExecKind::Slot(_) => of_first_key(),
             ExecKind::PerKey { .. } if mode.is_part => of_first_key(),
-            ExecKind::Atomic(_) => self.routing_vnode(request).ok().flatten(),
+            ExecKind::Atomic(_) => self.local.routing_vnode(request).ok().flatten(),
             ExecKind::FanOut(_) | ExecKind::Admin(_) if mode.is_fan_out => {
-                return self.run_forwarded_vnode_part(batch, forward, request, out, run_admin);
+                return self
+                    .router
+                    .run_forwarded_vnode_part(batch, forward, request, out, run_admin);
             }
             ExecKind::Peer(PeerQuery::ScriptControl) => {
-                self.scripting.run_script_control_for_peer(request.args, out);
+                self.local.scripting.run_script_control_for_peer(request.args, out);
                 return DONE;
             }
             ExecKind::Peer(PeerQuery::ScriptText) => {
-                self.scripting.reply_with_script(request.args, out);
+                self.local.scripting.reply_with_script(request.args, out);
                 return DONE;
             }
             ExecKind::Peer(PeerQuery::Report) => {
@@ -417,8 +437,8 @@ impl Executor {
             return reply_error(out, AdmissionError::CoordinatorChanging.to_string());
         };
         let origin = RequestOrigin::Peer(forward.peer, forward.id);
-        self.run_timed(batch, Some(&origin), request, |batch| {
-            self.execute_for_peer(
+        self.local.run_timed(batch, Some(&origin), request, |batch| {
+            self.router.execute_for_peer(
                 batch,
                 VnodeRequest { request, vnode },
                 mode,
@@ -427,7 +447,9 @@ impl Executor {
             )
         })
     }
+}
 
+impl Router {
     /// The receiving end of [`Self::forward_vnode_part`].
     fn run_forwarded_vnode_part(
         &self,

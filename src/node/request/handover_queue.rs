@@ -34,6 +34,7 @@ use crate::peer::message::{ForwardMode, FwdStatus};
 use crate::resp::reply::Reply;
 
 use super::blocking::reply_unblocked;
+use super::router::Router;
 use super::slowlog::with_caller;
 use super::{Executor, run_detached};
 
@@ -108,7 +109,7 @@ impl HandoverQueue {
     }
 }
 
-impl Executor {
+impl Router {
     /// Queues a request during a standby, shutdown or pause; otherwise hands `reply_to` back.
     pub(in crate::node) fn try_queue(
         &self,
@@ -140,7 +141,7 @@ impl Executor {
         {
             return reply_unblocked(batch, reply_to, request.protocol, ending);
         }
-        let deadline = self.routing_deadline(batch, request.size());
+        let deadline = self.local.routing_deadline(batch, request.size());
         let request = OwnedRequest::of(request);
         queued.push_back(QueuedRequest { request, vnode, mode, reply_to, deadline });
     }
@@ -158,23 +159,6 @@ impl Executor {
         self.handover.has_waiting_vnodes.store(true, Ordering::Release);
         self.push_queued(&mut queued, batch, task, mode, reply_to);
         RequestOutcome::Pending
-    }
-
-    /// Runs the requests that were queued during the pause, in order, and ends it.
-    pub(in crate::node) fn resume(self: &Arc<Self>) {
-        if !self.handover.is_paused() {
-            return;
-        }
-        let end_pause = || self.handover.is_paused.store(false, Ordering::Release);
-        if self.cluster.is_on_standby() || self.cluster.is_leaving() {
-            // The handover that is in progress runs them when it ends.
-            let _held = self.handover.queue.lock();
-            return end_pause();
-        }
-        let mut batch = self.batch();
-        self.begin(&mut batch);
-        self.run_unblocked_queue(&mut batch, end_pause);
-        self.spawn_commit(batch);
     }
 
     /// Where a queued request would go now.
@@ -230,7 +214,7 @@ impl Executor {
             Ok(()) => RequestOutcome::Pending,
             Err(reply_to) => {
                 let vnode = Some(task.vnode);
-                self.forward(batch, task.request, vnode, to, mode, reply_to)
+                self.forwarder.forward(batch, task.request, vnode, to, mode, reply_to)
             }
         }
     }
@@ -286,12 +270,12 @@ impl Executor {
             }
             RouteDecision::Forward { to, .. } => {
                 let mode = ForwardMode { is_reforwarded: true, is_fallback: false, ..mode };
-                self.forward(batch, request, Some(vnode), to, mode, reply_to())
+                self.forwarder.forward(batch, request, Some(vnode), to, mode, reply_to())
             }
             RouteDecision::Rejected(AdmissionError::CoordinatorReconnecting) => {
                 self.queue_for_coordinator(batch, task, mode, reply_to())
             }
-            RouteDecision::Rejected(error) => self.reject(out, error),
+            RouteDecision::Rejected(error) => self.coordinator.reject(out, error),
         }
     }
 
@@ -324,7 +308,7 @@ impl Executor {
         };
         for queued in late {
             let mut reply = Reply::new(queued.request.protocol);
-            self.reject(&mut reply, AdmissionError::CoordinatorChanging);
+            self.coordinator.reject(&mut reply, AdmissionError::CoordinatorChanging);
             let reply = ReplyBytes::from_slice(&reply.bytes);
             batch.complete(queued.reply_to, FwdStatus::NotRun, reply);
         }
@@ -381,17 +365,36 @@ impl Executor {
                 let task = VnodeRequest { request, vnode };
                 with_caller(batch, caller.as_ref(), |batch| match decision {
                     // It has waited long enough, so do not queue it again.
-                    RouteDecision::Rejected(error) => self.reject(out, error),
+                    RouteDecision::Rejected(error) => self.coordinator.reject(out, error),
                     _ if batch.origin.is_some() => self.serve_peer(batch, task, mode, out, take),
                     RouteDecision::Local => self.coordinate(batch, task, out, take),
                     RouteDecision::Forward { to, is_fallback: false } => {
-                        self.forward(batch, request, Some(vnode), to, mode, take())
+                        self.forwarder.forward(batch, request, Some(vnode), to, mode, take())
                     }
                     _ => self.execute_at(batch, task, mode, out, take),
                 })
             })
         });
         (batch.origin, batch.routing_deadline) = (None, None);
+    }
+}
+
+impl Executor {
+    /// Runs the requests that were queued during the pause, in order, and ends it.
+    pub(in crate::node) fn resume(self: &Arc<Self>) {
+        if !self.router.handover.is_paused() {
+            return;
+        }
+        let end_pause = || self.router.handover.is_paused.store(false, Ordering::Release);
+        if self.cluster.is_on_standby() || self.cluster.is_leaving() {
+            // The handover that is in progress runs them when it ends.
+            let _held = self.router.handover.queue.lock();
+            return end_pause();
+        }
+        let mut batch = self.batch();
+        self.begin(&mut batch);
+        self.router.run_unblocked_queue(&mut batch, end_pause);
+        self.spawn_commit(batch);
     }
 
     /// Waits until the writes of all batches started so far are in the replication streams.
@@ -411,11 +414,11 @@ impl Executor {
     pub(in crate::node) async fn wait_for_earlier_requests(&self) {
         self.wait_for_earlier_batches().await;
         let mut writes = self.inflight.pending_writes.lock().keys_where(|_| true);
-        let mut operations = self.operations.0.lock().keys_where(|_| true);
+        let mut operations = self.coordinator.operations.0.lock().keys_where(|_| true);
         while !writes.is_empty() || !operations.is_empty() {
             tokio::time::sleep(POLL_INTERVAL).await;
             writes.retain(|&key| self.inflight.pending_writes.lock().find(key).is_some());
-            operations.retain(|&key| self.operations.0.lock().find(key).is_some());
+            operations.retain(|&key| self.coordinator.operations.0.lock().find(key).is_some());
         }
     }
 
@@ -442,7 +445,7 @@ impl Executor {
         self.replication.broadcast_status(&self.engine);
         let mut batch = self.batch();
         self.begin(&mut batch);
-        self.drain_queue(&mut batch, Cluster::finish_leaving);
+        self.router.drain_queue(&mut batch, Cluster::finish_leaving);
         // On failure, waiting requests are answered at their next deadline.
         let _ = self.commit_batch(&mut batch).await;
         self.drain_peer_requests().await;
@@ -451,7 +454,7 @@ impl Executor {
     /// Waits until all requests from peers are answered, or until the request timeout.
     async fn drain_peer_requests(&self) {
         let mut quiet_since = Instant::now();
-        let deadline = quiet_since + Duration::from_millis(self.request_timeout_ms.into());
+        let deadline = quiet_since + Duration::from_millis(self.local.request_timeout_ms.into());
         while quiet_since.elapsed() < QUIET_PERIOD && Instant::now() < deadline {
             tokio::time::sleep(POLL_INTERVAL).await;
             if self.inflight.has_pending_replies() {

@@ -23,6 +23,8 @@ use crate::peer::frame::MessageBatch;
 use crate::peer::message::{FwdStatus, Message};
 
 use super::Executor;
+use super::forward::Forwarder;
+use super::quorum::QuorumCoordinator;
 
 /// A request fails this long after its deadline even if its peer answers others.
 const QUEUE_MS_MAX: u64 = 60_000;
@@ -204,13 +206,13 @@ impl Inflight {
     }
 }
 
-impl Executor {
+impl QuorumCoordinator {
     /// Sends everything that the batch has collected, with at most one append per peer and one
     /// wake-up per connection.
     pub fn flush(&self, batch: &mut Batch) {
         batch.submit_held();
         batch.hit_stats.flush_to(&self.metrics);
-        self.pubsub.publish_pending(batch);
+        self.local.pubsub.publish_pending(batch);
         self.hedge.track(batch);
         let keys: SmallVec<[SlabKey; 32]> = if batch.pending_writes.is_empty() {
             SmallVec::new()
@@ -230,55 +232,8 @@ impl Executor {
         }
         batch.replies.errors().for_each(|error| self.metrics.note_error(error));
         batch.replies.deliver();
-        self.pubsub.deliver(batch);
+        self.local.pubsub.deliver(batch);
         batch.grace_guard.leave();
-    }
-
-    /// Discards the batch's output after a WAL failure. Clients of other connections get an
-    /// UNCERTAIN reply, and peers receive what they miss in the next exchange.
-    pub(in crate::node) fn abandon(&self, batch: &mut Batch) {
-        batch.hit_stats.flush_to(&self.metrics);
-        for write in std::mem::take(&mut batch.pending_writes) {
-            batch.complete(write.reply_to, FwdStatus::Uncertain, not_logged_reply());
-        }
-        batch.replies.abandon(&not_logged_reply());
-        batch.publishes.clear();
-        batch.committed_messages.clear();
-        for peer in 0..batch.outgoing.len() as MemberIndex {
-            let outgoing = std::mem::take(batch.to(peer));
-            if outgoing.reps > 0 {
-                self.replication.break_stream(peer);
-            } else if !outgoing.frames.is_empty() {
-                self.send_without_results(peer, &outgoing.frames);
-            }
-        }
-        batch.grace_guard.leave();
-    }
-
-    /// Sends the forwarded requests among `frames`, and errors in place of the replies. The link
-    /// stays open, so nothing else would end their clients' wait.
-    fn send_without_results(&self, peer: MemberIndex, frames: &[u8]) {
-        let (mut batch, error) = (self.batch(), not_logged_reply());
-        self.begin(&mut batch);
-        let kept = batch.to(peer);
-        for message in MessageBatch::from_frames(frames, 0) {
-            match message {
-                Message::Fwd { .. } | Message::FwdReply { status: FwdStatus::Unserved, .. } => {
-                    kept.send(&message)
-                }
-                Message::FwdReply { id, .. } => kept.send(&Message::FwdReply {
-                    id,
-                    status: FwdStatus::Uncertain,
-                    reply: &error,
-                }),
-                // The peer's repair window would stay full.
-                Message::PutAck { id, .. } if self.engine.is_ignoring_changes() => {
-                    kept.send(&Message::PutAck { id, ok: false })
-                }
-                _ => {}
-            }
-        }
-        self.flush(&mut batch);
     }
 
     /// Appends the batch's frames for one peer to its link. Returns `false` on failure.
@@ -307,14 +262,6 @@ impl Executor {
         sent
     }
 
-    /// Stops or resumes the forwarding of writes. Returns whether it is stopped and all forwarded
-    /// writes are answered, except those blocked on a key.
-    pub(in crate::node) fn set_leaving(&self, is_parting: bool) -> bool {
-        let forwards = self.inflight.forwards.lock();
-        self.inflight.is_leaving.store(is_parting, Ordering::Relaxed);
-        is_parting && forwards.keys_where(|one| one.writes && one.remote_block.is_none()).is_empty()
-    }
-
     /// Handles an acknowledgement of the stream up to `upto`, except for `except`. Returns whether
     /// `peer` has now caught up.
     pub(in crate::node) fn on_replication_ack(
@@ -337,14 +284,6 @@ impl Executor {
             }
         }
         has_caught_up
-    }
-
-    /// Fails or retries everything that waits for `peer`, whose link has closed.
-    pub(in crate::node) fn on_stream_lost(&self, batch: &mut Batch, peer: MemberIndex) {
-        let lost = self.replication.take_waiters(peer);
-        self.on_acks_lost(batch, peer, &lost);
-        self.inflight.on_forwards_lost(batch, peer);
-        self.retry_lost_reads(batch);
     }
 
     fn on_acks_lost(&self, batch: &mut Batch, peer: MemberIndex, lost: &[(AckTarget, u8)]) {
@@ -390,5 +329,72 @@ impl Executor {
             AckTarget::Quorum(key) => Some(key),
             AckTarget::Write(_) => None,
         })
+    }
+}
+
+impl Executor {
+    /// Discards the batch's output after a WAL failure. Clients of other connections get an
+    /// UNCERTAIN reply, and peers receive what they miss in the next exchange.
+    pub(in crate::node) fn abandon(&self, batch: &mut Batch) {
+        batch.hit_stats.flush_to(&self.metrics);
+        for write in std::mem::take(&mut batch.pending_writes) {
+            batch.complete(write.reply_to, FwdStatus::Uncertain, not_logged_reply());
+        }
+        batch.replies.abandon(&not_logged_reply());
+        batch.publishes.clear();
+        batch.committed_messages.clear();
+        for peer in 0..batch.outgoing.len() as MemberIndex {
+            let outgoing = std::mem::take(batch.to(peer));
+            if outgoing.reps > 0 {
+                self.replication.break_stream(peer);
+            } else if !outgoing.frames.is_empty() {
+                self.send_without_results(peer, &outgoing.frames);
+            }
+        }
+        batch.grace_guard.leave();
+    }
+
+    /// Sends the forwarded requests among `frames`, and errors in place of the replies. The link
+    /// stays open, so nothing else would end their clients' wait.
+    fn send_without_results(&self, peer: MemberIndex, frames: &[u8]) {
+        let (mut batch, error) = (self.batch(), not_logged_reply());
+        self.begin(&mut batch);
+        let kept = batch.to(peer);
+        for message in MessageBatch::from_frames(frames, 0) {
+            match message {
+                Message::Fwd { .. } | Message::FwdReply { status: FwdStatus::Unserved, .. } => {
+                    kept.send(&message)
+                }
+                Message::FwdReply { id, .. } => kept.send(&Message::FwdReply {
+                    id,
+                    status: FwdStatus::Uncertain,
+                    reply: &error,
+                }),
+                // The peer's repair window would stay full.
+                Message::PutAck { id, .. } if self.engine.is_ignoring_changes() => {
+                    kept.send(&Message::PutAck { id, ok: false })
+                }
+                _ => {}
+            }
+        }
+        self.coordinator.flush(&mut batch);
+    }
+
+    /// Fails or retries everything that waits for `peer`, whose link has closed.
+    pub(in crate::node) fn on_stream_lost(&self, batch: &mut Batch, peer: MemberIndex) {
+        let lost = self.replication.take_waiters(peer);
+        self.coordinator.on_acks_lost(batch, peer, &lost);
+        self.inflight.on_forwards_lost(batch, peer);
+        self.router.retry_lost_reads(batch);
+    }
+}
+
+impl Forwarder {
+    /// Stops or resumes the forwarding of writes. Returns whether it is stopped and all forwarded
+    /// writes are answered, except those blocked on a key.
+    pub(in crate::node) fn set_leaving(&self, is_parting: bool) -> bool {
+        let forwards = self.inflight.forwards.lock();
+        self.inflight.is_leaving.store(is_parting, Ordering::Relaxed);
+        is_parting && forwards.keys_where(|one| one.writes && one.remote_block.is_none()).is_empty()
     }
 }

@@ -5,6 +5,7 @@
 
 use smallvec::SmallVec;
 
+use super::local::LocalExecutor;
 use crate::base::events::EventClass;
 use crate::base::time::UnixMs;
 use crate::command::spec::event::{KeyEvents, KeyMutation};
@@ -16,8 +17,6 @@ use crate::node::common::{ColdKeys, Request, VnodeRequest};
 use crate::resp::reply::Reply;
 use crate::storage::store::vnode_read::VnodeRead;
 use crate::value::view::{KeyReader, KeyView};
-
-use super::Executor;
 
 /// One call of a command's handler, and the effects that it requests.
 pub(super) struct Invocation<'a> {
@@ -70,7 +69,7 @@ pub(super) fn run_keyless(batch: &mut Batch, request: &Request<'_>, out: &mut Re
     assert!(call.mutations.is_empty(), "{name} must validate its key count before it runs");
 }
 
-impl Executor {
+impl LocalExecutor {
     /// Runs a read that needs no other replica. `Err` lists the cold keys that it needs; no reply
     /// was written.
     pub(super) fn run_read(

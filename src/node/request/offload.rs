@@ -11,6 +11,7 @@
 //! expiry in between are detected then. Reads of large collections in several vnodes, which would
 //! otherwise hold all those locks, run the same way.
 
+use super::local::LocalExecutor;
 use crate::base::events::EventClass;
 use crate::base::id::VnodeId;
 use crate::base::limits::KEY_SIZE_MAX;
@@ -25,7 +26,6 @@ use crate::node::common::hit_stats::{CountingViews, HitStats};
 use crate::node::common::{ColdKeys, Request, VnodeRequest, keys_of};
 use crate::resp::reply::Reply;
 
-use super::Executor;
 use super::invoke::Invocation;
 
 /// Collections of more bytes are large.
@@ -74,7 +74,7 @@ impl<'a> OffloadCommand<'a> {
     }
 }
 
-impl Executor {
+impl LocalExecutor {
     /// Whether a request should run off-lock: it reads or builds a large collection.
     pub(super) fn should_offload(&self, request: &Request<'_>, vnode: VnodeId) -> bool {
         let is_large = |(vnode, key): (VnodeId, &[u8])| {

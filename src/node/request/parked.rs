@@ -25,6 +25,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
+use super::local::LocalExecutor;
 use crate::base::id::VnodeId;
 use crate::base::time::MonotonicMs;
 use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo};
@@ -42,6 +43,7 @@ use crate::storage::store::vnode_write::VnodeWrite;
 use crate::value::mutation::Mutation;
 
 use super::admission::reply_refused;
+use super::router::Router;
 use super::txn::busy_script::BusyStatus;
 use super::{Executor, run_detached};
 
@@ -134,7 +136,7 @@ impl ColdRequests {
     }
 }
 
-impl Executor {
+impl Router {
     /// Runs `once`, loading cold values and retrying, or parks the request until they are loaded.
     /// Also parks it under backpressure.
     pub(super) fn run_or_park(
@@ -148,14 +150,16 @@ impl Executor {
         let VnodeRequest { request, vnode } = task;
         let (requester, writes) = (batch.origin, request.writes());
         if requester.is_some() && self.engine.store.is_script_running() {
-            self.wait_for_starting_script(task);
+            self.local.wait_for_starting_script(task);
         }
-        let must_wait =
-            || self.must_throttle_write(request, vnode) || self.should_offload(request, vnode);
-        let should_offload = || requester.is_some() && self.scripting.may_take_long(request);
-        if self.must_queue(request) || writes && (must_wait() || should_offload()) {
+        let must_wait = || {
+            self.coordinator.must_throttle_write(request, vnode)
+                || self.local.should_offload(request, vnode)
+        };
+        let should_offload = || requester.is_some() && self.local.scripting.may_take_long(request);
+        if self.local.must_queue(request) || writes && (must_wait() || should_offload()) {
             if let Some(script) =
-                self.busy_script_for(request).filter(|script| script.is_past_threshold)
+                self.local.busy_script_for(request).filter(|script| script.is_past_threshold)
             {
                 return reply_refused(out, request.spec, script.error);
             }
@@ -177,6 +181,123 @@ impl Executor {
         }
     }
 
+    /// Parks a single-vnode request until `cold` are loaded, backpressure has eased and earlier
+    /// requests have run.
+    fn park(
+        &self,
+        batch: &mut Batch,
+        task: VnodeRequest<'_, '_>,
+        cold: ColdKeys,
+        reply_to: ReplyTo,
+    ) -> RequestOutcome {
+        let VnodeRequest { request, vnode } = task;
+        batch.is_deferred |= reply_to.is_whole_request();
+        let mut keys: SmallVec<[Vec<u8>; 1]> = keys_of(request).map(<[u8]>::to_vec).collect();
+        keys.sort_unstable();
+        keys.dedup();
+        let parked = Arc::new(ParkedRequest {
+            request: OwnedRequest::of(request),
+            vnode,
+            keys,
+            cold_keys: Mutex::new(cold),
+            capacity_wait: match request.writes() {
+                true => self.local.scope.is_none().then_some(CapacityWait::ReplicaAcks),
+                false => batch.origin.map(CapacityWait::ReplyDrain),
+            },
+            size: request.size(),
+            routing_ms: self.local.routing_deadline(batch, request.size()).since(batch.monotonic),
+            busy_error: Mutex::new(None),
+            reply_to: Mutex::new(Some(reply_to)),
+        });
+        if self.local.parked.enqueue(&parked) {
+            self.spawn_resume(parked);
+        }
+        RequestOutcome::Pending
+    }
+
+    fn has_capacity_for(&self, parked: &ParkedRequest) -> bool {
+        self.replication.has_capacity(parked.capacity_wait, parked.vnode, parked.size)
+    }
+
+    /// Once backpressure allows, has a blocking thread load a request's cold values and run it and
+    /// those queued behind it.
+    fn spawn_resume(&self, first: Arc<ParkedRequest>) {
+        let Some(node) = self.executor.upgrade() else { return };
+        let wanted = first.capacity_wait.filter(|_| !self.has_capacity_for(&first));
+        if wanted.is_none() && self.local.busy_script_for_parked(&first).is_none() {
+            tokio::task::spawn_blocking(move || node.run_parked_queue(first));
+            return;
+        }
+        tokio::spawn(async move {
+            let requester = first.reply_to.lock().as_ref().and_then(ReplyTo::peer);
+            let busy = node
+                .local
+                .scripting
+                .wait_for_busy_scripts(
+                    || node.local.busy_script_for_parked(&first),
+                    requester.is_some(),
+                )
+                .await;
+            *first.busy_error.lock() = busy;
+            let Some(wanted) = wanted.filter(|_| busy.is_none()) else {
+                tokio::task::spawn_blocking(move || node.run_parked_queue(first));
+                return;
+            };
+            node.replication.count_deferred(requester, true);
+            let guard = node.replication.wait_for_capacity(wanted, first.vnode, first.size).await;
+            node.replication.count_deferred(requester, false);
+            let running = node.clone();
+            // The thread has already reported any panic.
+            let _ = tokio::task::spawn_blocking(move || running.run_parked_queue(first)).await;
+            drop(guard);
+        });
+    }
+
+    /// Runs a parked request; that of a group only if this node still leads it.
+    fn run_parked_in_scope(&self, batch: &mut Batch, parked: &ParkedRequest) {
+        if self.local.scope.is_none() {
+            return self.run_parked(batch, parked);
+        }
+        let writes = parked.request.with(|request| request.writes() && !is_single_read(request));
+        if self.run_gated(batch, writes, |batch| self.run_parked(batch, parked)).is_none()
+            && let Some(reply_to) = parked.reply_to.lock().take()
+        {
+            batch.complete(reply_to, FwdStatus::NotRun, error_reply(LEADER_CHANGED));
+        }
+    }
+
+    fn run_parked(&self, batch: &mut Batch, parked: &ParkedRequest) {
+        let Some(reply_to) = parked.reply_to.lock().take() else { return };
+        let origin = RequestOrigin::of(&reply_to);
+        run_detached(batch, parked.request.protocol, reply_to, |batch, out, take| {
+            if let Some(busy) = *parked.busy_error.lock() {
+                return reply_refused(out, parked.request.spec, busy);
+            }
+            let mut cold = std::mem::take(&mut *parked.cold_keys.lock());
+            loop {
+                if let Err(why) = self.engine.load_blocking(batch, &cold) {
+                    return reply_error(
+                        out,
+                        format!("ERR the value is on disk and cannot be read: {why}"),
+                    );
+                }
+                let ran = parked.request.with(|request| {
+                    let task = VnodeRequest { request, vnode: parked.vnode };
+                    self.local.run_timed(batch, origin.as_ref(), request, |batch| {
+                        self.run_resumed(batch, task, out, &mut *take)
+                    })
+                });
+                match ran {
+                    Ok(outcome) => return outcome,
+                    // The value was spilled again, or the command needs further keys.
+                    Err(more) => cold = more,
+                }
+            }
+        });
+    }
+}
+
+impl LocalExecutor {
     /// Loads the cold values that deleting `keys` needs.
     pub(in crate::node) fn load_for_delete(
         &self,
@@ -223,75 +344,9 @@ impl Executor {
     fn busy_script_for_parked(&self, parked: &ParkedRequest) -> Option<BusyStatus> {
         self.scripting.busy_script_among(parked.request.spec, parked.keys.iter().map(Vec::as_slice))
     }
+}
 
-    /// Parks a single-vnode request until `cold` are loaded, backpressure has eased and earlier
-    /// requests have run.
-    fn park(
-        &self,
-        batch: &mut Batch,
-        task: VnodeRequest<'_, '_>,
-        cold: ColdKeys,
-        reply_to: ReplyTo,
-    ) -> RequestOutcome {
-        let VnodeRequest { request, vnode } = task;
-        batch.is_deferred |= reply_to.is_whole_request();
-        let mut keys: SmallVec<[Vec<u8>; 1]> = keys_of(request).map(<[u8]>::to_vec).collect();
-        keys.sort_unstable();
-        keys.dedup();
-        let parked = Arc::new(ParkedRequest {
-            request: OwnedRequest::of(request),
-            vnode,
-            keys,
-            cold_keys: Mutex::new(cold),
-            capacity_wait: match request.writes() {
-                true => self.scope.is_none().then_some(CapacityWait::ReplicaAcks),
-                false => batch.origin.map(CapacityWait::ReplyDrain),
-            },
-            size: request.size(),
-            routing_ms: self.routing_deadline(batch, request.size()).since(batch.monotonic),
-            busy_error: Mutex::new(None),
-            reply_to: Mutex::new(Some(reply_to)),
-        });
-        if self.parked.enqueue(&parked) {
-            self.spawn_resume(parked);
-        }
-        RequestOutcome::Pending
-    }
-
-    fn has_capacity_for(&self, parked: &ParkedRequest) -> bool {
-        self.replication.has_capacity(parked.capacity_wait, parked.vnode, parked.size)
-    }
-
-    /// Once backpressure allows, has a blocking thread load a request's cold values and run it and
-    /// those queued behind it.
-    fn spawn_resume(&self, first: Arc<ParkedRequest>) {
-        let Some(node) = self.weak_self.upgrade() else { return };
-        let wanted = first.capacity_wait.filter(|_| !self.has_capacity_for(&first));
-        if wanted.is_none() && self.busy_script_for_parked(&first).is_none() {
-            tokio::task::spawn_blocking(move || node.run_parked_queue(first));
-            return;
-        }
-        tokio::spawn(async move {
-            let requester = first.reply_to.lock().as_ref().and_then(ReplyTo::peer);
-            let busy = node
-                .scripting
-                .wait_for_busy_scripts(|| node.busy_script_for_parked(&first), requester.is_some())
-                .await;
-            *first.busy_error.lock() = busy;
-            let Some(wanted) = wanted.filter(|_| busy.is_none()) else {
-                tokio::task::spawn_blocking(move || node.run_parked_queue(first));
-                return;
-            };
-            node.replication.count_deferred(requester, true);
-            let guard = node.replication.wait_for_capacity(wanted, first.vnode, first.size).await;
-            node.replication.count_deferred(requester, false);
-            let running = node.clone();
-            // The thread has already reported any panic.
-            let _ = tokio::task::spawn_blocking(move || running.run_parked_queue(first)).await;
-            drop(guard);
-        });
-    }
-
+impl Executor {
     /// Runs a parked request, then those queued behind it on its keys.
     fn run_parked_queue(&self, first: Arc<ParkedRequest>) {
         let mut ready = VecDeque::from([first]);
@@ -301,59 +356,20 @@ impl Executor {
             let requester = parked.reply_to.lock().as_ref().and_then(ReplyTo::peer);
             self.replication.count_deferred(requester, true);
             let deadline = MonotonicMs(batch.monotonic.0 + parked.routing_ms);
-            batch.with_routing_deadline(deadline, |batch| self.run_parked_in_scope(batch, &parked));
+            batch.with_routing_deadline(deadline, |batch| {
+                self.router.run_parked_in_scope(batch, &parked)
+            });
             self.replication.count_deferred(requester, false);
             // The next request runs even if this one fails to commit.
             let _ = self.commit_batch_blocking(&mut batch);
-            for next in self.parked.dequeue(&parked) {
-                match self.has_capacity_for(&next) && self.busy_script_for_parked(&next).is_none() {
+            for next in self.local.parked.dequeue(&parked) {
+                match self.router.has_capacity_for(&next)
+                    && self.local.busy_script_for_parked(&next).is_none()
+                {
                     true => ready.push_back(next),
-                    false => self.spawn_resume(next),
+                    false => self.router.spawn_resume(next),
                 }
             }
         }
-    }
-
-    /// Runs a parked request; that of a group only if this node still leads it.
-    fn run_parked_in_scope(&self, batch: &mut Batch, parked: &ParkedRequest) {
-        if self.scope.is_none() {
-            return self.run_parked(batch, parked);
-        }
-        let writes = parked.request.with(|request| request.writes() && !is_single_read(request));
-        if self.run_gated(batch, writes, |batch| self.run_parked(batch, parked)).is_none()
-            && let Some(reply_to) = parked.reply_to.lock().take()
-        {
-            batch.complete(reply_to, FwdStatus::NotRun, error_reply(LEADER_CHANGED));
-        }
-    }
-
-    fn run_parked(&self, batch: &mut Batch, parked: &ParkedRequest) {
-        let Some(reply_to) = parked.reply_to.lock().take() else { return };
-        let origin = RequestOrigin::of(&reply_to);
-        run_detached(batch, parked.request.protocol, reply_to, |batch, out, take| {
-            if let Some(busy) = *parked.busy_error.lock() {
-                return reply_refused(out, parked.request.spec, busy);
-            }
-            let mut cold = std::mem::take(&mut *parked.cold_keys.lock());
-            loop {
-                if let Err(why) = self.engine.load_blocking(batch, &cold) {
-                    return reply_error(
-                        out,
-                        format!("ERR the value is on disk and cannot be read: {why}"),
-                    );
-                }
-                let ran = parked.request.with(|request| {
-                    let task = VnodeRequest { request, vnode: parked.vnode };
-                    self.run_timed(batch, origin.as_ref(), request, |batch| {
-                        self.run_resumed(batch, task, out, &mut *take)
-                    })
-                });
-                match ran {
-                    Ok(outcome) => return outcome,
-                    // The value was spilled again, or the command needs further keys.
-                    Err(more) => cold = more,
-                }
-            }
-        });
     }
 }

@@ -57,7 +57,7 @@ impl Executor {
         self.begin(&mut batch);
         for peer in peers {
             let reply_to = ReplyTo::Lookup(lookup.clone());
-            self.forward(&mut batch, &request, None, peer, ForwardMode::WHOLE, reply_to);
+            self.forwarder.forward(&mut batch, &request, None, peer, ForwardMode::WHOLE, reply_to);
         }
         // On failure the peers are not asked, and their reports are missing.
         let _ = self.commit_batch(&mut batch).await;
@@ -67,7 +67,7 @@ impl Executor {
 
     /// Answers a peer's request.
     pub(super) fn answer_report_query(&self, args: &[&[u8]], reply_to: ReplyTo) {
-        let Some(node) = self.weak_self.upgrade() else { return };
+        let Some(node) = self.router.executor.upgrade() else { return };
         let arg = |at| args.get(at).copied().unwrap_or_default();
         let report = self.own_report(arg(1), arg(2));
         tokio::spawn(async move {

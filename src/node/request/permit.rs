@@ -10,7 +10,7 @@ use crate::command::spec::flags::Flag;
 use crate::coordinator::quorum::{Quorum, QuorumOverride};
 use crate::node::common::{LocatedKey, Request};
 
-use super::Executor;
+use super::router::Router;
 
 /// The admission of a request, which also holds for the next few that it [covers](Permit::covers).
 #[derive(Clone, Copy, Debug)]
@@ -39,15 +39,15 @@ impl Permits {
     #[inline]
     pub(super) fn admit(
         &mut self,
-        executor: &Executor,
+        router: &Router,
         request: &Request<'_>,
         keys: &[LocatedKey<'_>],
         now: UnixMs,
     ) -> Option<&Permit> {
         let permit = &mut self.0[usize::from(request.writes())];
-        if !permit.as_ref().is_some_and(|permit| permit.covers(executor, request, keys, now)) {
-            *permit = Permit::issue(executor, request, keys.first()?.vnode, now);
-            permit.take_if(|permit| !permit.covers(executor, request, keys, now));
+        if !permit.as_ref().is_some_and(|permit| permit.covers(router, request, keys, now)) {
+            *permit = Permit::issue(router, request, keys.first()?.vnode, now);
+            permit.take_if(|permit| !permit.covers(router, request, keys, now));
         }
         permit.as_ref()
     }
@@ -56,28 +56,29 @@ impl Permits {
 impl Permit {
     #[inline(never)]
     fn issue(
-        executor: &Executor,
+        router: &Router,
         request: &Request<'_>,
         vnode: VnodeId,
         now: UnixMs,
     ) -> Option<Permit> {
-        let Executor { cluster, engine, replication, .. } = executor;
+        let Router { cluster, engine, replication, .. } = router;
         let (routes, writes) = (&cluster.routes, request.writes());
         let routes_version = routes.version();
         let runs_here = routes.route(vnode).coordinator == Some(routes.me())
             && routes.is_serving(vnode, routes.me())
             && !routes.is_moving()
-            && executor.parked.is_idle()
+            && router.local.parked.is_idle()
             && (writes || cluster.quorum_for(request).r == 1);
         if !runs_here {
             return None;
         }
-        let allows_large =
-            !writes || executor.scope.is_some() || !replication.must_throttle_large_writes(vnode);
-        if !allows_large && executor.must_throttle_write(request, vnode) {
+        let allows_large = !writes
+            || router.local.scope.is_some()
+            || !replication.must_throttle_large_writes(vnode);
+        if !allows_large && router.coordinator.must_throttle_write(request, vnode) {
             return None;
         }
-        let plan = executor.admit(request, vnode, now).ok()?;
+        let plan = router.coordinator.admit(request, vnode, now).ok()?;
         let is_ring_wide = vnode.0 < routes.main_vnodes()
             && !engine.damaged.any()
             && (routes.members() == 1 || routes.common_replica_set().is_some());
@@ -102,19 +103,19 @@ impl Permit {
     #[inline(never)]
     fn covers(
         &self,
-        executor: &Executor,
+        router: &Router,
         request: &Request<'_>,
         keys: &[LocatedKey<'_>],
         now: UnixMs,
     ) -> bool {
-        let Executor { cluster, engine, .. } = executor;
+        let Router { cluster, engine, .. } = router;
         let grows = request.spec.flags.has(Flag::Denyoom);
         // Under a memory limit, each write may be the one that does not fit.
         let may_not_fit = grows && engine.store.may_lack_memory();
         let has_keyspaces = cluster.has_keyspaces();
         let covers_key = |&LocatedKey { key, vnode, .. }: &LocatedKey<'_>| {
             (self.vnodes.0..=self.vnodes.1).contains(&vnode)
-                && !executor.handover.has_queued_requests(vnode)
+                && !router.handover.has_queued_requests(vnode)
                 && !cluster.unsettled.contains(vnode)
                 && (!has_keyspaces
                     || cluster.key_placement().serves(key) && cluster.quorum_of(key) == self.quorum)
@@ -123,7 +124,7 @@ impl Permit {
         self.routes_version == cluster.routes.version()
             && self.quorum_override == request.quorum_override
             && (self.allows_growth || !grows)
-            && executor.parked.is_idle()
+            && router.local.parked.is_idle()
             && (!may_not_fit || engine.capacity_error(now).is_none())
             && keys.iter().all(covers_key)
     }

@@ -7,7 +7,7 @@
 //!
 //! Each request keeps its own dots, records and reply, so nothing depends on how the network has
 //! split a pipeline. A request that would have to wait before it runs is declined, and is
-//! [routed](super::execute) instead.
+//! [routed](super::router) instead.
 //!
 //! A run is confirmed at once, by the commit of its `linear` group, or by the acknowledgements of
 //! its last write: a replica that acknowledges a write has all earlier ones. Only a large or
@@ -33,6 +33,7 @@ use crate::resp::reply::Reply;
 
 use super::Executor;
 use super::permit::{Permit, Permits};
+use super::router::Router;
 use super::txn::{LocalTxn, TxnBody, sorted_vnodes};
 
 /// The state of a connection's current run.
@@ -112,15 +113,15 @@ impl Run {
     /// Whether a write of one key could run after a precheck, and only then.
     pub(crate) fn needs_precheck(
         &mut self,
-        executor: &Executor,
+        router: &Router,
         request: &Request<'_>,
         now: UnixMs,
     ) -> bool {
-        let key = executor.cluster.locate(request.args[1], request.slot);
-        !executor.groups.contains(VnodeId(0))
+        let key = router.cluster.locate(request.args[1], request.slot);
+        !router.groups.contains(VnodeId(0))
             && self
                 .permits
-                .admit(executor, request, &[key], now)
+                .admit(router, request, &[key], now)
                 .is_some_and(|permit| permit.needs_precheck)
     }
 
@@ -128,28 +129,28 @@ impl Run {
     #[inline]
     pub(crate) fn execute(
         &mut self,
-        executor: &Executor,
+        router: &Router,
         batch: &mut Batch,
         offered: &RunRequest<'_>,
         out: &mut Reply,
     ) -> Option<ReplyState> {
         let Request { spec, args, slot, .. } = *offered.request;
         let keys: &[LocatedKey<'_>] = match spec.has_one_key(args) {
-            true => &[executor.cluster.locate(args[1], slot)],
-            false => &offered.keys(executor)?,
+            true => &[router.cluster.locate(args[1], slot)],
+            false => &offered.keys(router)?,
         };
-        if executor.groups.contains(VnodeId(0)) {
-            return self.execute_as_leader(executor, batch, offered, keys, out);
+        if router.groups.contains(VnodeId(0)) {
+            return self.execute_as_leader(router, batch, offered, keys, out);
         }
-        let outcome = self.execute_on(executor, batch, offered, keys, out);
-        executor.serve_blocked_clients(batch);
+        let outcome = self.execute_on(router, batch, offered, keys, out);
+        router.serve_blocked_clients(batch);
         outcome
     }
 
     #[inline(never)]
     fn execute_as_leader(
         &mut self,
-        node: &Executor,
+        node: &Router,
         batch: &mut Batch,
         offered: &RunRequest<'_>,
         keys: &[LocatedKey<'_>],
@@ -163,8 +164,8 @@ impl Run {
             return None;
         }
         let leader = self.leader.take().or_else(|| node.groups.serving_leader())?;
-        let run = |batch: &mut Batch| self.execute_on(&leader, batch, offered, keys, out);
-        let outcome = leader.run_gated(batch, offered.request.writes(), run);
+        let run = |batch: &mut Batch| self.execute_on(&leader.router, batch, offered, keys, out);
+        let outcome = leader.router.run_gated(batch, offered.request.writes(), run);
         self.leader = Some(leader);
         outcome?
     }
@@ -172,14 +173,14 @@ impl Run {
     #[inline(never)]
     fn execute_on(
         &mut self,
-        executor: &Executor,
+        router: &Router,
         batch: &mut Batch,
         offered: &RunRequest<'_>,
         keys: &[LocatedKey<'_>],
         out: &mut Reply,
     ) -> Option<ReplyState> {
         let (request, mark) = (offered.request, out.bytes.len());
-        let permit = self.permits.admit(executor, request, keys, batch.now)?;
+        let permit = self.permits.admit(router, request, keys, batch.now)?;
         if permit.needs_precheck && !offered.is_prechecked
             || !permit.allows_large && offered.size() >= LARGE
         {
@@ -187,8 +188,8 @@ impl Run {
         }
         let vnode = keys[0].vnode;
         match request.spec.has_one_key(request.args) {
-            true => executor.run_command(batch, VnodeRequest { request, vnode }, out).ok()?,
-            false => offered.run_on_keys(executor, batch, permit, keys, out)?,
+            true => router.local.run_command(batch, VnodeRequest { request, vnode }, out).ok()?,
+            false => offered.run_on_keys(router, batch, permit, keys, out)?,
         }
         let has_written = request.writes() && !batch.records.ends.is_empty();
         if permit.needs_precheck {
@@ -197,18 +198,18 @@ impl Run {
                 out.bytes.truncate(mark);
                 return None;
             }
-            executor.metrics.quorum_prechecks.bump();
+            router.coordinator.metrics.quorum_prechecks.bump();
         }
         // Asked after the write, because a node may have joined meanwhile.
-        let (w, has_peers) = (permit.w, has_written && !executor.is_single_node());
-        if has_peers && (w.0 > 1 || executor.cluster.routes.is_moving()) {
-            return Some(self.await_acks(executor, batch, (vnode, w), offered, &out.bytes[mark..]));
+        let (w, has_peers) = (permit.w, has_written && !router.local.is_single_node());
+        if has_peers && (w.0 > 1 || router.cluster.routes.is_moving()) {
+            return Some(self.await_acks(router, batch, (vnode, w), offered, &out.bytes[mark..]));
         }
         if has_peers {
-            executor.replicate(batch, vnode, &[], None, 1);
+            router.coordinator.replicate(batch, vnode, &[], None, 1);
         }
         Some(match batch.holding.is_some() || !batch.txn_messages.is_empty() {
-            true => self.await_commit(executor, batch, offered, &out.bytes[mark..]),
+            true => self.await_commit(router, batch, offered, &out.bytes[mark..]),
             false => ReplyState::Replied,
         })
     }
@@ -217,18 +218,19 @@ impl Run {
     #[inline(never)]
     fn await_acks(
         &mut self,
-        executor: &Executor,
+        router: &Router,
         batch: &mut Batch,
         (vnode, w): (VnodeId, (u8, u8)),
         offered: &RunRequest<'_>,
         reply: &[u8],
     ) -> ReplyState {
         let waiter = AckWaiter::BatchWrite(batch.pending_writes.len());
-        let (candidates, replicas) = executor.replicate(batch, vnode, &[], Some(waiter), w.0);
+        let (candidates, replicas) =
+            router.coordinator.replicate(batch, vnode, &[], Some(waiter), w.0);
         let (peers, is_joint) = (candidates.count_ones() as usize, replicas.is_joint());
         let (confirmation, size) =
             (Confirmation::Acks { w: w.0, peers }, batch.records.bytes.len());
-        let deadline = executor.deadline(batch, size);
+        let deadline = router.local.deadline(batch, size);
         let outcome = if !is_joint
             && self.can_join(batch, confirmation)
             && batch.join_ack_waits(peers, deadline)
@@ -236,8 +238,14 @@ impl Run {
             self.join(batch, reply, size)
         } else {
             let reply_to = self.start_waiting(offered, confirmation, reply, size);
-            let reply_to = executor.attach_publishes(batch, reply_to);
-            executor.await_acks(batch, (candidates, replicas), w, reply_to, ReplyBytes::new());
+            let reply_to = router.local.attach_publishes(batch, reply_to);
+            router.coordinator.await_acks(
+                batch,
+                (candidates, replicas),
+                w,
+                reply_to,
+                ReplyBytes::new(),
+            );
             ReplyState::Waiting
         };
         if is_joint || batch.records.has_dependent {
@@ -250,7 +258,7 @@ impl Run {
     #[inline(never)]
     fn await_commit(
         &mut self,
-        executor: &Executor,
+        router: &Router,
         batch: &mut Batch,
         offered: &RunRequest<'_>,
         reply: &[u8],
@@ -260,7 +268,7 @@ impl Run {
             return self.join(batch, reply, 0);
         }
         let reply_to = self.start_waiting(offered, confirmation, reply, 0);
-        let reply_to = executor.attach_publishes(batch, reply_to);
+        let reply_to = router.local.attach_publishes(batch, reply_to);
         batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::new());
         ReplyState::Waiting
     }
@@ -298,8 +306,8 @@ impl Run {
 impl<'r> RunRequest<'r> {
     /// Its keys; `None` if it has none, or is of a kind that no run takes.
     #[inline(never)]
-    fn keys(&self, executor: &Executor) -> Option<Vec<LocatedKey<'r>>> {
-        let (Request { spec, args, .. }, cluster) = (*self.request, &executor.cluster);
+    fn keys(&self, router: &Router) -> Option<Vec<LocatedKey<'r>>> {
+        let (Request { spec, args, .. }, cluster) = (*self.request, &router.cluster);
         let is_taken = match spec.run {
             // The first may run outside the lock, and the last may change a key before it blocks.
             ExecKind::Slot(_) => {
@@ -343,7 +351,7 @@ impl<'r> RunRequest<'r> {
     #[inline(never)]
     fn run_on_keys(
         &self,
-        executor: &Executor,
+        router: &Router,
         batch: &mut Batch,
         permit: &Permit,
         keys: &[LocatedKey<'_>],
@@ -351,25 +359,27 @@ impl<'r> RunRequest<'r> {
     ) -> Option<()> {
         let (request, mark, can_block) = (self.request, out.bytes.len(), self.request.can_block());
         // Earlier clients are served first.
-        if can_block && keys.iter().any(|one| executor.blocked.any_at(&[one.key])) {
+        if can_block && keys.iter().any(|one| router.local.blocked.any_at(&[one.key])) {
             return None;
         }
         let is_one_slot = keys.iter().all(|one| one.slot == keys[0].slot);
         if is_one_slot && matches!(request.spec.run, ExecKind::Slot(_)) {
-            executor
+            router
+                .local
                 .run_command(batch, VnodeRequest { request, vnode: keys[0].vnode }, out)
                 .ok()?;
         } else {
             let vnodes = sorted_vnodes(keys.iter().map(|one| one.vnode));
             // A read of several slots may run outside the locks.
-            if !request.writes() || !is_one_slot && executor.check_cross_slot(&vnodes).is_err() {
+            if !request.writes() || !is_one_slot && router.local.check_cross_slot(&vnodes).is_err()
+            {
                 return None;
             }
             let body = self.body.unwrap_or(&TxnBody::Request);
             let txn = LocalTxn { request, body, keys, vnodes: &vnodes, quorum: permit.quorum };
-            txn.run(executor, batch, out).ok()?;
+            txn.run(&router.local, batch, out).ok()?;
             if !batch.slow.is_empty() {
-                executor.report_slow(batch, &RequestOrigin::Session(self.replies.clone()));
+                router.local.report_slow(batch, &RequestOrigin::Session(self.replies.clone()));
             }
         }
         if can_block && batch.records.ends.is_empty() && is_null_reply(&out.bytes[mark..]) {

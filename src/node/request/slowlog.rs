@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use smallvec::SmallVec;
 
+use super::local::LocalExecutor;
 use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::AtomicCommand;
 use crate::command::spec::{ExecKind, Spec};
@@ -15,7 +16,6 @@ use crate::node::common::command_trace::SlowCommand;
 use crate::node::pubsub::monitor::RequestOrigin;
 use crate::ring::database::name_of;
 
-use super::Executor;
 use super::txn::TxnExecutor;
 use super::txn::script::ScriptArgs;
 
@@ -92,7 +92,7 @@ pub(super) fn with_caller<T>(
     ran
 }
 
-impl Executor {
+impl LocalExecutor {
     /// Runs a request for `origin`, and reports it there if it is slow.
     pub(in crate::node) fn run_timed<T>(
         &self,

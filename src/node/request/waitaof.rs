@@ -171,7 +171,7 @@ impl Executor {
         let (collected, replies) = (Arc::<PeerReplies>::default(), Arc::<ReplyQueue>::default());
         let mut batch = self.batch();
         self.begin(&mut batch);
-        let asks = self.broadcast_request(&mut batch, &specs::DISKS, &args, |asked| {
+        let asks = self.forwarder.broadcast_request(&mut batch, &specs::DISKS, &args, |asked| {
             PeerLookup::collecting(collected.clone(), asked, replies.clone(), replies.reserve())
         });
         // On failure the peers are not asked, and their answers are missing.
@@ -242,7 +242,9 @@ impl Executor {
     pub(in crate::node) fn answer_durability_query(&self, args: &[&[u8]], reply_to: ReplyTo) {
         let named =
             DurabilityQuery::ALL.iter().find(|(_, name)| args.get(1) == Some(&name.as_bytes()));
-        let (Some(node), Some(&(query, _))) = (self.weak_self.upgrade(), named) else { return };
+        let (Some(node), Some(&(query, _))) = (self.router.executor.upgrade(), named) else {
+            return;
+        };
         tokio::spawn(async move {
             let mut reply = Reply::new(Protocol::Resp2);
             let nodes = node.answer_locally(query).await;

@@ -2,6 +2,7 @@
 
 use bytes::BytesMut;
 
+use super::local::LocalExecutor;
 use crate::base::id::{Actor, VnodeId};
 use crate::base::time::UnixMs;
 use crate::command::spec::Spec;
@@ -19,7 +20,6 @@ use crate::storage::store::vnode_write::VnodeWrite;
 use crate::value::apply::ApplyError;
 use crate::value::entry::Entry;
 
-use super::Executor;
 use super::invoke::Invocation;
 
 /// What write commands need while their vnodes are locked.
@@ -206,7 +206,7 @@ fn locked_vnode<'u>(txn: &'u mut TxnGuard<'_>, key: &[u8]) -> VnodeWrite<'u> {
     txn.write_key(key).expect("all keys of a command are locked")
 }
 
-impl Executor {
+impl LocalExecutor {
     /// Runs a command under the vnode's lock and leaves its records in `batch.records`. `Err` lists
     /// the cold keys that it needs; nothing was changed or written.
     #[inline(never)]

@@ -110,7 +110,7 @@ impl Node {
             (0..previous.main_vnodes()).map(|vnode| cluster.coordinator(VnodeId(vnode))).collect()
         };
         let before = is_together.then(|| {
-            self.executor.handover.pause();
+            self.executor.router.handover.pause();
             coordinators()
         });
         self.access.audit.record_members(&previous, &topology);

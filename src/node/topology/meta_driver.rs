@@ -548,6 +548,7 @@ impl Node {
             && document.epoch() > self.cluster.topology().epoch();
         let is_drained = self
             .executor
+            .forwarder
             .set_leaving(is_removed || progress.is_some_and(|(done, all)| done == all));
         leaving.is_some() && !is_drained
     }

@@ -183,7 +183,8 @@ impl Node {
         let me = self.cluster.routes.me();
         let own = |vnode: VnodeId| {
             let is_serving = self.cluster.routes.is_serving(vnode, me);
-            is_serving.then(|| self.executor.engine_of(vnode).store.counts(vnode).stored as u64)
+            is_serving
+                .then(|| self.executor.router.engine_of(vnode).store.counts(vnode).stored as u64)
         };
         let own: Vec<Option<u64>> = self.engine.vnodes().map(own).collect();
         let known = own.iter().flatten();

@@ -49,7 +49,7 @@ pub(in crate::server) fn run(
             &topology,
             viewpoint,
             |vnode| node.cluster.preference_list(vnode).collect(),
-            |vnode| node.executor.leader_or_coordinator(vnode),
+            |vnode| node.executor.router.leader_or_coordinator(vnode),
             |member| node.cluster.reachability(member),
         )
     };
@@ -174,8 +174,8 @@ fn visit_keys(server: &Server, session: &Session, slot: Slot, mut visit: impl Fn
     let ring_vnodes = topology.keyspace_rings().iter().map(|ring| ring.vnode_at(slot));
     for vnode in ring_vnodes.chain([topology.vnode_of(slot)]) {
         let executor = &server.node.executor;
-        let now = executor.read_time_of(vnode, session.batch.now());
-        executor.engine_of(vnode).store().read(vnode, now, |keys| {
+        let now = executor.router.read_time_of(vnode, session.batch.now());
+        executor.router.engine_of(vnode).store().read(vnode, now, |keys| {
             keys.scan(0..1 << 16, |key, _| {
                 if slot_of(key) == slot
                     && let Some(name) = session.database.name(key)

@@ -60,9 +60,9 @@ pub(in crate::server) fn run(
         Function::Kill => session.kill(server, ScriptKind::Function, out),
         Function::Stats => {
             let running = session.running_function(server);
-            stats(&requests.scripting.libraries().0, running.as_ref(), out);
+            stats(&requests.local.scripting.libraries().0, running.as_ref(), out);
         }
-        Function::Dump | Function::List => match requests.scripting.libraries() {
+        Function::Dump | Function::List => match requests.local.scripting.libraries() {
             (_, Some(error)) => out.error(error),
             (libraries, None) => query(what, &libraries, args, out),
         },
@@ -72,7 +72,7 @@ pub(in crate::server) fn run(
                 let mut quorum = session.quorum_override;
                 if spec.flags.has(Flag::Write) {
                     session.script_fetch.libraries = LibraryFreshness::Changed;
-                    quorum = requests.scripting.library_write_override(quorum);
+                    quorum = requests.local.scripting.library_write_override(quorum);
                 }
                 session.run(server, txn_spec, &args, None, quorum, out);
             }

@@ -335,7 +335,7 @@ fn write_server(server: &Server, text: &mut InfoWriter) {
 
 fn write_clients(server: &Server, text: &mut InfoWriter) {
     text.counters(server, MetricSection::Clients);
-    let (waits, keys) = server.node.executor.blocked_counts();
+    let (waits, keys) = server.node.executor.router.blocked_counts();
     text.field("blocked_clients", server.clients.blocked());
     text.field("total_blocking_keys", keys);
     text.field("tracking_clients", server.node.pubsub.tracking_stats().clients);
@@ -374,7 +374,7 @@ fn write_memory(server: &Server, text: &mut InfoWriter) {
     text.field("mem_aof_buffer", server.node.engine.persistence().pending_bytes);
     let clients = server.clients.all();
     text.field("mem_clients_normal", clients.iter().map(|client| client.memory()).sum::<u64>());
-    text.field("number_of_cached_scripts", server.node.executor.scripting.scripts.count());
+    text.field("number_of_cached_scripts", server.node.executor.local.scripting.scripts.count());
     text.field("mem_allocator", "jemalloc");
     text.field("hot_keys", memory.hot_keys);
     text.field("cold_keys", memory.cold_keys);
@@ -388,7 +388,7 @@ fn write_stats(server: &Server, text: &mut InfoWriter) {
     text.field("instantaneous_ops_per_sec", rate.commands.round());
     text.field("instantaneous_input_kbps", format_args!("{:.2}", rate.input_bytes / 1_024.0));
     text.field("instantaneous_output_kbps", format_args!("{:.2}", rate.output_bytes / 1_024.0));
-    text.field("evicted_scripts", server.node.executor.scripting.scripts.evicted_count());
+    text.field("evicted_scripts", server.node.executor.local.scripting.scripts.evicted_count());
     let pubsub = &server.node.pubsub;
     let tracking = pubsub.tracking_stats();
     text.field("tracking_total_keys", tracking.keys);
@@ -569,7 +569,7 @@ fn write_quorum(server: &Server, text: &mut InfoWriter) {
         );
     }
     let coordinated = all_vnodes(server)
-        .filter(|&v| node.executor.leader_or_coordinator(v) == Some(node.cluster.id()));
+        .filter(|&v| node.executor.router.leader_or_coordinator(v) == Some(node.cluster.id()));
     text.field("vnodes", topology.main_vnodes());
     text.field("vnodes_of_keyspaces", topology.vnodes() - topology.main_vnodes());
     text.field("vnodes_held", topology.vnodes_of(node.cluster.id()).count());
@@ -703,7 +703,9 @@ fn seconds(since: Instant) -> u64 {
 pub(in crate::server) fn keys_by_database(server: &Server) -> BTreeMap<Database, KeyCounts> {
     let mut all: BTreeMap<Database, KeyCounts> = BTreeMap::new();
     for vnode in server.node.cluster.topology().vnodes_of(server.node.cluster.id()) {
-        for (database, keys) in server.node.executor.engine_of(vnode).store().databases(vnode) {
+        for (database, keys) in
+            server.node.executor.router.engine_of(vnode).store().databases(vnode)
+        {
             let sum = all.entry(database).or_default();
             (sum.live, sum.expiring) = (sum.live + keys.live, sum.expiring + keys.expiring);
         }

@@ -168,9 +168,14 @@ fn hot_keys(server: &Server) -> RespValue {
 fn big_keys(server: &Server) -> RespValue {
     let (executor, me, mut largest) = (&server.node.executor, server.node.cluster.id(), Vec::new());
     let vnodes = (0..server.node.cluster.topology().vnodes()).map(VnodeId);
-    for vnode in vnodes.filter(|&vnode| executor.leader_or_coordinator(vnode) == Some(me)) {
-        let now = executor.read_time_of(vnode, clock::now());
-        executor.engine_of(vnode).store().collect_largest(vnode, now, LIST_LEN, &mut largest);
+    for vnode in vnodes.filter(|&vnode| executor.router.leader_or_coordinator(vnode) == Some(me)) {
+        let now = executor.router.read_time_of(vnode, clock::now());
+        executor.router.engine_of(vnode).store().collect_largest(
+            vnode,
+            now,
+            LIST_LEN,
+            &mut largest,
+        );
     }
     RespValue::array(largest.iter().map(|one| {
         fields([

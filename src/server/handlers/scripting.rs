@@ -70,7 +70,7 @@ impl ScriptCall {
                 ScriptSource::new(Bytes::copy_from_slice(script)).ok().map(|script| script.flags)
             }
             ScriptRef::Digest => ScriptSha::parse(script)
-                .and_then(|digest| server.node.executor.scripting.scripts.get(&digest))
+                .and_then(|digest| server.node.executor.local.scripting.scripts.get(&digest))
                 .map(|script| script.flags),
             ScriptRef::Function => find_library(server, script)
                 .ok()
@@ -110,7 +110,7 @@ impl ScriptCall {
     /// The script of an EVAL or EVALSHA, and the number of its keys.
     #[inline]
     fn find_script(self, server: &Server, args: &[&[u8]]) -> Result<(ScriptSource, usize), String> {
-        let scripts = &server.node.executor.scripting.scripts;
+        let scripts = &server.node.executor.local.scripting.scripts;
         let is_digest = matches!(self.source, ScriptRef::Digest);
         if is_digest && args[1].len() != DIGEST_LEN {
             return Err(UNKNOWN.into());
@@ -247,7 +247,7 @@ pub(in crate::server) fn run(
     args: &[&[u8]],
     out: &mut Reply,
 ) {
-    let scripts = &server.node.executor.scripting.scripts;
+    let scripts = &server.node.executor.local.scripting.scripts;
     if let Some(script_call) = ScriptCall::of(SessionCommand::Script(what)) {
         return call(server, session, script_call, args, out);
     }
@@ -284,7 +284,7 @@ pub(in crate::server) fn run(
 /// Checks the script of SCRIPT LOAD. `Err` is the text of the error reply.
 fn compile(server: &Server, text: &[u8]) -> Result<ScriptSource, String> {
     let script = ScriptSource::new(Bytes::copy_from_slice(text))?;
-    server.node.executor.scripting.check_script(&script).map(|()| script)
+    server.node.executor.local.scripting.check_script(&script).map(|()| script)
 }
 
 /// Finds the library of a function.
@@ -292,7 +292,7 @@ fn compile(server: &Server, text: &[u8]) -> Result<ScriptSource, String> {
 /// # Errors
 /// The error reply, if the function does not exist or the libraries cannot be read.
 fn find_library(server: &Server, function: &[u8]) -> Result<Arc<FunctionLibrary>, Vec<u8>> {
-    let (libraries, error) = server.node.executor.scripting.libraries();
+    let (libraries, error) = server.node.executor.local.scripting.libraries();
     let found = libraries.with_function(function).cloned();
     found.ok_or_else(|| error.unwrap_or_else(|| b"ERR Function not found".to_vec()))
 }

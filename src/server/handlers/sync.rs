@@ -75,7 +75,7 @@ pub(super) fn sync(server: &Server, session: &mut Session, out: &mut Reply) {
     if session.settings.scan_own_slots && server.node.cluster.layout() == Layout::Spread {
         return out.error("ERR with scan-own-slots, use `kvorum export` instead");
     }
-    let libraries = match server.node.executor.scripting.libraries() {
+    let libraries = match server.node.executor.local.scripting.libraries() {
         (_, Some(error)) => return out.error(error),
         (libraries, None) => libraries.dump(),
     };

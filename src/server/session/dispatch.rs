@@ -133,7 +133,7 @@ impl Session {
         self.wrote_keyspace_ring |= server.node.cluster.uses_keyspace_ring(request);
         self.min_w = Some(self.min_w.map_or(w, |least| least.min(w)));
         self.wrote_linear = self.wrote_linear
-            || server.node.executor.is_linear(request)
+            || server.node.executor.router.is_linear(request)
             || matches!(request.spec.run, ExecKind::FanOut(_))
                 && server.node.executor.groups.is_any();
     }
@@ -272,7 +272,8 @@ impl Session {
         }
         let (mark, is_prechecked) = (out.bytes.len(), self.prechecked.has_passed(server));
         let offered = RunRequest { request, body, replies: &self.replies, is_prechecked };
-        let Some(outcome) = self.run.execute(&server.node.executor, &mut self.batch, &offered, out)
+        let Some(outcome) =
+            self.run.execute(&server.node.executor.router, &mut self.batch, &offered, out)
         else {
             return false;
         };
@@ -424,7 +425,7 @@ impl Session {
         let Request { spec, args, slot, quorum_override: ordered, readonly, .. } = *request;
         let cluster = &server.node.cluster;
         // A group's leader runs requests in the order of their arrival.
-        let is_linear = server.node.executor.is_linear(request);
+        let is_linear = server.node.executor.router.is_linear(request);
         let asks_replicas = !is_linear
             && (cluster.quorum_for(request).is_strict() || ordered.r.is_some_and(|r| r > 1));
         // Of a command that is split by key, only some parts may have run.

@@ -10,7 +10,7 @@ use crate::command::spec::flags::Flag;
 use crate::command::table::error::LookupError;
 use crate::command::table::resolve;
 use crate::command::zset::score::parse_score;
-use crate::node::request::Executor;
+use crate::node::request::router::Router;
 use crate::resp::scanner::{ProtocolError, RequestLimits, RequestScanner};
 use crate::ring::database::Database;
 use crate::ring::slot::slot_of;
@@ -136,7 +136,7 @@ impl<'b> LookAhead<'b> {
 
     /// Computes the requests' slots, and prefetches the memory of their first keys.
     #[inline(never)]
-    pub(super) fn prefetch(&mut self, executor: &Executor, database: Database) {
+    pub(super) fn prefetch(&mut self, router: &Router, database: Database) {
         let (mut targets, mut found) = ([(VnodeId(0), 0); LOOK_AHEAD], 0);
         let (args, mut at, mut writes) = (&self.args[..], 0, false);
         let mut last: Option<(&[u8], Slot)> = None;
@@ -152,23 +152,23 @@ impl<'b> LookAhead<'b> {
                 // A key and its stored name have the same slot.
                 let slot = slot_of(key);
                 targets[found] = match database {
-                    Database::FIRST => executor.prefetch_target(key, slot),
-                    _ => executor.prefetch_target(&database.stored(key), slot),
+                    Database::FIRST => router.prefetch_target(key, slot),
+                    _ => router.prefetch_target(&database.stored(key), slot),
                 };
                 (last, found) = (Some((key, slot)), found + 1);
             }
             request.slot = last.map(|(_, slot)| slot);
             writes |= spec.flags.has(Flag::Write);
         }
-        executor.prefetch_targets(&targets[..found], writes);
+        router.prefetch_targets(&targets[..found], writes);
         if let (Some((key, _)), 1, 2..) = (last, found, self.requests.len()) {
-            self.prefetch_elements(executor, &database.stored(key));
+            self.prefetch_elements(router, &database.stored(key));
         }
     }
 
     /// Prefetches the elements that requests for one key probably name.
     #[inline(never)]
-    fn prefetch_elements(&self, executor: &Executor, key: &[u8]) {
+    fn prefetch_elements(&self, router: &Router, key: &[u8]) {
         let element_of = |(request, _)| {
             let ScannedRequest { spec, args, .. } = request;
             match (spec.ok()?.docs.group, args) {
@@ -184,7 +184,7 @@ impl<'b> LookAhead<'b> {
         };
         let elements: SmallVec<[_; LOOK_AHEAD]> = self.requests().map_while(element_of).collect();
         if elements.len() > 1 {
-            executor.prefetch_elements(key, &elements);
+            router.prefetch_elements(key, &elements);
         }
     }
 }

@@ -206,7 +206,7 @@ impl Session {
         let rejection = match resolved {
             Ok(spec) if runs_at_once(spec) => return false,
             Ok(_) if !is_authenticated => Some("NOAUTH Authentication required.".to_owned()),
-            Ok(spec) => match multi_rejection(spec, || server.node.executor.is_together()) {
+            Ok(spec) => match multi_rejection(spec, || server.node.executor.local.is_together()) {
                 Some(why) => Some(why),
                 None => {
                     queue.push(spec, args, slot);

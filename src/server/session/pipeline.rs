@@ -81,7 +81,7 @@ impl Session {
         let reason = 'batch: loop {
             let (rest, mut ahead) = (&input[consumed..], LookAhead::default());
             let end = ahead.scan(rest, scanner, &self.limits(), self.look_ahead());
-            ahead.prefetch(&server.node.executor, self.database);
+            ahead.prefetch(&server.node.executor.router, self.database);
             for (request, next) in ahead.requests() {
                 if let Some(reason) =
                     self.stop_reason(server, &request, next, &input[consumed..], out)
@@ -208,7 +208,7 @@ impl Session {
             // A publisher does not wait for replies, so nothing else would slow it down.
             return Some(StopReason::Backpressure(usize::MAX));
         }
-        let may_precheck = !server.node.executor.is_single_node()
+        let may_precheck = !server.node.executor.local.is_single_node()
             && next.is_some_and(|next| next.flags.has(Flag::Write));
         (may_precheck && self.begin_precheck(server, request, input))
             .then_some(StopReason::AwaitReplies)

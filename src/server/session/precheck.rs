@@ -83,7 +83,7 @@ impl Session {
             !node.cluster.is_default_linear() && self.can_precheck(server, spec, first.args)
         })?;
         let request = self.request(spec, first.args, first.slot);
-        if !self.run.needs_precheck(&node.executor, &request, self.batch.now()) {
+        if !self.run.needs_precheck(&node.executor.router, &request, self.batch.now()) {
             return None;
         }
         let (mut scanner, limits) = (RequestScanner::new(), self.limits());
@@ -100,7 +100,8 @@ impl Session {
             (input, requests) = (&input[length..], requests + 1);
         }
         let version = node.cluster.version();
-        let result = node.executor.begin_group_precheck(&mut self.batch, &keys, &self.replies)?;
+        let result =
+            node.executor.router.begin_group_precheck(&mut self.batch, &keys, &self.replies)?;
         self.prechecked = PrecheckedRun { requests, result: Some((result, version)) };
         self.track_pending(Submitted::Pending, ExpectedReply::Ready);
         Some(())

@@ -68,7 +68,7 @@ impl Session {
     ) -> bool {
         let ExecKind::Session(command) = spec.run else { return false };
         let may_fetch = match command {
-            SessionCommand::Script(_) => !server.node.executor.is_single_node(),
+            SessionCommand::Script(_) => !server.node.executor.local.is_single_node(),
             SessionCommand::Function(_) | SessionCommand::Persistence(_) => true,
             SessionCommand::Transaction(_) => self.multi.has_session_commands(),
             _ => false,
@@ -103,13 +103,13 @@ impl Session {
         let executor = &server.node.executor;
         for digest in digests {
             let Some(digest) = ScriptSha::parse(digest) else { continue };
-            if executor.scripting.scripts.get(&digest).is_some()
+            if executor.local.scripting.scripts.get(&digest).is_some()
                 || self.script_fetch.requested.contains(&digest)
             {
                 continue;
             }
             self.script_fetch.requested.push(digest);
-            if executor.fetch_script(&mut self.batch, digest, &self.replies) {
+            if executor.forwarder.fetch_script(&mut self.batch, digest, &self.replies) {
                 self.track_pending(Submitted::Pending, ExpectedReply::Read);
                 return true;
             }
@@ -121,12 +121,14 @@ impl Session {
     /// Reads the libraries again if they may have changed. Returns whether the request must wait.
     fn fetch_libraries(&mut self, server: &Server, args: &[&[u8]]) -> bool {
         let executor = &server.node.executor;
-        let knows =
-            |function: &[u8]| executor.scripting.libraries().0.with_function(function).is_some();
+        let knows = |function: &[u8]| {
+            executor.local.scripting.libraries().0.with_function(function).is_some()
+        };
         let must_know = match args {
             [name, function, ..] if is_keyword(name, "fcall") || is_keyword(name, "fcall_ro") => {
                 (!self.multi.is_open() || self.pause_mode.is_some())
-                    && (!executor.scripting.has_fresh_libraries(&self.batch) || !knows(function))
+                    && (!executor.local.scripting.has_fresh_libraries(&self.batch)
+                        || !knows(function))
             }
             [name, ..]
                 if is_keyword(name, "function") && resolve(args).is_ok_and(reads_libraries) =>
@@ -139,7 +141,7 @@ impl Session {
                 let mut functions = calls.map(|queued| queued.args()[1]).peekable();
                 self.multi.commands().any(|queued| reads_libraries(queued.spec))
                     || functions.peek().is_some()
-                        && !executor.scripting.has_fresh_libraries(&self.batch)
+                        && !executor.local.scripting.has_fresh_libraries(&self.batch)
                     || !functions.all(knows)
             }
             _ => return false,
@@ -154,7 +156,7 @@ impl Session {
             LibraryFreshness::Cached if !must_know => return false,
             LibraryFreshness::Changed | LibraryFreshness::Cached => {}
         }
-        let submitted = executor.fetch_libraries(&mut self.batch, &self.replies);
+        let submitted = executor.router.fetch_libraries(&mut self.batch, &self.replies);
         self.track_pending(submitted, ExpectedReply::Read);
         let is_pending = submitted == Submitted::Pending;
         self.script_fetch.libraries =
@@ -192,8 +194,12 @@ impl Session {
             return true;
         }
         let (replies, executor) = (Arc::default(), &server.node.executor);
-        let is_asked =
-            executor.broadcast_script_control(&mut self.batch, control, &replies, &self.replies);
+        let is_asked = executor.forwarder.broadcast_script_control(
+            &mut self.batch,
+            control,
+            &replies,
+            &self.replies,
+        );
         self.script_fetch.peer_replies = Some(replies);
         if is_asked {
             self.track_pending(Submitted::Pending, ExpectedReply::Read);
@@ -216,13 +222,18 @@ impl Session {
     /// Flushes the local script cache, after the peers have flushed theirs.
     pub(in crate::server) fn flush_scripts(&mut self, server: &Server, out: &mut Reply) {
         self.script_fetch.peer_replies = None;
-        server.node.executor.scripting.run_script_control(ScriptControl::Flush, out);
+        server.node.executor.local.scripting.run_script_control(ScriptControl::Flush, out);
     }
 
     /// Kills a long-running local script, and replies for all nodes.
     pub(in crate::server) fn kill(&mut self, server: &Server, kind: ScriptKind, out: &mut Reply) {
         let mut local = Reply::new(Protocol::Resp2);
-        server.node.executor.scripting.run_script_control(ScriptControl::Kill(kind), &mut local);
+        server
+            .node
+            .executor
+            .local
+            .scripting
+            .run_script_control(ScriptControl::Kill(kind), &mut local);
         let mut all = self.take_peer_replies();
         all.extend(decode(&local.bytes, Protocol::Resp2).ok().flatten().map(|(reply, _)| reply));
         // A successful kill takes precedence, then a script that cannot be killed.
@@ -243,7 +254,7 @@ impl Session {
         server: &Server,
     ) -> Option<RunningFunction> {
         let mut local = Reply::new(Protocol::Resp2);
-        server.node.executor.scripting.run_script_control(ScriptControl::Report, &mut local);
+        server.node.executor.local.scripting.run_script_control(ScriptControl::Report, &mut local);
         let mut all = self.take_peer_replies();
         all.extend(decode(&local.bytes, Protocol::Resp2).ok().flatten().map(|(reply, _)| reply));
         all.into_iter().find_map(|reply| {

@@ -14,7 +14,9 @@ use crate::node::common::held_output::{LeaderForward, WaitingRequest};
 use crate::node::common::reply_queue::ReplyBytes;
 use crate::node::common::{OwnedRequest, Request, RequestOutcome, keys_of, reply_error};
 use crate::node::pubsub::monitor::RequestOrigin;
+use crate::node::request::forward::Forwarder;
 use crate::node::request::inflight::error_reply;
+use crate::node::request::router::Router;
 use crate::node::request::{Executor, run_detached};
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::Reply;
@@ -29,7 +31,7 @@ const NO_LEADER: &str =
 const NOT_SERVING: &str =
     "TRYAGAIN this keyspace's leader is unreachable or overloaded, nothing was done";
 
-impl Executor {
+impl Router {
     /// The group whose keys a request names. `Err` says why its keys cannot be combined.
     pub(in crate::node) fn group_for(
         &self,
@@ -75,7 +77,8 @@ impl Executor {
         {
             return outcome;
         }
-        let (reply_to, routing_deadline) = (take(), self.routing_deadline(batch, request.size()));
+        let (reply_to, routing_deadline) =
+            (take(), self.local.routing_deadline(batch, request.size()));
         if let Some(replies) = session_of(&reply_to).filter(|_| request.can_block()) {
             // A timeout is remembered, and takes effect after the first look at the keys.
             replies.block_at(BlockedAt::Queued);
@@ -100,9 +103,9 @@ impl Executor {
     ) -> Option<RequestOutcome> {
         let (route, executor) = group.state.read().clone();
         match route {
-            GroupRoute::Serve => executor?.execute_as_leader(batch, request, out, take),
+            GroupRoute::Serve => executor?.router.execute_as_leader(batch, request, out, take),
             GroupRoute::Wait => None,
-            GroupRoute::Down => Some(self.cluster_down(out, NO_LEADER)),
+            GroupRoute::Down => Some(self.coordinator.cluster_down(out, NO_LEADER)),
             GroupRoute::Forward(leader) => {
                 // What is sent without a link would be uncertain for no reason.
                 let peer = self.cluster.routes.index(leader)?;
@@ -116,7 +119,7 @@ impl Executor {
                 let can_retry = !request.writes() && !request.can_block();
                 let read = can_retry.then(|| Box::new(OwnedRequest::of(request)));
                 let forward = LeaderForward { queue: group.queue.clone(), read };
-                Some(self.forward_to_leader(
+                Some(self.forwarder.forward_to_leader(
                     batch,
                     request,
                     peer,
@@ -124,33 +127,6 @@ impl Executor {
                     forward,
                     reply_to,
                 ))
-            }
-        }
-    }
-
-    /// Dispatches a group's waiting requests, in order, until one must wait longer.
-    pub(in crate::node) async fn dispatch_waiting(&self, batch: &mut Batch, group: &LinearGroup) {
-        for pass in 0u64.. {
-            if pass > 1 {
-                // A read that cannot be sent comes back at once, and only another task can notice
-                // that its link is down.
-                tokio::task::yield_now().await;
-            }
-            let mut waiting = group.queue.take();
-            if waiting.is_empty() {
-                return;
-            }
-            self.begin(batch);
-            while let Some(first) = waiting.pop_front() {
-                if let Some(first) = self.dispatch_one(batch, group, first) {
-                    waiting.push_front(first);
-                    break;
-                }
-            }
-            // On failure, the requests are answered at their deadlines.
-            let _ = self.commit_batch(batch).await;
-            if !waiting.is_empty() {
-                return group.queue.put_back(waiting);
             }
         }
     }
@@ -172,7 +148,7 @@ impl Executor {
                     self.dispatch_to_leader(batch, group, request, &mut out, &mut take)
                 })
             };
-            self.run_timed(batch, origin.as_ref(), request, dispatch)
+            self.local.run_timed(batch, origin.as_ref(), request, dispatch)
         });
         let is_late = routing_deadline <= batch.monotonic;
         let outcome = outcome.or_else(|| is_late.then(|| reply_error(&mut out, NOT_SERVING)));
@@ -184,29 +160,6 @@ impl Executor {
             (_, reply_to) => Some(WaitingRequest { request, reply_to, routing_deadline }),
         }
     }
-
-    /// Gives up the requests at a former leader that is silent, or has not answered in time. Reads
-    /// go to the next leader if time is left; writes are uncertain.
-    pub(in crate::node) fn abandon_forwards(
-        &self,
-        batch: &mut Batch,
-        group: &LinearGroup,
-        is_silent: impl Fn(NodeId) -> bool,
-    ) {
-        let (route, now) = (group.route(), self.cluster.monotonic_now());
-        self.inflight.fail_forwards(batch, |_, forward| {
-            if !forward.leader.as_ref().is_some_and(|own| Arc::ptr_eq(&own.queue, &group.queue)) {
-                return false;
-            }
-            let node = self.cluster.routes.node(forward.peer);
-            let is_late = forward.routing_deadline <= now && forward.remote_block.is_none();
-            route != GroupRoute::Forward(node)
-                && forward.is_at(forward.peer)
-                && (is_silent(node) || is_late)
-        });
-    }
-
-    // ---- blocking commands ----
 
     /// Routes again the requests that are blocked here, since this node's leadership has ended.
     pub(in crate::node) fn reroute_group_blocked(&self, batch: &mut Batch, group: &LinearGroup) {
@@ -237,7 +190,11 @@ impl Executor {
                 batch.complete(reply_to, FwdStatus::Ok, reply);
             }
         };
-        if group.executor().and_then(|executor| executor.run_gated(batch, false, end)).is_some() {
+        if group
+            .executor()
+            .and_then(|executor| executor.router.run_gated(batch, false, end))
+            .is_some()
+        {
             return;
         }
         // The next leader ends it. Only a request that is running stays.
@@ -255,7 +212,7 @@ impl Executor {
         id: u64,
         reason: u8,
     ) {
-        self.blocked.on_forward_end(batch, peer, id, reason);
+        self.local.blocked.on_forward_end(batch, peer, id, reason);
         for group in self.groups.all() {
             let waiter = group.blocked.table.lock().forwarded.get(&(peer, id)).copied();
             if let (Some(waiter), Some(ending)) = (waiter, UnblockReason::from_code(reason)) {
@@ -266,7 +223,59 @@ impl Executor {
 
     /// Drops the requests that are blocked here for clients of `peer`, whose link has closed.
     pub(in crate::node) fn drop_blocked_of_peer(&self, peer: MemberIndex) {
-        self.blocked.drop_blocked_of_peer(peer);
+        self.local.blocked.drop_blocked_of_peer(peer);
         self.groups.all().iter().for_each(|group| group.blocked.drop_blocked_of_peer(peer));
+    }
+}
+
+impl Executor {
+    /// Dispatches a group's waiting requests, in order, until one must wait longer.
+    pub(in crate::node) async fn dispatch_waiting(&self, batch: &mut Batch, group: &LinearGroup) {
+        for pass in 0u64.. {
+            if pass > 1 {
+                // A read that cannot be sent comes back at once, and only another task can notice
+                // that its link is down.
+                tokio::task::yield_now().await;
+            }
+            let mut waiting = group.queue.take();
+            if waiting.is_empty() {
+                return;
+            }
+            self.begin(batch);
+            while let Some(first) = waiting.pop_front() {
+                if let Some(first) = self.router.dispatch_one(batch, group, first) {
+                    waiting.push_front(first);
+                    break;
+                }
+            }
+            // On failure, the requests are answered at their deadlines.
+            let _ = self.commit_batch(batch).await;
+            if !waiting.is_empty() {
+                return group.queue.put_back(waiting);
+            }
+        }
+    }
+}
+
+impl Forwarder {
+    /// Gives up the requests at a former leader that is silent, or has not answered in time. Reads
+    /// go to the next leader if time is left; writes are uncertain.
+    pub(in crate::node) fn abandon_forwards(
+        &self,
+        batch: &mut Batch,
+        group: &LinearGroup,
+        is_silent: impl Fn(NodeId) -> bool,
+    ) {
+        let (route, now) = (group.route(), self.cluster.monotonic_now());
+        self.inflight.fail_forwards(batch, |_, forward| {
+            if !forward.leader.as_ref().is_some_and(|own| Arc::ptr_eq(&own.queue, &group.queue)) {
+                return false;
+            }
+            let node = self.cluster.routes.node(forward.peer);
+            let is_late = forward.routing_deadline <= now && forward.remote_block.is_none();
+            route != GroupRoute::Forward(node)
+                && forward.is_at(forward.peer)
+                && (is_silent(node) || is_late)
+        });
     }
 }

@@ -19,7 +19,9 @@ use crate::node::common::{Request, RequestOutcome, VnodeRequest};
 use crate::node::engine::Engine;
 use crate::node::request::Executor;
 use crate::node::request::inflight::error_reply;
+use crate::node::request::local::LocalExecutor;
 use crate::node::request::permit::Permits;
+use crate::node::request::router::Router;
 use crate::node::request::txn::with_single_command_txn;
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::Reply;
@@ -48,29 +50,28 @@ impl Executor {
         cluster: &Arc<Cluster>,
     ) -> Arc<Executor> {
         let gate = Arc::new(CommandGate::new(&group.inbox));
-        Arc::new_cyclic(|weak_self| Executor {
+        let local = LocalExecutor {
+            access: self.local.access.clone(),
+            engine: engine.clone(),
+            cluster: cluster.clone(),
+            pubsub: self.pubsub.clone(),
+            request_timeout_ms: self.local.request_timeout_ms,
+            parked: Default::default(),
+            blocked: group.blocked.clone(),
+            scripting: self.local.scripting.for_group(engine, cluster),
+            exclusive_txn: Default::default(),
+            expired_events: Arc::default(),
             scope: Some(GroupScope {
                 spec: group.spec.clone(),
                 gate,
                 topology_lock: Default::default(),
             }),
-            access: self.access.clone(),
-            blocked: group.blocked.clone(),
-            scripting: self.scripting.for_group(engine, cluster),
-            expired_events: Arc::default(),
-            grace_periods: self.grace_periods.clone(),
-            ..Executor::build(
-                weak_self,
-                engine,
-                cluster,
-                &self.replication,
-                &self.pubsub,
-                self.request_timeout_ms,
-                &self.metrics,
-            )
-        })
+        };
+        Executor::around(local, &self.replication, &self.metrics, self.grace_periods.clone())
     }
+}
 
+impl LocalExecutor {
     /// Takes the keyspaces of a group's executor from the node's `topology`, if that is newer.
     pub(in crate::node) fn follow_topology(&self, topology: &Topology) {
         let _one = self.scope.as_ref().map(|scope| scope.topology_lock.lock());
@@ -91,6 +92,21 @@ impl Executor {
         !self.parked.is_idle()
     }
 
+    /// As follower, drops from the expiry index the keys that the leader has deleted by `now`.
+    pub(in crate::node) fn expire_as_follower(&self, now: UnixMs) {
+        let (store, later) = (&self.engine.store, UnixMs(now.0 + EXPIRY_RETRY_MS));
+        for vnode in self.own_vnodes().map(VnodeId) {
+            while store.has_expiry_due(vnode, now) {
+                store.write(vnode, now, |locked| {
+                    let keys = locked.take_expired(now, EXPIRED_KEYS_MAX);
+                    keys.iter().for_each(|key| locked.defer_expiry(key, later));
+                });
+            }
+        }
+    }
+}
+
+impl Router {
     /// Runs `act` at the group's time, and holds the replies and events that it produces. `None` if
     /// the gate is closed and nothing was done.
     pub(in crate::node::request) fn run_gated<T>(
@@ -99,7 +115,7 @@ impl Executor {
         may_write: bool,
         act: impl FnOnce(&mut Batch) -> T,
     ) -> Option<T> {
-        let gate = &self.scope.as_ref()?.gate;
+        let gate = &self.local.scope.as_ref()?.gate;
         let at = match batch.held.iter().position(|(permit, _)| permit.is_for(gate)) {
             Some(at) => at,
             None => {
@@ -120,7 +136,7 @@ impl Executor {
         batch.holding = Some(at);
         let done = act(batch);
         batch.held[at].1.is_writing = true;
-        let has_evicted = self.evict_if_needed(batch);
+        let has_evicted = self.coordinator.evict_if_needed(batch);
         batch.held[at].1.has_writes |= has_evicted;
         self.serve_blocked_clients(batch);
         batch.holding = None;
@@ -171,7 +187,7 @@ impl Executor {
                 let mut args: SmallVec<[&[u8]; 8]> = SmallVec::from_slice(request.args);
                 args.push(&database);
                 with_single_command_txn(&Request { args: &args, ..*request }, |request| {
-                    let vnode = VnodeId(self.own_vnodes().start);
+                    let vnode = VnodeId(self.local.own_vnodes().start);
                     self.coordinate_now(batch, VnodeRequest { request, vnode }, out, take)
                 })
             }
@@ -206,19 +222,17 @@ impl Executor {
             let (status, reply) = match outcome {
                 Outcome::Confirmed => (status, reply),
                 Outcome::Unknown if is_write => {
-                    self.metrics.uncertain.add(reply_to.request_count());
+                    self.coordinator.metrics.uncertain.add(reply_to.request_count());
                     (FwdStatus::Uncertain, error_reply(UNCONFIRMED))
                 }
                 Outcome::Unknown | Outcome::NoEffect => {
-                    self.metrics.tryagain.add(reply_to.request_count());
+                    self.coordinator.metrics.tryagain.add(reply_to.request_count());
                     (FwdStatus::NotRun, error_reply(LEADER_CHANGED))
                 }
             };
             batch.complete(reply_to, status, reply);
         }
     }
-
-    // ---- expiry ----
 
     /// Deletes some expired keys of `vnodes`, by ordinary entries. Returns whether more are due, or
     /// `None` if this replica does not serve.
@@ -232,26 +246,32 @@ impl Executor {
             let Some(vnode) =
                 vnodes.clone().map(VnodeId).find(|vnode| store.has_expiry_due(*vnode, now))
             else {
-                self.expired_events.sweep(now);
+                self.local.expired_events.sweep(now);
                 return false;
             };
             vnodes.start = vnode.0;
             let keys = store.write(vnode, now, |locked| locked.take_expired(now, EXPIRED_KEYS_MAX));
-            self.load_matching(batch, vnode, &keys, |locked, key| locked.needs_load_to_expire(key));
+            self.local
+                .load_matching(batch, vnode, &keys, |locked, key| locked.needs_load_to_expire(key));
             let (later, actor) = (UnixMs(now.0 + EXPIRY_RETRY_MS), self.engine.actor());
             store.write(vnode, now, |locked| {
                 for key in &keys {
-                    self.blocked.signal_expiry(key);
+                    self.local.blocked.signal_expiry(key);
                     let at = locked.expired_at(key).filter(|_| batch.events.is_enabled());
                     batch.records.clear();
                     let outcome = locked.expire_key(key, later, actor, &mut batch.records.bytes);
-                    self.metrics.expired_keys.add(u64::from(outcome == ExpireOutcome::Key));
+                    self.coordinator
+                        .metrics
+                        .expired_keys
+                        .add(u64::from(outcome == ExpireOutcome::Key));
                     match (outcome, at) {
                         (ExpireOutcome::Nothing, _) => {}
                         (_, None) => {
                             batch.events.on_fields_expired(key, outcome == ExpireOutcome::Key)
                         }
-                        (_, Some(at)) if self.expired_events.should_announce(vnode, key, at) => {
+                        (_, Some(at))
+                            if self.local.expired_events.should_announce(vnode, key, at) =>
+                        {
                             batch.events.on_expired(key);
                         }
                         (_, Some(_)) => {}
@@ -261,18 +281,5 @@ impl Executor {
             batch.held.iter_mut().for_each(|(_, output)| output.has_writes |= !keys.is_empty());
             true
         })
-    }
-
-    /// As follower, drops from the expiry index the keys that the leader has deleted by `now`.
-    pub(in crate::node) fn expire_as_follower(&self, now: UnixMs) {
-        let (store, later) = (&self.engine.store, UnixMs(now.0 + EXPIRY_RETRY_MS));
-        for vnode in self.own_vnodes().map(VnodeId) {
-            while store.has_expiry_due(vnode, now) {
-                store.write(vnode, now, |locked| {
-                    let keys = locked.take_expired(now, EXPIRED_KEYS_MAX);
-                    keys.iter().for_each(|key| locked.defer_expiry(key, later));
-                });
-            }
-        }
     }
 }

@@ -6,9 +6,9 @@ use crate::base::id::{NodeId, VnodeId};
 use crate::base::time::UnixMs;
 use crate::linear::replica::GroupRoute;
 use crate::node::engine::Engine;
-use crate::node::request::Executor;
+use crate::node::request::router::Router;
 
-impl Executor {
+impl Router {
     /// The engine with this node's keys of `vnode`: that of its group, if a replica is loaded.
     pub(crate) fn engine_of(&self, vnode: VnodeId) -> Arc<Engine> {
         let of_group = self.groups.of_vnode(vnode).and_then(|group| group.executor());

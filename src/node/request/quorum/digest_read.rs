@@ -32,8 +32,7 @@ use crate::peer::message::{CHECK_DIGEST_READ, CheckResponse, FwdStatus, Message}
 use crate::resp::reply::Reply;
 
 use super::key_order::{KeyQueueId, QueuePosition};
-use super::{OperationRequest, OperationSlot, QuorumTask};
-use crate::node::request::Executor;
+use super::{OperationRequest, OperationSlot, QuorumCoordinator, QuorumTask};
 use crate::node::request::invoke::AbsentKeys;
 
 /// A read that waits for one replica to confirm its digest.
@@ -67,7 +66,7 @@ impl DigestRead {
     }
 }
 
-impl Executor {
+impl QuorumCoordinator {
     /// The replica to ask, if the request can be a digest read.
     pub(in crate::node::request) fn digest_read_peer(
         &self,
@@ -102,7 +101,7 @@ impl Executor {
         let key = request.args[position];
         let mark = out.bytes.len();
         let (absent, seen) =
-            self.read_and_observe(batch, task, out, |keys| keys.read_summary(key))?;
+            self.local.read_and_observe(batch, task, out, |keys| keys.read_summary(key))?;
         let (reply, reply_to) = (ReplyBytes::from_slice(&out.bytes[mark..]), reply_to());
         out.bytes.truncate(mark);
         if seen.summary.is_some() {
@@ -125,7 +124,7 @@ impl Executor {
                 reply,
                 absent,
                 reply_to,
-                deadline: self.deadline(batch, request.size()),
+                deadline: self.local.deadline(batch, request.size()),
                 queue,
             };
             *last.insert(self.operations.0.lock().insert(OperationSlot::Digest(read)))

@@ -22,10 +22,10 @@ use crate::base::time::MonotonicMs;
 use crate::node::common::batch::{Batch, ReplyTo};
 use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
 use crate::node::common::slab::{Slab, SlabKey};
-use crate::node::request::Executor;
+use crate::node::request::router::Router;
 use crate::peer::message::{CHECK_DIGEST_READ, CheckResponse, FwdStatus, Message};
 
-use super::OperationSlot;
+use super::{OperationSlot, QuorumCoordinator};
 
 /// Stands for any vnode of a ring with the layout `together`.
 const ANY_VNODE: VnodeId = VnodeId(0);
@@ -61,7 +61,7 @@ impl GroupPrecheck {
     }
 }
 
-impl Executor {
+impl Router {
     /// Starts a precheck of `keys`, which are open in a main ring with the layout `together`. It
     /// takes the next position in `replies`. `None` if there is no replica to ask.
     pub fn begin_group_precheck(
@@ -78,9 +78,10 @@ impl Executor {
             outstanding: keys.len(),
             result: result.clone(),
             reply_to: ReplyTo::Session { replies: replies.clone(), position: replies.reserve() },
-            deadline: self.deadline(batch, 0),
+            deadline: self.local.deadline(batch, 0),
         };
-        let slab_key = self.operations.0.lock().insert(OperationSlot::Precheck(precheck));
+        let slab_key =
+            self.coordinator.operations.0.lock().insert(OperationSlot::Precheck(precheck));
         let id = slab_key.number() | CHECK_DIGEST_READ;
         for keys in keys.chunks(PREFETCH_COUNT) {
             for (&key, slot) in keys.iter().zip(self.prefetch(keys.iter().copied(), false)) {
@@ -95,7 +96,9 @@ impl Executor {
         batch.operations.started.push(slab_key);
         Some(result)
     }
+}
 
+impl QuorumCoordinator {
     /// Handles the reply to a check. Returns `false` if it is not for a running precheck.
     pub(super) fn on_precheck_reply(
         &self,

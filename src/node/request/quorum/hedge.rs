@@ -103,8 +103,8 @@ impl Executor {
     pub(in crate::node) async fn hedge_loop(self: &Arc<Executor>) {
         let mut batch = self.batch();
         loop {
-            let notified = self.hedge.wake.notified();
-            match self.hedge.next_ms(self.cluster.monotonic_now()) {
+            let notified = self.coordinator.hedge.wake.notified();
+            match self.coordinator.hedge.next_ms(self.cluster.monotonic_now()) {
                 None => notified.await,
                 // A request that starts meanwhile may be due earlier.
                 Some(wait_ms) => {
@@ -113,14 +113,14 @@ impl Executor {
                 }
             }
             self.begin(&mut batch);
-            let operations = self.hedge.operations.lock().take_due(batch.monotonic);
-            let forwards = self.hedge.forwards.lock().take_due(batch.monotonic);
+            let operations = self.coordinator.hedge.operations.lock().take_due(batch.monotonic);
+            let forwards = self.coordinator.hedge.forwards.lock().take_due(batch.monotonic);
             let mut is_any = false;
             for operation in operations {
-                is_any |= self.on_operation_slow(&mut batch, operation);
+                is_any |= self.coordinator.on_operation_slow(&mut batch, operation);
             }
             for forward in forwards {
-                is_any |= self.on_forward_slow(&mut batch, forward);
+                is_any |= self.forwarder.on_forward_slow(&mut batch, forward);
             }
             if is_any {
                 // On failure, link events and deadlines complete the waiting requests.

@@ -22,8 +22,7 @@ use crate::base::id::MemberIndex;
 use crate::node::common::batch::{Batch, ReadyOperation, ReplyTo};
 use crate::node::common::slab::SlabKey;
 
-use super::QuorumTask;
-use crate::node::request::Executor;
+use super::{QuorumCoordinator, QuorumTask};
 
 /// Identifies a queue by a hash. A collision only serializes two queues.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -127,7 +126,7 @@ impl KeyQueues {
     }
 }
 
-impl Executor {
+impl QuorumCoordinator {
     /// Appends a new operation, not yet visible to other tasks, to its queue. Returns `false` if it
     /// has no predecessor.
     pub(in crate::node::request) fn enqueue_operation(

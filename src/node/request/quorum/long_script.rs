@@ -13,9 +13,8 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::coordinator::operation::Effect;
 use crate::node::common::VnodeRequest;
 use crate::node::common::slab::SlabKey;
-use crate::node::request::Executor;
 
-use super::QuorumTask;
+use super::{QuorumCoordinator, QuorumTask};
 
 /// Delay before a discarded response is requested again.
 pub(super) const ASK_AGAIN_MS: u64 = 20;
@@ -35,26 +34,26 @@ pub(in crate::node::request) enum RunThread {
     Own,
 }
 
-impl Executor {
+impl QuorumCoordinator {
     /// Passes the run of a script that may take long to a blocking thread. Returns `false` if the
     /// caller must run the command.
     pub(super) fn offload_run(&self, slab_key: SlabKey, operation: &mut QuorumTask) -> bool {
         let is_wanted = operation.thread == RunThread::Current
             && operation.work.is_txn()
-            && operation.work.request.with(|request| self.scripting.may_take_long(request));
-        let Some(node) = is_wanted.then(|| self.weak_self.upgrade()).flatten() else {
+            && operation.work.request.with(|request| self.local.scripting.may_take_long(request));
+        let Some(node) = is_wanted.then(|| self.executor.upgrade()).flatten() else {
             return false;
         };
         operation.thread = RunThread::Awaited;
         tokio::task::spawn_blocking(move || {
-            let Some(operation) = node.operation(slab_key) else { return };
+            let Some(operation) = node.coordinator.operation(slab_key) else { return };
             let mut batch = node.batch();
             node.begin(&mut batch);
             let mut operation = operation.lock();
             operation.thread = RunThread::Own;
-            node.apply_effects(&mut batch, slab_key, &mut operation, vec![Effect::Run]);
+            node.coordinator.apply_effects(&mut batch, slab_key, &mut operation, vec![Effect::Run]);
             drop(operation);
-            node.run_ready_operations(&mut batch);
+            node.coordinator.run_ready_operations(&mut batch);
             // On failure, the operation is answered at its deadline.
             let _ = node.commit_batch_blocking(&mut batch);
         });
@@ -89,11 +88,11 @@ impl Executor {
     pub(super) fn is_behind_script(&self, operation: &QuorumTask) -> bool {
         self.engine.store.is_script_running()
             && operation.work.request.with(|request| {
-                self.wait_for_starting_script(VnodeRequest {
+                self.local.wait_for_starting_script(VnodeRequest {
                     request,
                     vnode: operation.work.vnode,
                 });
-                self.busy_script_for(request).is_some()
+                self.local.busy_script_for(request).is_some()
             })
     }
 }

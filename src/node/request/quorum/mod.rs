@@ -10,9 +10,10 @@ pub(super) mod hedge;
 pub(super) mod key_order;
 mod long_script;
 pub(super) mod read_failover;
+mod replicate;
 pub(super) mod rpc;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use smallvec::{SmallVec, smallvec};
@@ -27,18 +28,29 @@ use crate::coordinator::operation::{self, Effect, KeySnapshots};
 use crate::coordinator::quorum::QuorumOverride;
 use crate::coordinator::quorum_round::QuorumFailure;
 use crate::coordinator::sloppy_quorum::QuorumPlan;
+use crate::metrics::counters::Metrics;
+use crate::node::cluster::Cluster;
 use crate::node::common::batch::{AckWaiter, Batch, ReplyTo};
 use crate::node::common::blocked_clients::BlockedAt;
 use crate::node::common::reply_queue::ReplyBytes;
 use crate::node::common::slab::{Slab, SlabKey};
 use crate::node::common::{OwnedRequest, Request, RequestOutcome, VnodeRequest};
+use crate::node::engine::Engine;
 use crate::node::pubsub::monitor::RequestOrigin;
+use crate::node::replication::Replication;
+use crate::node::request::local::LocalExecutor;
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::{Protocol, Reply};
+use crate::storage::store::eviction::Victim;
 use crate::storage::store::vnode_read::VnodeRead;
 
 use super::Executor;
+use super::group::LinearGroups;
+use super::inflight::Inflight;
 use super::invoke::AbsentKeys;
+use super::quorum::hedge::HedgeTimers;
+use super::quorum::key_order::KeyQueues;
+use super::replica::ReplicaReceiver;
 use digest_read::DigestRead;
 use group_precheck::GroupPrecheck;
 use key_order::QueuePosition;
@@ -164,7 +176,26 @@ fn write_read_error(out: &mut Reply, why: &std::io::Error) {
     out.error(format!("ERR the value is on disk and cannot be read: {why}"));
 }
 
-impl Executor {
+/// Admits the requests that this node coordinates, and collects their R or W responses.
+pub(crate) struct QuorumCoordinator {
+    pub(super) engine: Arc<Engine>,
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) replication: Arc<Replication>,
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) local: Arc<LocalExecutor>,
+    pub(super) receiver: Arc<ReplicaReceiver>,
+    pub(super) inflight: Arc<Inflight>,
+    pub(super) groups: Arc<LinearGroups>,
+    pub(super) executor: Weak<Executor>,
+    /// Quorum operations, which query other replicas first, and their per-key order.
+    pub(super) operations: OperationTable,
+    pub(super) key_queues: KeyQueues,
+    pub(super) hedge: HedgeTimers,
+    /// The keys to evict next.
+    pub(super) victims: Mutex<Vec<Victim>>,
+}
+
+impl QuorumCoordinator {
     /// Starts an operation that must query other replicas before it is answered.
     pub(super) fn begin_quorum(
         &self,
@@ -206,7 +237,7 @@ impl Executor {
             _ => QueuePosition::default(),
         };
         let (queue, reply_to) = (position.queue, Some(reply_to));
-        let deadline = self.deadline(batch, request.size());
+        let deadline = self.local.deadline(batch, request.size());
         let operation = QuorumTask {
             machine,
             work,
@@ -253,7 +284,7 @@ impl Executor {
             reply,
             absent: AbsentKeys::new(),
             reply_to: Some(reply_to),
-            deadline: self.deadline(batch, 0),
+            deadline: self.local.deadline(batch, 0),
             position: QueuePosition::default(),
             digest_check: None,
             thread: RunThread::Current,
@@ -292,7 +323,7 @@ impl Executor {
             // The states are taken under the read's lock, or a write could go unconfirmed.
             let observe = |keys: &VnodeRead<'_>| work.summaries(keys);
             let mut read =
-                |batch: &mut Batch| self.read_and_observe(batch, task, &mut out, observe);
+                |batch: &mut Batch| self.local.read_and_observe(batch, task, &mut out, observe);
             self.engine.run_loading_blocking(batch, &mut read)
         });
         if let Err(why) = &result {
@@ -393,10 +424,10 @@ impl Executor {
         let origin = operation.reply_to.as_ref().and_then(RequestOrigin::of);
         let ran = work.request.with(|request| {
             let mut once = |batch: &mut Batch| {
-                self.run_locally(batch, VnodeRequest { request, vnode: work.vnode }, &mut out)
+                self.local.run_locally(batch, VnodeRequest { request, vnode: work.vnode }, &mut out)
             };
             let run = |batch: &mut Batch| self.engine.run_loading_blocking(batch, &mut once);
-            self.run_timed(batch, origin.as_ref(), request, run)
+            self.local.run_timed(batch, origin.as_ref(), request, run)
         });
         if let Err(why) = ran {
             batch.records.clear();
@@ -404,9 +435,9 @@ impl Executor {
         }
         operation.reply = ReplyBytes::from_slice(&out.bytes);
         operation.reply_to =
-            operation.reply_to.take().map(|reply_to| self.attach_publishes(batch, reply_to));
+            operation.reply_to.take().map(|reply_to| self.local.attach_publishes(batch, reply_to));
         // The command may have run for long and written much, so restart the replicas' deadline.
-        operation.deadline = self.deadline(batch, batch.records.bytes.len());
+        operation.deadline = self.local.deadline(batch, batch.records.bytes.len());
         if batch.records.ends.is_empty() {
             // States only grow, so if this equals the confirmed state, the command ran on that.
             return Some(self.key_states(batch.now, work));

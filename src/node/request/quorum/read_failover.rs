@@ -22,12 +22,13 @@ use crate::node::common::forwarded_request::{ForwardedRequest, ReadRetry};
 use crate::node::common::reply_queue::ReplyQueue;
 use crate::node::common::slab::SlabKey;
 use crate::node::common::{Request, VnodeRequest};
+use crate::node::request::router::Router;
 use crate::peer::message::{ForwardMode, ForwardOptions, Message};
 use crate::resp::scanner::RequestScanner;
 
-use crate::node::request::forward::{options_of, protocol_of, with_decoded};
+use crate::node::request::forward::{Forwarder, options_of, protocol_of, with_decoded};
 use crate::node::request::inflight::Inflight;
-use crate::node::request::{Executor, run_detached};
+use crate::node::request::run_detached;
 
 impl Inflight {
     /// Marks the reads forwarded to a lost `peer` for retry, except those that their client
@@ -64,7 +65,7 @@ impl Inflight {
     }
 }
 
-impl Executor {
+impl Forwarder {
     /// Saves what another node needs to rerun a forwarded read. The encoded request is in the
     /// batch's record buffer.
     pub(in crate::node) fn read_retry_state(
@@ -120,7 +121,8 @@ impl Executor {
                 .entry(retry.vnode)
                 .or_insert_with(|| (backup, Arc::new(ReadRace::new(peer, backup, now))));
             retry.race = Some(race.clone());
-            let is_no_touch = retry.options.is_no_touch && self.pubsub.is_peer_active(*backup);
+            let is_no_touch =
+                retry.options.is_no_touch && self.local.pubsub.is_peer_active(*backup);
             let options = ForwardOptions { is_no_touch, ..retry.options };
             let (id, request) = (key.number(), &*retry.request);
             batch.to(*backup).send(&Message::Fwd { id, options, deadline_ms, request });
@@ -137,15 +139,19 @@ impl Executor {
         let backup = self.cluster.admission(retry.quorum).failover_reader(retry.vnode)?;
         (backup != forward.peer && backup != self.cluster.routes.me()).then_some(backup)
     }
+}
 
+impl Router {
     /// Reruns the reads whose coordinator was lost, once its successor is known.
     pub(in crate::node::request) fn retry_lost_reads(&self, batch: &mut Batch) {
         let may_run = |retry: &ReadRetry| {
             retry.is_lost
                 && !self.cluster.admission(retry.quorum).is_reader_reconnecting(retry.vnode)
         };
-        let mut lost =
-            self.inflight.take_forwards(|forward| forward.retry.as_ref().is_some_and(may_run));
+        let mut lost = self
+            .forwarder
+            .inflight
+            .take_forwards(|forward| forward.retry.as_ref().is_some_and(may_run));
         lost.sort_by_key(send_order);
         for ForwardedRequest { reply_to, retry, routing_deadline, .. } in lost {
             let retry = retry.expect("only retryable reads were selected");

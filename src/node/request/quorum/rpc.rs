@@ -21,11 +21,10 @@ use crate::node::replication::pending_rpc::{PendingRpc, QuorumRpc};
 use crate::peer::message::{CHECK_DIGEST_READ, CHECK_FULL_RECORD, CheckResponse, Message};
 use crate::value::record;
 
-use super::QuorumTask;
 use super::long_script::ASK_AGAIN_MS;
-use crate::node::request::Executor;
+use super::{QuorumCoordinator, QuorumTask};
 
-impl Executor {
+impl QuorumCoordinator {
     /// Asks a peer whether its state of one key matches what the operation last read.
     pub(in crate::node::request) fn check(
         &self,
@@ -55,12 +54,12 @@ impl Executor {
 
     /// Delays a check, because what the peer lacks may still be in flight to it.
     fn check_later(&self, id: u64, after_ms: u64) {
-        let Some(node) = self.weak_self.upgrade() else { return };
+        let Some(node) = self.executor.upgrade() else { return };
         tokio::spawn(async move {
             sleep(Duration::from_millis(after_ms)).await;
             let mut batch = node.batch();
             node.begin(&mut batch);
-            node.check_now(&mut batch, id);
+            node.coordinator.check_now(&mut batch, id);
             // On failure, link events and deadlines complete the waiting requests.
             let _ = node.commit_batch(&mut batch).await;
         });
@@ -167,7 +166,8 @@ impl Executor {
                 }
                 match record.as_ref().filter(|record| record.verify()) {
                     Some(record) => {
-                        let _ = self.merge(batch, vnode, key, record, bytes, &Watermark::NONE);
+                        let _ =
+                            self.receiver.merge(batch, vnode, key, record, bytes, &Watermark::NONE);
                     }
                     // An empty reply means that the peer has no entry.
                     None if bytes.is_empty() => {}

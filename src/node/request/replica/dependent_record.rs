@@ -14,13 +14,14 @@ use crate::peer::message::Message;
 use crate::peer::outbox::Outbox;
 use crate::peer::stream_receiver::BackgroundMerge;
 
+use super::ReplicaReceiver;
 use super::large_record::PartialRecord;
 use super::waiting_records::{WAIT_MS, WaitingRecords};
 
 /// The waiting records of a link, shared by its reader and a timer task.
 pub(in crate::node) type SharedWaitingRecords = Arc<Mutex<WaitingRecords>>;
 
-impl Executor {
+impl ReplicaReceiver {
     /// Retries the records from `peer` that wait. Returns those to acknowledge once `batch` is
     /// committed.
     pub(in crate::node) fn retry_waiting_records(
@@ -71,7 +72,7 @@ impl Executor {
         if let Some(link) = self.replication.outbox(peer).filter(|_| !waiting.is_empty()) {
             self.request_entries(&link, waiting);
             if !std::mem::replace(&mut waiting.has_timer, true) {
-                tokio::spawn(run_timer(self.weak_self.clone(), peer, link, Arc::downgrade(shared)));
+                tokio::spawn(run_timer(self.executor.clone(), peer, link, Arc::downgrade(shared)));
             }
         }
     }
@@ -103,7 +104,7 @@ async fn run_timer(
             waiting.has_timer = false;
             return;
         }
-        executor.request_entries(&link, &mut waiting);
+        executor.receiver.request_entries(&link, &mut waiting);
         executor.replication.send_merge_keepalive(peer);
     }
 }

@@ -16,6 +16,7 @@ use crate::base::id::{MemberIndex, VnodeId};
 use crate::causality::watermark::Watermark;
 use crate::peer::stream_receiver::BackgroundMerge;
 
+use super::ReplicaReceiver;
 use super::dependent_record::SharedWaitingRecords;
 use super::merge::MergeResult;
 use crate::node::request::Executor;
@@ -33,7 +34,7 @@ pub(in crate::node) struct PartialRecord {
     pub(in crate::node) record: Vec<u8>,
 }
 
-impl Executor {
+impl ReplicaReceiver {
     /// Merges a fully received record from `peer`. `may_drop` is whether the peer knows that this
     /// node may store nothing. `propagate` is called if no other node will send the record to the
     /// other replicas.
@@ -44,7 +45,7 @@ impl Executor {
         (may_drop, waiting): (bool, SharedWaitingRecords),
         propagate: impl FnOnce(VnodeId) + Send + 'static,
     ) {
-        let Some(node) = self.weak_self.upgrade() else { return };
+        let Some(node) = self.executor.upgrade() else { return };
         let PartialRecord { position, vnode, .. } = complete;
         node.replication.begin_large_merge(peer);
         tokio::spawn(async move {
@@ -52,7 +53,7 @@ impl Executor {
             let mut merged = tokio::task::spawn_blocking(move || {
                 let merged = executor.merge_and_commit(&complete);
                 if merged.lacks_base {
-                    executor.add_waiting_record(peer, &waiting, &complete);
+                    executor.receiver.add_waiting_record(peer, &waiting, &complete);
                 }
                 merged
             });
@@ -74,13 +75,19 @@ impl Executor {
             }
         });
     }
+}
 
+impl Executor {
     /// Merges the record and reports whether it is in the WAL.
     fn merge_and_commit(&self, complete: &PartialRecord) -> MergeResult {
         let mut batch = self.batch();
         self.begin(&mut batch);
-        let merged =
-            self.merge_direct(&mut batch, complete.vnode, &complete.record, &Watermark::NONE);
+        let merged = self.receiver.merge_direct(
+            &mut batch,
+            complete.vnode,
+            &complete.record,
+            &Watermark::NONE,
+        );
         let is_stored =
             self.commit_batch_blocking(&mut batch).is_ok() && !self.engine.is_ignoring_changes();
         MergeResult { is_stored: is_stored && !merged.lacks_base, ..merged }

@@ -15,8 +15,8 @@ use crate::storage::store::off_lock_write::{self, KeySnapshot};
 use crate::storage::store::vnode_write::VnodeWrite;
 use crate::value::record::{self, LARGE_RECORD_SIZE, Record};
 
+use super::ReplicaReceiver;
 use super::dependent_record::SharedWaitingRecords;
-use crate::node::request::Executor;
 use crate::node::request::offload::OFF_LOCK_ATTEMPTS;
 use crate::node::request::txn::sorted_vnodes;
 
@@ -56,7 +56,7 @@ impl IncomingRecord<'_> {
     }
 }
 
-impl Executor {
+impl ReplicaReceiver {
     /// Merges write `number` of a peer's stream. If it or the value on disk is unreadable, it is
     /// not acknowledged and is resent on the next link.
     pub(in crate::node) fn merge_replicated(
@@ -212,8 +212,8 @@ impl Executor {
             }),
             (_, prewritten) => self.merge_atomically(batch, records, prewritten, peer_watermark),
         };
-        if self.blocked.any() {
-            self.blocked.signal_changed_keys(batch, records.iter().map(|one| one.key));
+        if self.local.blocked.any() {
+            self.local.blocked.signal_changed_keys(batch, records.iter().map(|one| one.key));
         }
         if let Err(why) = &merged {
             error!(vnode = records[0].vnode.0, %why, "cannot merge a replicated write: its key cannot be read from disk");
@@ -272,7 +272,7 @@ impl Executor {
         let off_lock = if is_long { self.merge_off_lock(batch, records) } else { None };
         // The old value is dropped after the locks are released, so that no request waits for that.
         let (before, mut premerged) = off_lock.unzip();
-        let _one = self.lock_exclusive_if_multi(&vnodes);
+        let _one = self.local.lock_exclusive_if_multi(&vnodes);
         store.txn_prewritten(&vnodes, batch.now, prewritten, |txn| {
             let mut all = MergeOutcome::Done;
             for (nth, one) in records.iter().enumerate() {

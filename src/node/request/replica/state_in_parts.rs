@@ -18,9 +18,10 @@ use crate::value::entry::Entry;
 use crate::value::record::Record;
 use crate::value::state_part::{PartAssembly, StatePart};
 
+use super::ReplicaReceiver;
 use super::merge::MergeResult;
 
-impl Executor {
+impl ReplicaReceiver {
     /// Adds a part to the state that is arriving on a link. Returns its key and entry once it is
     /// complete.
     pub(in crate::node) fn add_state_part(
@@ -55,9 +56,9 @@ impl Executor {
         assembly: Box<PartAssembly>,
         done: impl FnOnce(MergeResult) + Send + 'static,
     ) {
-        let Some(executor) = self.weak_self.upgrade() else { return };
+        let Some(executor) = self.executor.upgrade() else { return };
         tokio::task::spawn_blocking(move || {
-            if !executor.accepts_changes_for(vnode) {
+            if !executor.receiver.accepts_changes_for(vnode) {
                 return done(MergeResult::default());
             }
             let (key, theirs) = assembly.finish();
@@ -67,7 +68,9 @@ impl Executor {
             }
         });
     }
+}
 
+impl Executor {
     fn merge_state(
         &self,
         vnode: VnodeId,
@@ -82,11 +85,12 @@ impl Executor {
             .ok()?;
         let mut batch = self.batch();
         self.begin(&mut batch);
-        self.blocked.signal_changed_keys(&mut batch, [key]);
+        self.local.blocked.signal_changed_keys(&mut batch, [key]);
         self.engine.require_commit(&mut batch, vnode);
         self.commit_batch_blocking(&mut batch).ok()?;
         let history = Record::FullState(Entry::from_context(theirs.context().clone()));
-        let is_orphan = merged == MergeOutcome::Changed && self.is_orphaned(vnode, &history);
+        let is_orphan =
+            merged == MergeOutcome::Changed && self.receiver.is_orphaned(vnode, &history);
         Some(MergeResult { is_stored: true, is_orphan, lacks_base: false })
     }
 }

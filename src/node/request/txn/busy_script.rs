@@ -22,10 +22,13 @@ use crate::node::common::batch::{Batch, TakeReplyTo};
 use crate::node::common::reply_queue::ReplyQueue;
 use crate::node::common::script_cache::{PeerLookup, PeerReplies};
 use crate::node::common::{OwnedRequest, Request, RequestOutcome, VnodeRequest, reply_error};
+use crate::node::request::forward::Forwarder;
+use crate::node::request::local::LocalExecutor;
+use crate::node::request::router::Router;
 use crate::resp::reply::Reply;
 
 use super::script::Scripting;
-use crate::node::request::{Executor, run_detached};
+use crate::node::request::run_detached;
 
 /// Interval between checks whether a script has released the requested vnodes.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -264,7 +267,7 @@ impl Scripting {
     }
 }
 
-impl Executor {
+impl LocalExecutor {
     /// Waits until the locks of a request are free, or the script that holds them counts as
     /// long-running, so that the request is parked. A request that waited for the locks themselves
     /// would hold up its peer's link, and with it SCRIPT KILL, for as long as the script runs.
@@ -285,7 +288,9 @@ impl Executor {
         };
         store.acquire(|| is_decided().then_some(()), poll);
     }
+}
 
+impl Forwarder {
     /// Sends a control request to all linked peers. Returns `false` if there are none; otherwise
     /// reserves a position in `replies` that is released when all have answered.
     pub fn broadcast_script_control(
@@ -304,7 +309,9 @@ impl Executor {
             PeerLookup::collecting(collected.clone(), asked, replies.clone(), replies.reserve())
         })
     }
+}
 
+impl Router {
     /// Defers a fan-out request until no long-running script holds any of `vnodes`, or answers BUSY
     /// past the threshold. `None` if it can run now.
     pub(in crate::node::request) fn defer_behind_scripts(
@@ -315,25 +322,30 @@ impl Executor {
         out: &mut Reply,
         reply_to: TakeReplyTo<'_>,
     ) -> Option<RequestOutcome> {
-        if self.parked.is_idle() || kind == FanOutCommand::DbSize {
+        if self.local.parked.is_idle() || kind == FanOutCommand::DbSize {
             return None;
         }
-        let blocker = self.scripting.busy_scripts.find(|vnode| vnodes.contains(&vnode))?;
+        let blocker = self.local.scripting.busy_scripts.find(|vnode| vnodes.contains(&vnode))?;
         if blocker.is_past_threshold {
             return Some(reply_error(out, blocker.error));
         }
-        let node = self.weak_self.upgrade()?;
+        let node = self.executor.upgrade()?;
         let (owned, vnodes, reply_to) = (OwnedRequest::of(request), vnodes.to_vec(), reply_to());
         tokio::spawn(async move {
-            let blocker = || node.scripting.busy_scripts.find(|vnode| vnodes.contains(&vnode));
-            let busy =
-                node.scripting.wait_for_busy_scripts(blocker, reply_to.peer().is_some()).await;
+            let blocker =
+                || node.local.scripting.busy_scripts.find(|vnode| vnodes.contains(&vnode));
+            let busy = node
+                .local
+                .scripting
+                .wait_for_busy_scripts(blocker, reply_to.peer().is_some())
+                .await;
             let mut batch = node.batch();
             node.begin(&mut batch);
             run_detached(&mut batch, owned.protocol, reply_to, |batch, out, take| match busy {
                 Some(busy) => reply_error(out, busy),
-                None => owned
-                    .with(|request| node.run_vnode_part(batch, request, kind, &vnodes, out, take)),
+                None => owned.with(|request| {
+                    node.router.run_vnode_part(batch, request, kind, &vnodes, out, take)
+                }),
             });
             // On failure, the requester is answered at its deadline.
             let _ = node.commit_batch(&mut batch).await;

@@ -23,6 +23,7 @@ use crate::node::common::function_cache::{LIBRARIES_KEY, LibraryVersion};
 use crate::node::common::reply_queue::ReplyQueue;
 use crate::node::common::script_cache::PeerLookup;
 use crate::node::common::{Request, RequestOutcome, ResolvedCommand, Submitted};
+use crate::node::request::router::Router;
 use crate::resp::reply::{Protocol, Reply};
 use crate::ring::database::Database;
 use crate::script::libraries::FunctionLibraries;
@@ -34,7 +35,6 @@ use super::TxnExecutor;
 use super::function_library;
 use super::function_repeat::FunctionCommand;
 use super::script::{ScriptArgs, Scripting};
-use crate::node::request::Executor;
 
 /// Time limit for a library's code while it is loaded.
 const LOAD_MAX: Duration = Duration::from_millis(500);
@@ -102,11 +102,11 @@ impl Scripting {
     }
 }
 
-impl Executor {
+impl Router {
     /// Reads the libraries into the cache. If peers must be asked, reserves a position in `replies`
     /// that is released when they have answered.
     pub fn fetch_libraries(&self, batch: &mut Batch, replies: &Arc<ReplyQueue>) -> Submitted {
-        let as_of = self.scripting.libraries_as_of(batch);
+        let as_of = self.local.scripting.libraries_as_of(batch);
         let request = Request {
             spec: lookup(b"hgetall").expect("a known command"),
             args: &[b"hgetall", &LIBRARIES_KEY],
@@ -120,7 +120,7 @@ impl Executor {
         let mut out = Reply::new(Protocol::Resp2);
         let outcome = self.execute(batch, &request, &mut out, &mut || {
             let position = replies.reserve();
-            let cache = self.scripting.libraries.clone();
+            let cache = self.local.scripting.libraries.clone();
             ReplyTo::Lookup(Arc::new(PeerLookup::libraries(
                 cache,
                 as_of,
@@ -129,7 +129,7 @@ impl Executor {
             )))
         });
         if let RequestOutcome::Replied(_) = outcome {
-            self.scripting.libraries.update(as_of, &out.bytes);
+            self.local.scripting.libraries.update(as_of, &out.bytes);
         }
         outcome.into()
     }

@@ -48,6 +48,7 @@ use crate::node::common::{
     reply_error,
 };
 use crate::node::engine::WriteError;
+use crate::node::request::local::LocalExecutor;
 use crate::peer::message::{ForwardMode, FwdStatus};
 use crate::resp::reply::Reply;
 use crate::ring::keyspace_ring::Ring;
@@ -58,9 +59,8 @@ use crate::storage::store::txn::TxnGuard;
 use crate::storage::store::vnode_write::VnodeWrite;
 use crate::value::view::KeyReader;
 
-use super::Executor;
-use super::execute::PART_REPLY_SIZE;
 use super::invoke::Invocation;
+use super::router::{PART_REPLY_SIZE, Router};
 use super::slowlog::is_timed;
 use super::write::WriteContext;
 
@@ -79,7 +79,7 @@ const CROSS_LANE_ERROR: &str = "CROSSSLOT the keys lie in several lanes of this 
 
 /// Runs commands while all their keys are locked.
 pub(super) struct TxnExecutor<'r, 'u> {
-    pub(super) executor: &'r Executor,
+    pub(super) executor: &'r LocalExecutor,
     /// The ring of all its keys.
     ring: Ring,
     /// Whether this node coordinates the whole ring and no other transaction runs on it.
@@ -133,7 +133,7 @@ const SHORT_COMMANDS_MAX: usize = 256;
 /// So many declared keys are searched for that of a command, before its slot is computed again.
 const SEARCHED_KEYS_MAX: usize = 16;
 
-impl Executor {
+impl LocalExecutor {
     /// Whether one node coordinates all keys, so that any of them can be changed atomically.
     pub(crate) fn is_together(&self) -> bool {
         self.cluster.routes.is_together() && !self.cluster.key_placement().uses_keyspace_rings()
@@ -206,63 +206,6 @@ impl Executor {
         }
     }
 
-    /// Whether a command that is otherwise split by key runs as a transaction. It is still split if
-    /// it is too large for one, or if no replica is reachable: fallback replicas take only single
-    /// keys.
-    pub(super) fn is_atomic_write(&self, request: &Request<'_>) -> bool {
-        let routes = &self.cluster.routes;
-        let supports_txns = |peer| peer == routes.me() || self.replication.has_txns(peer);
-        request.spec.is_single_slot_write(request.args)
-            && request.size() <= SIZE_MAX
-            && self
-                .single_vnode(request)
-                .and_then(|vnode| routes.route(vnode).coordinator)
-                .is_some_and(supports_txns)
-    }
-
-    /// Runs a command as a transaction. If its keys are in several slots, one node must coordinate
-    /// them all.
-    pub(super) fn execute_as_txn(
-        &self,
-        batch: &mut Batch,
-        request: &Request<'_>,
-        out: &mut Reply,
-        reply_to: TakeReplyTo<'_>,
-    ) -> RequestOutcome {
-        if request.can_block() {
-            let vnodes = self.vnodes_of(request);
-            if let Err(why) = self.check_together(&vnodes) {
-                return reply_error(out, why);
-            }
-            self.record_cross_slot(&vnodes);
-            let key = keys_of(request).next().expect("a blocking command has keys");
-            let task = VnodeRequest { request, vnode: self.cluster.vnode_of(key) };
-            return self.execute_at(batch, task, ForwardMode::WHOLE, out, reply_to);
-        }
-        with_single_command_txn(request, |request| match self.routing_vnode(request) {
-            Ok(vnode) => {
-                let vnode = vnode.expect("it has keys");
-                let task = VnodeRequest { request, vnode };
-                self.execute_at(batch, task, ForwardMode::WHOLE, out, reply_to)
-            }
-            Err(why) => reply_error(out, why),
-        })
-    }
-
-    /// Makes one non-blocking attempt at a blocking command whose keys span vnodes.
-    pub(super) fn coordinate_as_txn(
-        &self,
-        batch: &mut Batch,
-        task: VnodeRequest<'_, '_>,
-        out: &mut Reply,
-        reply_to: TakeReplyTo<'_>,
-    ) -> RequestOutcome {
-        with_single_command_txn(task.request, |request| match self.routing_vnode(request) {
-            Ok(_) => self.coordinate_now(batch, VnodeRequest { request, ..task }, out, reply_to),
-            Err(why) => reply_error(out, why),
-        })
-    }
-
     /// Whether the keys of a request are in several vnodes.
     pub(super) fn spans_vnodes(&self, request: &Request<'_>) -> bool {
         let mut vnodes = keys_of(request).map(|key| self.cluster.vnode_of(key));
@@ -317,18 +260,78 @@ impl Executor {
     }
 }
 
+impl Router {
+    /// Whether a command that is otherwise split by key runs as a transaction. It is still split if
+    /// it is too large for one, or if no replica is reachable: fallback replicas take only single
+    /// keys.
+    pub(super) fn is_atomic_write(&self, request: &Request<'_>) -> bool {
+        let routes = &self.cluster.routes;
+        let supports_txns = |peer| peer == routes.me() || self.replication.has_txns(peer);
+        request.spec.is_single_slot_write(request.args)
+            && request.size() <= SIZE_MAX
+            && self
+                .local
+                .single_vnode(request)
+                .and_then(|vnode| routes.route(vnode).coordinator)
+                .is_some_and(supports_txns)
+    }
+
+    /// Runs a command as a transaction. If its keys are in several slots, one node must coordinate
+    /// them all.
+    pub(super) fn execute_as_txn(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        out: &mut Reply,
+        reply_to: TakeReplyTo<'_>,
+    ) -> RequestOutcome {
+        if request.can_block() {
+            let vnodes = self.local.vnodes_of(request);
+            if let Err(why) = self.local.check_together(&vnodes) {
+                return reply_error(out, why);
+            }
+            self.local.record_cross_slot(&vnodes);
+            let key = keys_of(request).next().expect("a blocking command has keys");
+            let task = VnodeRequest { request, vnode: self.cluster.vnode_of(key) };
+            return self.execute_at(batch, task, ForwardMode::WHOLE, out, reply_to);
+        }
+        with_single_command_txn(request, |request| match self.local.routing_vnode(request) {
+            Ok(vnode) => {
+                let vnode = vnode.expect("it has keys");
+                let task = VnodeRequest { request, vnode };
+                self.execute_at(batch, task, ForwardMode::WHOLE, out, reply_to)
+            }
+            Err(why) => reply_error(out, why),
+        })
+    }
+
+    /// Makes one non-blocking attempt at a blocking command whose keys span vnodes.
+    pub(super) fn coordinate_as_txn(
+        &self,
+        batch: &mut Batch,
+        task: VnodeRequest<'_, '_>,
+        out: &mut Reply,
+        reply_to: TakeReplyTo<'_>,
+    ) -> RequestOutcome {
+        with_single_command_txn(task.request, |request| match self.local.routing_vnode(request) {
+            Ok(_) => self.coordinate_now(batch, VnodeRequest { request, ..task }, out, reply_to),
+            Err(why) => reply_error(out, why),
+        })
+    }
+}
+
 impl LocalTxn<'_> {
     /// Runs it with all its keys locked, and leaves its records in `batch.records`. `Err` lists the
     /// cold keys that it needs; nothing was changed or written.
     #[inline(never)]
     pub(super) fn run(
         &self,
-        executor: &Executor,
+        executor: &LocalExecutor,
         batch: &mut Batch,
         out: &mut Reply,
     ) -> Result<(), ColdKeys> {
         let (LocalTxn { request, body, keys, vnodes, quorum }, now) = (*self, batch.now);
-        let Executor { cluster, engine, .. } = executor;
+        let LocalExecutor { cluster, engine, .. } = executor;
         batch.records.clear();
         batch.records.is_txn = true;
         batch.txn_messages.clear();

@@ -13,13 +13,13 @@ use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::node::common::publish_batch::{ChannelKind, PendingMessage};
 use crate::node::common::reply_queue::ReplyBytes;
 use crate::node::common::{DONE, RequestOutcome};
+use crate::node::request::local::LocalExecutor;
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::Reply;
 
 use super::TxnExecutor;
-use crate::node::request::Executor;
 
-impl Executor {
+impl LocalExecutor {
     /// Wraps `reply_to` so that the last transaction's messages are published before its reply.
     pub(in crate::node::request) fn attach_publishes(
         &self,

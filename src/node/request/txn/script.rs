@@ -35,6 +35,7 @@ use crate::node::common::function_cache::FunctionCache;
 use crate::node::common::reply_queue::ReplyQueue;
 use crate::node::common::script_cache::{PeerLookup, ScriptCache, ScriptDuration};
 use crate::node::engine::Engine;
+use crate::node::request::forward::Forwarder;
 use crate::resp::reply::Reply;
 use crate::ring::database::{Database, name_of};
 use crate::script::engine::{Options, ScriptEngine, ScriptRequest};
@@ -49,7 +50,6 @@ use crate::value::number::parse_strict_integer;
 use super::TxnExecutor;
 use super::busy_script::{BusyScript, BusyScripts};
 use super::function_repeat::RecentLibraryChanges;
-use crate::node::request::Executor;
 
 /// The Redis version reported to scripts and clients, which use it to decide what they may send.
 pub const REDIS_VERSION: &str = "7.4.0";
@@ -166,7 +166,7 @@ impl Scripting {
     }
 }
 
-impl Executor {
+impl Forwarder {
     /// Asks the linked peers for a script. Returns `false` if there are none; otherwise reserves a
     /// position in `replies` that is released when all have answered.
     pub fn fetch_script(
@@ -178,7 +178,12 @@ impl Executor {
         let digest = digest.text();
         let args = [specs::SCRIPT.name.as_bytes(), digest.as_bytes()];
         self.broadcast_request(batch, &specs::SCRIPT, &args, |asked| {
-            PeerLookup::new(&self.scripting.scripts, asked, replies.clone(), replies.reserve())
+            PeerLookup::new(
+                &self.local.scripting.scripts,
+                asked,
+                replies.clone(),
+                replies.reserve(),
+            )
         })
     }
 }

@@ -1,0 +1,112 @@
+//! The local executor: runs commands, transactions and scripts on one store. It leaves their records
+//! in the batch and sends nothing; its caller replicates them, or holds them for a group's commit.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::base::id::VnodeId;
+use crate::base::time::UnixMs;
+use crate::command::spec::ExecKind;
+use crate::node::access::AccessControl;
+use crate::node::cluster::Cluster;
+use crate::node::common::batch::Batch;
+use crate::node::common::blocked_clients::BlockedClients;
+use crate::node::common::expired_events::ExpiredEvents;
+use crate::node::common::{ColdKeys, Request, VnodeRequest};
+use crate::node::engine::Engine;
+use crate::node::pubsub::PubSub;
+use crate::resp::reply::Reply;
+use crate::ring::slot::slot_of;
+
+use super::group::GroupScope;
+use super::parked::ColdRequests;
+use super::txn::loads_on_demand;
+use super::txn::script::Scripting;
+
+/// Runs requests on the store of this node, or of one `linear` group.
+pub(crate) struct LocalExecutor {
+    pub(in crate::node) access: Arc<AccessControl>,
+    pub(super) engine: Arc<Engine>,
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) pubsub: Arc<PubSub>,
+    pub(super) request_timeout_ms: u32,
+    /// Requests that wait for a disk read or for backpressure to ease.
+    pub(super) parked: ColdRequests,
+    /// Clients blocked on a key.
+    pub(in crate::node) blocked: Arc<BlockedClients>,
+    /// Lua scripts and function libraries.
+    pub(crate) scripting: Scripting,
+    /// Held by a transaction that may touch any key.
+    pub(super) exclusive_txn: Mutex<()>,
+    /// Tracks which expiries have been announced.
+    pub(in crate::node) expired_events: Arc<ExpiredEvents>,
+    /// Set if the store is a group's.
+    pub(in crate::node) scope: Option<GroupScope>,
+}
+
+impl LocalExecutor {
+    /// The vnode of a request whose keys are all in one slot of one ring.
+    pub(super) fn single_vnode(&self, request: &Request<'_>) -> Option<VnodeId> {
+        // A command spec always knows the positions of its keys.
+        let mut keys = request.spec.key_positions(request.args).ok()?.into_iter();
+        let first = keys.next()?;
+        let known = request.slot.filter(|_| first == 1);
+        let slot = known.unwrap_or_else(|| slot_of(request.args[first]));
+        let vnode = self.cluster.vnode_at(request.args[first], slot);
+        let is_in_vnode = |key| slot_of(key) == slot && self.cluster.vnode_at(key, slot) == vnode;
+        keys.all(|index| is_in_vnode(request.args[index])).then_some(vnode)
+    }
+
+    /// Returns `Err` with the request's cold keys, if it has any.
+    pub(super) fn require_hot(
+        &self,
+        request: &Request<'_>,
+        vnode: VnodeId,
+        now: UnixMs,
+    ) -> Result<(), ColdKeys> {
+        if loads_on_demand(request) {
+            return Ok(());
+        }
+        let cold = self.engine.cold_among(self.engine.keys_with_vnodes(request, vnode), now);
+        if cold.is_empty() { Ok(()) } else { Err(cold) }
+    }
+
+    /// Runs a command under the vnode's lock and leaves its records in `batch.records`. `Err` lists
+    /// the cold keys that it needs; nothing was changed or written.
+    pub(super) fn run_locally(
+        &self,
+        batch: &mut Batch,
+        task: VnodeRequest<'_, '_>,
+        out: &mut Reply,
+    ) -> Result<(), ColdKeys> {
+        let _touch = task.request.touch_guard();
+        if let Some(ran) = self.run_off_lock(batch, task, out) {
+            return ran;
+        }
+        match task.request.spec.run {
+            ExecKind::Atomic(_) => self.run_txn(batch, task.request, out),
+            _ => self.write_locked(batch, task, out),
+        }
+    }
+
+    /// Runs a command on one vnode of this replica. `Err` lists the cold keys that it needs.
+    #[inline]
+    pub(super) fn run_command(
+        &self,
+        batch: &mut Batch,
+        task: VnodeRequest<'_, '_>,
+        out: &mut Reply,
+    ) -> Result<(), ColdKeys> {
+        if task.request.writes() {
+            self.write_locked(batch, task, out)
+        } else {
+            self.run_read(batch, task, out)
+        }
+    }
+
+    /// Whether this node is the only member.
+    pub fn is_single_node(&self) -> bool {
+        self.cluster.routes.members() == 1
+    }
+}

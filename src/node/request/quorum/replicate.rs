@@ -1,0 +1,174 @@
+//! The coordinator's data path (Dynamo §4.5): admit → run → replicate → wait for W copies.
+
+use smallvec::SmallVec;
+
+use crate::base::id::{MemberIndex, VnodeId};
+use crate::coordinator::routing_table::{ReplicaSet, WriteRecipient};
+use crate::coordinator::sloppy_quorum::{Fallback, QuorumPlan};
+use crate::node::common::batch::{AckWait, AckWaiter, Batch, PendingWrite, ReplyTo, TakeReplyTo};
+use crate::node::common::reply_queue::ReplyBytes;
+use crate::node::common::{ColdKeys, DONE, RequestOutcome, VnodeRequest};
+use crate::peer::message::FwdStatus;
+use crate::resp::reply::Reply;
+use crate::value::record::{decode_key, decode_txn, is_txn};
+
+use super::QuorumCoordinator;
+
+impl QuorumCoordinator {
+    /// Makes one attempt. `Err` lists the cold keys to load first; nothing was changed or written.
+    pub(in crate::node::request) fn coordinate_once(
+        &self,
+        batch: &mut Batch,
+        task: VnodeRequest<'_, '_>,
+        out: &mut Reply,
+        reply_to: TakeReplyTo<'_>,
+    ) -> Result<RequestOutcome, ColdKeys> {
+        let VnodeRequest { request, vnode } = task;
+        let plan = match self.admit(request, vnode, batch.now) {
+            Ok(plan) => plan,
+            Err(rejection) => return Ok(self.reply_rejection(request, rejection, out)),
+        };
+        if plan.needs_quorum_round(request.writes()) {
+            let reply_to = match self.digest_read_peer(task, &plan) {
+                Some(peer) => {
+                    match self.begin_digest_read(batch, task, &plan, peer, out, reply_to)? {
+                        Ok(outcome) => return Ok(outcome),
+                        Err(reply_to) => reply_to,
+                    }
+                }
+                None => {
+                    self.local.require_hot(request, vnode, batch.now)?;
+                    reply_to()
+                }
+            };
+            return Ok(self.begin_quorum(batch, task, &plan, reply_to));
+        }
+        if request.writes() {
+            return self.run_write(batch, task, &plan, out, reply_to);
+        }
+        self.local.run_read(batch, task, out).map(|()| DONE)
+    }
+
+    /// Updates the sloppy quorum metrics for a write with these fallback replicas.
+    fn count_sloppy_write(&self, vnode: VnodeId, fallbacks: &[Fallback]) {
+        if !fallbacks.is_empty() {
+            self.metrics.sloppy_writes.bump();
+        }
+        if !self.cluster.routes.receives_writes(vnode, self.cluster.routes.me()) {
+            self.metrics.blind_writes.bump();
+        }
+    }
+
+    fn run_write(
+        &self,
+        batch: &mut Batch,
+        task: VnodeRequest<'_, '_>,
+        plan: &QuorumPlan,
+        out: &mut Reply,
+        reply_to: TakeReplyTo<'_>,
+    ) -> Result<RequestOutcome, ColdKeys> {
+        let (mark, vnode) = (out.bytes.len(), task.vnode);
+        self.local.run_locally(batch, task, out)?;
+        batch.has_run = true;
+        if batch.records.ends.is_empty() {
+            return Ok(self.local.finish_reply(batch, mark, out, reply_to));
+        }
+        self.count_sloppy_write(vnode, &plan.fallbacks);
+        if plan.effective.w <= 1 && !self.cluster.routes.is_moving() {
+            self.replicate(batch, vnode, &[], None, 1);
+            return Ok(self.local.finish_reply(batch, mark, out, reply_to));
+        }
+        let reply = SmallVec::from_slice(&out.bytes[mark..]);
+        out.bytes.truncate(mark);
+        let reply_to = self.local.attach_publishes(batch, reply_to());
+        self.replicate_and_wait(batch, vnode, plan, reply_to, reply);
+        Ok(RequestOutcome::Pending)
+    }
+
+    /// Sends the records of the last command to the other replicas and the fallback replicas. The
+    /// reply waits until W nodes, including this one, have them.
+    pub(in crate::node::request) fn replicate_and_wait(
+        &self,
+        batch: &mut Batch,
+        vnode: VnodeId,
+        plan: &QuorumPlan,
+        reply_to: ReplyTo,
+        reply: ReplyBytes,
+    ) {
+        let waiter = AckWaiter::BatchWrite(batch.pending_writes.len());
+        let sent = self.replicate(batch, vnode, &plan.fallbacks, Some(waiter), plan.effective.w);
+        self.await_acks(batch, sent, (plan.effective.w, plan.contract_w), reply_to, reply);
+    }
+
+    /// Holds the reply of the write that was just [replicated](Self::replicate) with a waiter.
+    pub(in crate::node::request) fn await_acks(
+        &self,
+        batch: &mut Batch,
+        (candidates, replicas): (u16, &ReplicaSet),
+        (w, contract_w): (u8, u8),
+        reply_to: ReplyTo,
+        reply: ReplyBytes,
+    ) {
+        let (nth, deadline) =
+            (batch.pending_writes.len(), self.local.deadline(batch, batch.records.bytes.len()));
+        match self.cluster.routes.tally(replicas, candidates, w, contract_w) {
+            Some(tally) => {
+                batch.pending_writes.push(PendingWrite { tally, reply_to, reply, deadline })
+            }
+            None => {
+                // The next write will reuse this index, so no acknowledgement of this write may
+                // count for it.
+                let is_other =
+                    |wait: &AckWait| !matches!(wait.waiter, AckWaiter::BatchWrite(at) if at == nth);
+                for peer in 0..batch.outgoing.len() as MemberIndex {
+                    batch.to(peer).waits.retain(is_other);
+                }
+                batch.complete(reply_to, FwdStatus::Ok, reply);
+            }
+        }
+    }
+
+    /// Sends the records of the last command to every other replica (into its backlog if it has no
+    /// link) and to the fallback replicas. Returns the quorum-eligible recipients as a bitmap of
+    /// replica indexes, and registers `waiter` with each. The peers needed for W copies, and at
+    /// least one, get the records at once; the others shortly after.
+    pub(in crate::node) fn replicate(
+        &self,
+        batch: &mut Batch,
+        vnode: VnodeId,
+        fallbacks: &[Fallback],
+        waiter: Option<AckWaiter>,
+        w: u8,
+    ) -> (u16, &ReplicaSet) {
+        let (mut candidates, replicas) = (0, self.cluster.routes.replica_set(vnode));
+        let first = self.cluster.routes.first_write_targets(vnode, usize::from(w.max(2) - 1));
+        let (outgoing, records) = (&mut batch.outgoing, &batch.records);
+        let is_here = records.ends.len() <= 1 && !records.is_txn;
+        // A record split from a transaction goes to the vnode of its own key.
+        let home = |record: &[u8]| match decode_key(record) {
+            Ok(key) => self.cluster.vnode_of(key),
+            Err(_) => vnode,
+        };
+        self.cluster.routes.recipients(replicas, fallbacks).for_each(
+            |WriteRecipient { position: replica_index, peer, is_quorum_eligible }| {
+                let outgoing = outgoing.to(peer);
+                for record in records.iter() {
+                    if is_txn(record) && !self.replication.has_txns(peer) {
+                        let parts = decode_txn(record).and_then(Result::ok).unwrap_or_default();
+                        parts.into_iter().for_each(|part| outgoing.replicate(home(part), part));
+                        continue;
+                    }
+                    outgoing.replicate(if is_here { vnode } else { home(record) }, record);
+                }
+                outgoing.is_awaited |= first.contains(&peer) || !fallbacks.is_empty();
+                if is_quorum_eligible {
+                    candidates |= 1 << replica_index;
+                    if let Some(waiter) = waiter {
+                        outgoing.waits.push(AckWait { nth: outgoing.reps, waiter, replica_index });
+                    }
+                }
+            },
+        );
+        (candidates, replicas)
+    }
+}

@@ -1,0 +1,370 @@
+//! The router: passes a request to the coordinator, a group's leader, another node or a queue.
+//!
+//! A command whose reply is known at once writes it to the caller's buffer and touches nothing
+//! asynchronous. Otherwise it leaves a [`ReplyTo`] behind, and the reply follows later.
+
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Weak};
+
+use smallvec::SmallVec;
+
+use super::local::LocalExecutor;
+use crate::base::id::{Slot, VnodeId};
+use crate::command::spec::{ExecKind, ReplyMerge};
+use crate::coordinator::admission::{AdmissionError, RouteDecision};
+use crate::node::cluster::Cluster;
+use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo};
+use crate::node::common::scatter_gather::{MergeRule, ScatterGather};
+use crate::node::common::{ColdKeys, DONE, Request, RequestOutcome, VnodeRequest, reply_error};
+use crate::node::engine::Engine;
+use crate::node::replication::Replication;
+use crate::peer::message::{ForwardMode, FwdStatus};
+use crate::resp::reply::Reply;
+use crate::ring::slot::slot_of;
+
+use super::Executor;
+use super::forward::Forwarder;
+use super::group::LinearGroups;
+use super::handover_queue::HandoverQueue;
+use super::invoke::run_keyless;
+use super::permit::Permits;
+use super::quorum::QuorumCoordinator;
+
+/// Approximate size of the reply to one part of a command.
+pub(super) const PART_REPLY_SIZE: usize = 8;
+
+/// Decides where and when a request runs.
+pub(crate) struct Router {
+    pub(super) engine: Arc<Engine>,
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) replication: Arc<Replication>,
+    pub(super) local: Arc<LocalExecutor>,
+    pub(super) forwarder: Arc<Forwarder>,
+    pub(super) coordinator: Arc<QuorumCoordinator>,
+    pub(super) groups: Arc<LinearGroups>,
+    pub(super) executor: Weak<Executor>,
+    /// Requests that wait for a coordinator handover.
+    pub(in crate::node) handover: HandoverQueue,
+    /// The setting `scan-own-slots`.
+    pub(super) scans_own_slots: AtomicBool,
+}
+
+impl Router {
+    /// Runs a request on keys. `reply_to` is called only if the reply must wait.
+    pub(in crate::node) fn execute(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        out: &mut Reply,
+        reply_to: TakeReplyTo<'_>,
+    ) -> RequestOutcome {
+        if self.cluster.has_moving_key(request) {
+            return self.coordinator.reject(out, AdmissionError::PrefixMoving);
+        }
+        if self.groups.is_any() {
+            match self.group_for(request) {
+                Ok(Some(group)) => {
+                    return self.execute_in_group(batch, &group, request, out, reply_to);
+                }
+                Ok(None) => {}
+                Err(why) => return reply_error(out, why),
+            }
+        }
+        match request.spec.run {
+            ExecKind::Slot(_) => match self.local.single_vnode(request) {
+                // The command may access any key if one node has them all.
+                Some(vnode) if self.local.may_read_any_key(request, vnode) => {
+                    self.execute_as_txn(batch, request, out, reply_to)
+                }
+                Some(vnode) => {
+                    let task = VnodeRequest { request, vnode };
+                    self.execute_at(batch, task, ForwardMode::WHOLE, out, reply_to)
+                }
+                None if request.key_indexes().next().is_none() => {
+                    // The key count is invalid, and the handler has the error reply for that.
+                    run_keyless(batch, request, out);
+                    RequestOutcome::Replied(FwdStatus::NotRun)
+                }
+                None => self.execute_as_txn(batch, request, out, reply_to),
+            },
+            ExecKind::Atomic(_) => match self.local.routing_vnode(request) {
+                Ok(Some(vnode)) => {
+                    let task = VnodeRequest { request, vnode };
+                    self.execute_at(batch, task, ForwardMode::WHOLE, out, reply_to)
+                }
+                // Without keys nothing is cold, and nothing changes.
+                Ok(None) => {
+                    let mark = out.bytes.len();
+                    match self.local.run_txn(batch, request, out) {
+                        Ok(()) => self.local.finish_reply(batch, mark, out, reply_to),
+                        Err(_) => reply_error(out, "ERR a script without keys needs none"),
+                    }
+                }
+                Err(why) => reply_error(out, why),
+            },
+            ExecKind::PerKey { .. } if self.is_atomic_write(request) => {
+                self.execute_as_txn(batch, request, out, reply_to)
+            }
+            ExecKind::PerKey { stride, merge, .. } => {
+                self.execute_each(batch, request, stride, merge, out, reply_to)
+            }
+            ExecKind::FanOut(whole) => self.execute_fan_out(batch, request, whole, out, reply_to),
+            ExecKind::Admin(_) | ExecKind::Session(_) | ExecKind::Peer(_) => {
+                unreachable!("{} is run by the node or the session", request.spec.name)
+            }
+        }
+    }
+
+    pub(super) fn execute_at(
+        &self,
+        batch: &mut Batch,
+        task: VnodeRequest<'_, '_>,
+        mode: ForwardMode,
+        out: &mut Reply,
+        reply_to: TakeReplyTo<'_>,
+    ) -> RequestOutcome {
+        let VnodeRequest { request, vnode } = task;
+        match self.cluster.admission_for(request).route_client_request(vnode, &request.traits()) {
+            decision
+                if decision == RouteDecision::Rejected(AdmissionError::CoordinatorReconnecting)
+                    || matches!(
+                        decision,
+                        RouteDecision::Local | RouteDecision::Forward { is_fallback: false, .. }
+                    ) && self.handover.has_queued_requests(vnode) =>
+            {
+                self.queue_for_coordinator(batch, task, mode, reply_to())
+            }
+            RouteDecision::Local => self.coordinate(batch, task, out, reply_to),
+            RouteDecision::ReplicaRead => {
+                let once = |batch: &mut Batch, out: &mut Reply| {
+                    self.local.run_read(batch, task, out).map(|()| DONE)
+                };
+                self.run_or_park(batch, task, out, reply_to, once)
+            }
+            RouteDecision::Forward { to, is_fallback: false } => {
+                if self.cluster.is_holding_all_requests() {
+                    return self.queue_or_forward(batch, task, to, mode, reply_to());
+                }
+                self.forwarder.forward(batch, request, Some(vnode), to, mode, reply_to())
+            }
+            RouteDecision::Forward { to, is_fallback: true } => {
+                let mode = ForwardMode { is_fallback: true, ..mode };
+                self.forwarder.forward(batch, request, None, to, mode, reply_to())
+            }
+            RouteDecision::Rejected(error) => self.coordinator.reject(out, error),
+        }
+    }
+
+    /// Coordinates a request for keys of one vnode, of which this node is a replica or a fallback
+    /// replica.
+    pub(in crate::node) fn coordinate(
+        &self,
+        batch: &mut Batch,
+        task: VnodeRequest<'_, '_>,
+        out: &mut Reply,
+        reply_to: TakeReplyTo<'_>,
+    ) -> RequestOutcome {
+        if task.request.can_block() {
+            return self.coordinate_blocking(batch, task, out, reply_to);
+        }
+        self.coordinate_now(batch, task, out, reply_to)
+    }
+
+    /// The same, but never blocks on a key.
+    pub(super) fn coordinate_now(
+        &self,
+        batch: &mut Batch,
+        task: VnodeRequest<'_, '_>,
+        out: &mut Reply,
+        reply_to: TakeReplyTo<'_>,
+    ) -> RequestOutcome {
+        // A blocking command arrives unwrapped; every other cross-vnode request is a transaction by
+        // now.
+        if task.request.can_block() && self.local.spans_vnodes(task.request) {
+            return self.coordinate_as_txn(batch, task, out, reply_to);
+        }
+        // Shared by the immediate and the parked path; only one of them takes it.
+        let reply_to = std::cell::Cell::new(Some(reply_to));
+        let take = || reply_to.take().expect("the reply target is taken once")();
+        let once = |batch: &mut Batch, out: &mut Reply| {
+            self.coordinator.coordinate_once(batch, task, out, &mut { take })
+        };
+        self.run_or_park(batch, task, out, &mut { take }, once)
+    }
+
+    /// Runs a request that was parked, after routing it again.
+    pub(super) fn run_resumed(
+        &self,
+        batch: &mut Batch,
+        task: VnodeRequest<'_, '_>,
+        out: &mut Reply,
+        reply_to: TakeReplyTo<'_>,
+    ) -> Result<RequestOutcome, ColdKeys> {
+        let VnodeRequest { request, vnode } = task;
+        match self.cluster.admission_for(request).reroute(vnode, &request.traits()) {
+            RouteDecision::ReplicaRead => self.local.run_read(batch, task, out).map(|()| DONE),
+            RouteDecision::Rejected(error) => Ok(self.coordinator.reject(out, error)),
+            RouteDecision::Forward { to, is_fallback: false } => {
+                let is_part = matches!(request.spec.run, ExecKind::PerKey { .. });
+                let mode = ForwardMode { is_part, ..ForwardMode::WHOLE };
+                Ok(self.forwarder.forward(batch, request, Some(vnode), to, mode, reply_to()))
+            }
+            RouteDecision::Local | RouteDecision::Forward { .. } => {
+                self.coordinator.coordinate_once(batch, task, out, reply_to)
+            }
+        }
+    }
+
+    /// Runs a command on one key if it need wait for nothing. Returns `false` if nothing was done.
+    pub(super) fn run_at_once(
+        &self,
+        batch: &mut Batch,
+        permits: &mut Permits,
+        request: &Request<'_>,
+        out: &mut Reply,
+    ) -> bool {
+        let (key, writes) = (self.cluster.locate(request.args[1], request.slot), request.writes());
+        let permit = permits.admit(self, request, &[key], batch.now);
+        let has_run = permit
+            .is_some_and(|it| !it.needs_precheck && it.allows_large && (!writes || it.w.0 == 1))
+            && self
+                .local
+                .run_command(batch, VnodeRequest { request, vnode: key.vnode }, out)
+                .is_ok();
+        if has_run && writes && !self.local.is_single_node() {
+            self.coordinator.replicate(batch, key.vnode, &[], None, 1);
+        }
+        has_run
+    }
+
+    fn execute_each(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        stride: usize,
+        merge: ReplyMerge,
+        out: &mut Reply,
+        reply_to: TakeReplyTo<'_>,
+    ) -> RequestOutcome {
+        let name = request.args[0];
+        let parts = request.args[1..].chunks_exact(stride);
+        if !parts.remainder().is_empty() {
+            return reply_error(
+                out,
+                format!("ERR wrong number of arguments for '{}' command", request.spec.name),
+            );
+        }
+        let count = parts.len();
+        // Prefetch: the keys are in scattered cache lines.
+        let slots = self.prefetch(parts.clone().map(|keyed| keyed[0]), request.writes());
+        let mut permits = Permits::default();
+        let mut gather: Option<Arc<ScatterGather>> = None;
+
+        let mut scratch = Reply::new(request.protocol);
+        scratch.bytes.reserve(PART_REPLY_SIZE * count);
+        let mut ends: SmallVec<[(usize, FwdStatus); 16]> = SmallVec::new();
+        let rule = MergeRule::Merge(merge);
+        for ((index, keyed), &slot) in parts.enumerate().zip(&slots) {
+            let args = &[name, keyed[0], keyed[stride - 1]][..=stride];
+            let request = Request { args, slot: Some(slot), ..*request };
+            let vnode = self.cluster.vnode_at(keyed[0], slot);
+            let mark = scratch.bytes.len();
+            if self.run_at_once(batch, &mut permits, &request, &mut scratch) {
+                ends.push((scratch.bytes.len(), FwdStatus::Ok));
+                continue;
+            }
+            let gather = &mut gather;
+            let later = &mut || {
+                let combined = gather.get_or_insert_with(|| {
+                    let reply_to = reply_to();
+                    let writes = request.writes();
+                    Arc::new(ScatterGather::new(rule, request.protocol, writes, count, reply_to))
+                });
+                ReplyTo::Part { gather: combined.clone(), index }
+            };
+            let outcome = self.execute_at(
+                batch,
+                VnodeRequest { request: &request, vnode },
+                ForwardMode::PART,
+                &mut scratch,
+                later,
+            );
+            match outcome {
+                RequestOutcome::Replied(status) => ends.push((scratch.bytes.len(), status)),
+                RequestOutcome::Pending => {
+                    scratch.bytes.truncate(mark);
+                    ends.push((mark, FwdStatus::Uncertain));
+                }
+            }
+        }
+        let parts = ends.iter().scan(0, |start, &(end, status)| {
+            let bytes = &scratch.bytes[*start..end];
+            *start = end;
+            Some((status, bytes))
+        });
+        match gather {
+            Some(combined) => {
+                for (index, (status, bytes)) in parts.enumerate() {
+                    if !bytes.is_empty() {
+                        let reply_to = ReplyTo::Part { gather: combined.clone(), index };
+                        batch.complete(reply_to, status, SmallVec::from_slice(bytes));
+                    }
+                }
+                RequestOutcome::Pending
+            }
+            None => {
+                let combined =
+                    ScatterGather::merge_parts(rule, request.protocol, request.writes(), parts);
+                out.bytes.extend_from_slice(&combined.1);
+                RequestOutcome::Replied(combined.0)
+            }
+        }
+    }
+
+    /// Prefetches the memory that requests for these keys will touch. Returns the keys' slots, for
+    /// reuse by the requests.
+    pub(crate) fn prefetch<'a>(
+        &self,
+        keys: impl Iterator<Item = &'a [u8]>,
+        writes: bool,
+    ) -> SmallVec<[Slot; 32]> {
+        let (mut slots, mut targets) = (SmallVec::new(), SmallVec::<[_; 32]>::new());
+        for key in keys {
+            let slot = slot_of(key);
+            slots.push(slot);
+            targets.push(self.prefetch_target(key, slot));
+        }
+        self.prefetch_targets(&targets, writes);
+        slots
+    }
+
+    /// The vnode and hash of a key.
+    #[inline]
+    pub(crate) fn prefetch_target(&self, key: &[u8], slot: Slot) -> (VnodeId, u64) {
+        (self.cluster.vnode_at(key, slot), self.engine.store.seed().hash_key(key))
+    }
+
+    /// Prefetches the keys with these vnodes and hashes.
+    pub(crate) fn prefetch_targets(&self, targets: &[(VnodeId, u64)], writes: bool) {
+        match targets[..] {
+            [] => {}
+            // Prefetch only the table slot, during routing; following it to the block now would
+            // stall.
+            [(vnode, hash)] => self.engine.store.prefetch_slot(vnode, hash),
+            _ => self
+                .groups
+                .serving_leader()
+                .as_ref()
+                .map_or(&self.engine, |leader| &leader.engine)
+                .store
+                .prefetch(targets, writes),
+        }
+    }
+
+    /// The same for elements of one collection, with their scores in a sorted set.
+    pub(crate) fn prefetch_elements(&self, key: &[u8], elements: &[(f64, &[u8])]) {
+        let leader = self.groups.serving_leader();
+        let store = &leader.as_ref().map_or(&self.engine, |leader| &leader.engine).store;
+        store.prefetch_elements(self.cluster.vnode_of(key), key, elements);
+    }
+}
