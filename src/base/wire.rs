@@ -98,6 +98,12 @@ impl WireWrite for Vec<u8> {
     }
 }
 
+/// Appends several slices. One loop for all callers takes less of the instruction cache.
+#[inline(never)]
+pub(crate) fn append_pieces(out: &mut Vec<u8>, pieces: &[&[u8]]) {
+    pieces.iter().for_each(|piece| out.extend_from_slice(piece));
+}
+
 impl<const N: usize> WireWrite for SmallVec<[u8; N]>
 where
     [u8; N]: smallvec::Array<Item = u8>,
@@ -120,7 +126,7 @@ pub(crate) struct StackBuffer {
 }
 
 /// Capacity of [`StackBuffer`] in bytes.
-const STACK_BUFFER_SIZE: usize = 64;
+const STACK_BUFFER_SIZE: usize = 80;
 
 impl StackBuffer {
     /// An empty buffer.
@@ -131,6 +137,14 @@ impl StackBuffer {
     /// The bytes written so far.
     pub(crate) fn bytes(&self) -> &[u8] {
         &self.bytes[..self.len]
+    }
+
+    /// Moves its bytes to `out`, and appends `following`.
+    #[inline(never)]
+    pub(crate) fn flush_before(&mut self, following: &[u8], out: &mut impl WireWrite) {
+        out.put(self.bytes());
+        out.put(following);
+        self.len = 0;
     }
 }
 

@@ -70,7 +70,10 @@ impl CommandStats {
 
 #[derive(Debug, Default)]
 #[repr(align(128))]
-struct CommandStatsShard(Mutex<Vec<(&'static str, CommandStats)>>);
+struct CommandStatsShard(Mutex<Vec<(&'static str, Box<CommandStats>)>>);
+
+/// A command, a number of consecutive calls, and their total time if they were timed.
+pub type MeasuredCalls = (&'static str, u64, Option<Duration>);
 
 /// The statistics of all commands, sharded by thread.
 #[derive(Debug)]
@@ -92,33 +95,21 @@ impl CommandStatsTable {
         command: &'static str,
         change: impl FnOnce(&mut CommandStats),
     ) {
-        let mut shard = self.shards[thread % SHARDS].0.lock();
-        // Linear search: the list is short, and frequent commands move to the front.
-        let found = shard.iter().position(|(known, _)| std::ptr::eq(*known, command));
-        let at = found.unwrap_or_else(|| {
-            shard.push((command, CommandStats::default()));
-            shard.len() - 1
-        });
-        change(&mut shard[at].1);
-        if at > 0 {
-            shard.swap(at - 1, at);
-        }
+        change(stats_of(&mut self.shards[thread % SHARDS].0.lock(), command));
     }
 
-    /// Records `calls` consecutive calls that took `elapsed` in total.
-    pub fn record_calls(
-        &self,
-        thread: usize,
-        command: &'static str,
-        calls: u64,
-        elapsed: Duration,
-    ) {
-        let each = (elapsed.as_nanos() as u64 / calls.max(1)).clamp(1, LATENCY_MAX_NS);
-        self.update(thread, command, |stats| {
+    /// Records calls in the shard of the given thread.
+    pub fn record_calls(&self, thread: usize, measured: &[MeasuredCalls]) {
+        let mut shard = self.shards[thread % SHARDS].0.lock();
+        for &(command, calls, elapsed) in measured {
+            let stats = stats_of(&mut shard, command);
             stats.calls += calls;
-            stats.total_time += elapsed;
-            stats.latencies.saturating_record_n(each, calls);
-        });
+            if let Some(elapsed) = elapsed {
+                let each = (elapsed.as_nanos() as u64 / calls.max(1)).clamp(1, LATENCY_MAX_NS);
+                stats.total_time += elapsed;
+                stats.latencies.saturating_record_n(each, calls);
+            }
+        }
     }
 
     /// The summed statistics of all commands, by name.
@@ -154,6 +145,20 @@ impl CommandStatsTable {
     }
 }
 
+/// A linear search: the list is short, and frequent commands move to the front.
+fn stats_of<'s>(
+    shard: &'s mut Vec<(&'static str, Box<CommandStats>)>,
+    command: &'static str,
+) -> &'s mut CommandStats {
+    let found = shard.iter().position(|(known, _)| std::ptr::eq(*known, command));
+    let at = found.unwrap_or_else(|| {
+        shard.push((command, Box::default()));
+        shard.len() - 1
+    });
+    shard.swap(at.saturating_sub(1), at);
+    &mut shard[at.saturating_sub(1)].1
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -161,9 +166,9 @@ mod tests {
     #[test]
     fn per_thread_stats_are_summed() {
         let (commands, us) = (CommandStatsTable::default(), Duration::from_micros);
-        commands.record_calls(0, "get", 3, us(9));
-        commands.record_calls(1, "get", 1, us(5));
-        commands.record_calls(SHARDS, "set", 1, us(40));
+        commands.record_calls(0, &[("get", 3, Some(us(9)))]);
+        commands.record_calls(1, &[("get", 1, Some(us(5)))]);
+        commands.record_calls(SHARDS, &[("set", 1, Some(us(40)))]);
         commands.update(1, "get", |stats| stats.failed += 1);
         let all = commands.snapshot();
         assert_eq!(all.keys().copied().collect::<Vec<_>>(), ["get", "set"]);

@@ -335,6 +335,21 @@ impl RequestScanner {
     ) -> Result<Option<usize>, ProtocolError> {
         let mut position = self.position;
         let mut known = self.bulk.take();
+        // Fast path: whole arguments, in a buffer that is too short to exceed a limit.
+        if known.is_none() && limits.check_bulk(0, buffer.len()).is_none() {
+            let mut remaining = self.remaining;
+            while let Some((len, start)) = fast_number(buffer, position, b'$')
+                && let Some([b'\r', b'\n', ..]) = buffer.get(start + len..)
+            {
+                self.arguments.ranges.push((start as u32, (start + len) as u32));
+                (position, remaining) = (start + len + 2, remaining - 1);
+                if remaining == 0 {
+                    self.remaining = 0;
+                    return Ok(Some(self.finish(position)));
+                }
+            }
+            self.remaining = remaining;
+        }
         loop {
             let len = match known.take() {
                 Some(len) => len,

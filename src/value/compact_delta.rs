@@ -24,11 +24,12 @@
 
 use std::ops::Deref;
 
+use bytes::BytesMut;
 use smallvec::SmallVec;
 
 use crate::base::id::Actor;
 use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::base::wire::{Cursor, WireError, WireWrite};
+use crate::base::wire::{Cursor, StackBuffer, WireError, WireWrite};
 use crate::causality::context::{CountedDot, decode_n};
 
 use super::collection::cell::for_each_cell_dot;
@@ -37,6 +38,7 @@ use super::compressed::PackedBytes;
 use super::element::{BASIC_NAME_SIZE, FIRST_STEP, kind_of, list_name, split_list_name, tag};
 use super::entry::Entry;
 use super::fragment::Fragment;
+use super::record::COMPACT_DELTA;
 use super::register::{decode_dot, decode_packed, encode_dot};
 use super::view::ValueKind;
 
@@ -109,35 +111,45 @@ impl<Marks: Deref<Target = [CountedDot]>, Name: Deref<Target = [u8]>>
         let expire_at = self.value.and_then(|(_, expire_at)| expire_at);
         let flag = |set: bool, bit: u8| if set { bit } else { 0 };
         let flags = flag(expire_at.is_some(), EXPIRES) | flag(step.is_some(), NAME_IS_POSITION);
-        out.put_u8(form | flags | tag(self.kind) << KIND_SHIFT | flag(is_own, SAME_ACTOR));
-        encode_dot(out, self.dot);
-        out.put_varint(u64::from(self.n));
-        out.put_varint(self.dot.hlc.0 - self.prev.0);
-        out.put_varint(self.replaced.len() as u64);
+        let mut fields = StackBuffer::new();
+        fields.put_u8(form | flags | tag(self.kind) << KIND_SHIFT | flag(is_own, SAME_ACTOR));
+        encode_dot(&mut fields, self.dot);
+        fields.put_varint(u64::from(self.n));
+        fields.put_varint(self.dot.hlc.0 - self.prev.0);
+        fields.put_varint(self.replaced.len() as u64);
         for mark in self.replaced.iter() {
-            out.put_varint(self.dot.hlc.0 - mark.dot.hlc.0);
+            fields.put_varint(self.dot.hlc.0 - mark.dot.hlc.0);
             if !is_own {
-                out.put_u32(mark.dot.actor.0);
+                fields.put_u32(mark.dot.actor.0);
             }
-            out.put_varint(u64::from(mark.n));
+            fields.put_varint(u64::from(mark.n));
+            fields.flush_before(&[], out);
         }
-        match step {
-            Some(step) => out.put_varint(zigzag(step, FIRST_STEP)),
-            None => out.put_bytes(&self.name),
+        fields.put_varint(step.map_or(self.name.len() as u64, |step| zigzag(step, FIRST_STEP)));
+        if step.is_none() {
+            fields.flush_before(&self.name, out);
         }
         if let Some(at) = expire_at {
-            out.put_varint(at.0);
+            fields.put_varint(at.0);
         }
-        if let Some((value, _)) = &self.value {
-            match form {
-                LZ4 => {
-                    out.put_varint(u64::from(value.raw_len));
-                    out.put_bytes(value.bytes);
-                }
-                RAW => out.put_bytes(value.bytes),
-                _ => {}
-            }
+        let value = self.value.map_or(PackedBytes::raw(&[]), |(value, _)| value);
+        if form == LZ4 {
+            fields.put_varint(u64::from(value.raw_len));
         }
+        if matches!(form, LZ4 | RAW) {
+            fields.put_varint(value.bytes.len() as u64);
+        }
+        fields.flush_before(value.bytes, out);
+    }
+
+    /// Appends it as the record of `key`.
+    #[inline(never)]
+    pub(super) fn encode_record(&self, key: &[u8], out: &mut BytesMut) {
+        let mut head = StackBuffer::new();
+        head.put_u8(COMPACT_DELTA);
+        head.put_varint(key.len() as u64);
+        head.flush_before(key, out);
+        self.encode(out);
     }
 }
 

@@ -53,8 +53,8 @@ use super::view::{KeyView, ValueKind, ViewValue};
 pub(super) const HAS_STRING: u8 = 128;
 
 /// A collection above either limit is kept decoded in memory instead of as bytes.
-const SMALL_SIZE_MAX: usize = 3_072;
-const SMALL_LEN_MAX: usize = 128;
+pub(super) const SMALL_SIZE_MAX: usize = 3_072;
+pub(super) const SMALL_LEN_MAX: usize = 128;
 
 /// One version of a key's metadata: its type and TTL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

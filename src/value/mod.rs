@@ -19,6 +19,7 @@ mod fragment_builder;
 pub mod gc;
 pub mod mutation;
 pub mod number;
+pub mod packed_editor;
 pub mod packed_entry;
 pub mod paging;
 pub mod plain_string;

@@ -66,7 +66,11 @@ pub fn parse_pair(text: &[u8]) -> Option<(f64, f64)> {
         b'+' => (false, &text[1..]),
         _ => (false, text),
     };
-    let (hi, lo) = if size.eq_ignore_ascii_case(b"inf") || size.eq_ignore_ascii_case(b"infinity") {
+    let (hi, lo) = if (1..=f64::DIGITS as usize).contains(&size.len())
+        && size.iter().all(u8::is_ascii_digit)
+    {
+        (size.iter().fold(0.0, |number, digit| number * 10.0 + f64::from(digit - b'0')), 0.0)
+    } else if size.eq_ignore_ascii_case(b"inf") || size.eq_ignore_ascii_case(b"infinity") {
         (f64::INFINITY, 0.0)
     } else if size.len() > 2 && size[..2].eq_ignore_ascii_case(b"0x") {
         parse_hex(&size[2..])?

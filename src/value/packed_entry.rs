@@ -9,26 +9,30 @@ use std::ops::Range;
 use crate::base::hash::HashSeed;
 use crate::base::id::Actor;
 use crate::base::time::{Dot, Hlc, UnixMs};
+use crate::base::wire::{StackBuffer, WireWrite, append_pieces};
 use crate::causality::context::CountedDot;
 
 use super::collection::Collection;
 use super::collection::cell::{score_of, to_element};
-use super::collection::leaf::{ACTORS_MAX, LeafContext, LeafItem, LeafView, varint};
+use super::collection::leaf::{ACTORS_MAX, Leaf, LeafContext, LeafItem, LeafView, varint};
 use super::collection::score_index::compare_members;
 use super::collection_view::CollectionView;
-use super::element::Element;
-use super::entry::{Entry, KeyMeta};
+use super::element::{Element, FIRST_STEP, tag};
+use super::entry::{Entry, KeyMeta, encode_meta};
+use super::register::encode_dot;
 use super::view::{KeyView, ValueKind, ViewValue};
 
 /// The parts of a packed entry.
 #[derive(Clone, Copy, Debug)]
 pub struct PackedEntry<'a> {
-    /// The components of the version vector.
-    vector: &'a [u8],
-    meta: KeyMeta,
-    actors: &'a [u8],
-    leaf: LeafView<'a>,
-    count: u32,
+    bytes: &'a [u8],
+    /// The offset at which the version vector ends.
+    vector_end: usize,
+    pub(super) meta: KeyMeta,
+    /// The bytes between the metadata and the number of elements.
+    layout: &'a [u8],
+    pub(super) leaf: LeafView<'a>,
+    pub(super) count: u32,
 }
 
 /// Bytes of an actor and a timestamp.
@@ -45,27 +49,109 @@ impl<'a> PackedEntry<'a> {
     #[inline(never)]
     pub fn new(bytes: &'a [u8]) -> PackedEntry<'a> {
         let at = &mut 0;
-        let (components, start) = (varint(bytes, at), *at);
-        for _ in 0..components {
+        for _ in 0..varint(bytes, at) {
             *at += DOT_SIZE;
             varint(bytes, at);
         }
-        let vector = &bytes[start..*at];
+        let vector_end = *at;
         // The numbers of single dots and of metadata versions.
         *at += 2;
         let hlc = Hlc(u64::from_le_bytes(take(bytes, at)));
         let (actor, [tag]) = (Actor(u32::from_le_bytes(take(bytes, at))), take(bytes, at));
         let kind = ValueKind::ALL[usize::from(tag & 0x7F)];
         let expire_at = (tag & 0x80 != 0).then(|| UnixMs(varint(bytes, at)));
-        let [_collections, _kind, actors] = take(bytes, at);
-        let actors = &bytes[*at..][..usize::from(actors) * size_of::<u32>()];
-        *at += actors.len();
+        let (layout, [_collections, _kind, actors]) = (*at, take(bytes, at));
+        *at += usize::from(actors) * size_of::<u32>();
         let origin = u64::from_le_bytes(take(bytes, at));
         let lower = if kind.is_ordered_by_name() { u64::from_le_bytes(take(bytes, at)) } else { 0 };
+        let layout = &bytes[layout..*at];
         let (count, _size) = (varint(bytes, at) as u32, varint(bytes, at));
         let meta = KeyMeta { dot: Dot::new(hlc, actor), kind, expire_at };
         let leaf = LeafView { bytes: &bytes[*at..], hlc: origin, lower };
-        PackedEntry { vector, meta, actors, leaf, count }
+        PackedEntry { bytes, vector_end, meta, layout, leaf, count }
+    }
+
+    /// The encoding of a collection that `dot` creates, before it has an element.
+    #[inline(never)]
+    pub(crate) fn encode_empty(kind: ValueKind, dot: Dot) -> StackBuffer {
+        let mut out = StackBuffer::new();
+        out.put_u8(1);
+        out.put_u32(dot.actor.0);
+        out.put_u64(0);
+        // No writes, no single dots and one metadata version.
+        out.put(&[0, 0, 1]);
+        encode_dot(&mut out, dot);
+        out.put(&[tag(kind), 1, tag(kind), 1]);
+        out.put_u32(dot.actor.0);
+        out.put_u64(dot.hlc.0);
+        if kind.is_ordered_by_name() {
+            out.put_u64(FIRST_STEP);
+        }
+        out.put(&[0, 0]);
+        out
+    }
+
+    /// Bytes of the entry.
+    pub const fn size(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// Bytes of its elements.
+    pub const fn elements_size(&self) -> usize {
+        self.leaf.bytes.len()
+    }
+
+    /// When the key expires.
+    pub fn expire_at(&self) -> Option<UnixMs> {
+        self.meta.specified_expiry()
+    }
+
+    /// The components of the version vector, and where each has its timestamp and write count.
+    #[inline]
+    pub(super) fn vector(&self) -> impl Iterator<Item = (CountedDot, Range<usize>)> {
+        let (bytes, mut at) = (self.bytes, 0);
+        (0..varint(bytes, &mut at)).map(move |_| {
+            let (actor, start) = (Actor(u32::from_le_bytes(take(bytes, &mut at))), at);
+            let dot = Dot::new(Hlc(u64::from_le_bytes(take(bytes, &mut at))), actor);
+            (CountedDot { dot, n: varint(bytes, &mut at) as u32 }, start..at)
+        })
+    }
+
+    /// The collection's actor table.
+    #[inline]
+    pub(super) fn actors(&self) -> impl Iterator<Item = Actor> {
+        let table = &self.layout[3..].as_chunks().0[..usize::from(self.layout[2])];
+        table.iter().map(|one| Actor(u32::from_le_bytes(*one)))
+    }
+
+    /// Appends the entry with another component of its [vector](Self::vector), metadata and leaf.
+    #[inline(never)]
+    pub(super) fn encode_changed(
+        &self,
+        (last, at): &(CountedDot, Range<usize>),
+        meta: &KeyMeta,
+        leaf: &Leaf,
+        out: &mut Vec<u8>,
+    ) {
+        let mut fields = StackBuffer::new();
+        fields.put_u64(last.dot.hlc.0);
+        fields.put_varint(last.n.into());
+        let meta_at = fields.bytes().len();
+        encode_meta(&mut fields, meta);
+        let sizes_at = fields.bytes().len();
+        fields.put_varint(leaf.count.into());
+        fields.put_varint(leaf.bytes.len() as u64);
+        let (old, new) = (self.bytes, fields.bytes());
+        let pieces = [
+            &old[..at.start],
+            &new[..meta_at],
+            &old[at.end..self.vector_end + 2],
+            &new[meta_at..sizes_at],
+            self.layout,
+            &new[sizes_at..],
+            &leaf.bytes,
+        ];
+        append_pieces(out, &pieces);
     }
 
     /// What commands see at `now`.
@@ -82,7 +168,7 @@ impl<'a> PackedEntry<'a> {
         Some(KeyView { kind, expire_at, memory: 0, value })
     }
 
-    #[inline(never)]
+    #[cold]
     fn decoded_view(&self, now: UnixMs) -> Option<KeyView<'static>> {
         let mut entry = Entry::new();
         self.unpack_into(&mut entry, HashSeed(0));
@@ -92,17 +178,11 @@ impl<'a> PackedEntry<'a> {
     /// Decodes it into `entry`, whose allocations are reused.
     #[inline(never)]
     pub fn unpack_into(&self, entry: &mut Entry, seed: HashSeed) {
-        let (vector, at) = (self.vector, &mut 0);
         entry.context.clear();
-        while *at < vector.len() {
-            let actor = Actor(u32::from_le_bytes(take(vector, at)));
-            let dot = Dot::new(Hlc(u64::from_le_bytes(take(vector, at))), actor);
-            entry.context.push_component(CountedDot { dot, n: varint(vector, at) as u32 });
-        }
+        self.vector().for_each(|(last, _)| entry.context.push_component(last));
         entry.seed = seed;
         entry.start_collection(self.meta);
-        let actors = self.actors.as_chunks().0.iter().map(|one| Actor(u32::from_le_bytes(*one)));
-        entry.collections[0].refill((self.meta.kind, seed), actors, (self.leaf, self.count));
+        entry.collections[0].refill((self.meta.kind, seed), self.actors(), (self.leaf, self.count));
     }
 }
 
@@ -158,7 +238,7 @@ impl<'a> PackedElements<'a> {
     }
 
     fn offset(self, index: usize) -> usize {
-        (0..index.min(self.len())).fold(0, |at, _| self.leaf().next_offset(self.kind, at))
+        self.leaf().skip(self.kind, 0, index.min(self.len()))
     }
 
     pub(super) fn contains(self, name: &[u8]) -> bool {

@@ -46,7 +46,7 @@ use super::register::{decode_dot, decode_packed, encode_dot};
 use super::string_patch::StringPatch;
 
 const PLAIN: u8 = 1;
-const FULL_STATE: u8 = 2;
+pub(super) const FULL_STATE: u8 = 2;
 pub(super) const DELTA: u8 = 3;
 pub(super) const COMPACT_DELTA: u8 = 4;
 const RANGE_DELTA: u8 = 5;

@@ -19,7 +19,7 @@ use super::element::tag;
 use super::entry::{Entry, HAS_STRING, encode_meta};
 use super::fragment::Fragment;
 use super::fragment_builder::FragmentDots;
-use super::record::{COMPACT_DELTA, DELTA, encode_delta};
+use super::record::{DELTA, encode_delta};
 use super::register::{Register, Sibling, encode_dot};
 use super::view::ValueKind;
 
@@ -169,9 +169,9 @@ impl<'r> RecordWriter<'r> {
             CellUpdate::Single { value, expire_at, .. } => Some((value, expire_at)),
             _ => None,
         };
-        out.put_u8(COMPACT_DELTA);
-        out.put_bytes(key);
-        CompactDeltaRef { dot, n, prev, replaced: &replaced, kind, name, value }.encode(out);
+
+        CompactDeltaRef { dot, n, prev, replaced: &replaced, kind, name, value }
+            .encode_record(key, out);
         self.is_finished = true;
     }
 

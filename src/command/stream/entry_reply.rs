@@ -2,27 +2,17 @@
 
 use std::ops::RangeInclusive;
 
+use crate::base::wire::{StackBuffer, WireWrite};
 use crate::resp::reply::Reply;
 use crate::value::stream::id::StreamId;
 use crate::value::stream::{ScanOrder, StreamEntry, StreamView};
 
-/// Two numbers of 20 digits, and the dash.
-const ID_TEXT_SIZE_MAX: usize = 41;
-
 pub(super) fn reply_id(id: StreamId, reply: &mut Reply) {
-    let (mut text, mut at) = ([b'-'; ID_TEXT_SIZE_MAX + 1], ID_TEXT_SIZE_MAX + 1);
-    for mut number in [id.seq, id.ms] {
-        loop {
-            at -= 1;
-            text[at] = b'0' + (number % 10) as u8;
-            number /= 10;
-            if number == 0 {
-                break;
-            }
-        }
-        at -= 1;
-    }
-    reply.bulk(&text[at + 1..]);
+    let (mut text, mut digits) = (StackBuffer::new(), itoa::Buffer::new());
+    text.put(digits.format(id.ms).as_bytes());
+    text.put_u8(b'-');
+    text.put(digits.format(id.seq).as_bytes());
+    reply.bulk(text.bytes());
 }
 
 /// Writes an entry's id, and an array of its fields and values.

@@ -24,6 +24,7 @@ pub mod watched_keys;
 
 use smallvec::SmallVec;
 
+use crate::base::branch_hint::unlikely;
 use crate::base::id::{Slot, VnodeId};
 use crate::command::spec::Spec;
 use crate::command::spec::flags::Flag;
@@ -178,7 +179,7 @@ impl Request<'_> {
 
     /// Applies NO-TOUCH to this thread's reads until the guard is dropped.
     pub(super) fn touch_guard(&self) -> Option<TouchGuard> {
-        (!self.touches).then(|| TouchGuard::set(false))
+        unlikely(!self.touches).then(|| TouchGuard::set(false))
     }
 
     pub(super) fn writes(&self) -> bool {

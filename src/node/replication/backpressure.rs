@@ -21,6 +21,7 @@ use std::sync::atomic::Ordering;
 
 use tokio::sync::MutexGuard;
 
+use crate::base::branch_hint::unlikely;
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::time::MonotonicMs;
 use crate::node::common::Request;
@@ -163,7 +164,7 @@ impl Replication {
 
     /// Whether a client request of `size` must wait for a link to drain.
     pub fn has_backpressure(&self, size: usize) -> bool {
-        self.congested_peer(size).is_some()
+        unlikely(size >= LARGE) && self.congested_peer(size).is_some()
     }
 
     /// Waits until a client request of `size` can proceed.

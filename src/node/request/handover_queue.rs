@@ -19,6 +19,7 @@ use std::{mem, ptr};
 
 use parking_lot::Mutex;
 
+use crate::base::branch_hint::unlikely;
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::time::MonotonicMs;
 use crate::coordinator::admission::{AdmissionError, ForwardReason, RouteDecision};
@@ -94,7 +95,7 @@ impl HandoverQueue {
     /// Whether earlier requests for `vnode` are queued, which later ones must not overtake.
     pub(super) fn has_queued_requests(&self, vnode: VnodeId) -> bool {
         self.is_paused()
-            || self.has_waiting_vnodes.load(Ordering::Relaxed)
+            || unlikely(self.has_waiting_vnodes.load(Ordering::Relaxed))
                 && self.waiting_vnodes.lock().contains(&vnode)
     }
 

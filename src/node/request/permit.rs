@@ -4,6 +4,7 @@
 //! fallback replicas. Of a later request, only what differs from key to key is checked. Nothing is
 //! rejected here: a request without a permit is routed, and gets its error there.
 
+use crate::base::branch_hint::unlikely;
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
 use crate::command::spec::flags::Flag;
@@ -32,7 +33,11 @@ pub(super) struct Permit {
 
 /// The last permits for reading and for writing.
 #[derive(Debug, Default)]
-pub(super) struct Permits([Option<Permit>; 2]);
+pub(super) struct Permits {
+    last: [Option<Permit>; 2],
+    /// Set whenever one is issued.
+    pub(super) is_new: bool,
+}
 
 impl Permits {
     /// Admits a request with these keys, which are all that it will lock.
@@ -44,8 +49,11 @@ impl Permits {
         keys: &[LocatedKey<'_>],
         now: UnixMs,
     ) -> Option<&Permit> {
-        let permit = &mut self.0[usize::from(request.writes())];
-        if !permit.as_ref().is_some_and(|permit| permit.covers(router, request, keys, now)) {
+        let permit = &mut self.last[usize::from(request.writes())];
+        if unlikely(
+            !permit.as_ref().is_some_and(|permit| permit.covers(router, request, keys, now)),
+        ) {
+            self.is_new = true;
             *permit = Permit::issue(router, request, keys.first()?.vnode, now);
             permit.take_if(|permit| !permit.covers(router, request, keys, now));
         }
@@ -112,20 +120,22 @@ impl Permit {
         let grows = request.spec.flags.has(Flag::Denyoom);
         // Under a memory limit, each write may be the one that does not fit.
         let may_not_fit = grows && engine.store.may_lack_memory();
-        let has_keyspaces = cluster.has_keyspaces();
-        let covers_key = |&LocatedKey { key, vnode, .. }: &LocatedKey<'_>| {
+        let has_vnode = |&LocatedKey { vnode, .. }: &LocatedKey<'_>| {
             (self.vnodes.0..=self.vnodes.1).contains(&vnode)
                 && !router.handover.has_queued_requests(vnode)
                 && !cluster.unsettled.contains(vnode)
-                && (!has_keyspaces
-                    || cluster.key_placement().serves(key) && cluster.quorum_of(key) == self.quorum)
-                && (!may_not_fit || engine.store.can_hold(vnode, key, now))
         };
+        let has_contract = |&LocatedKey { key, .. }: &LocatedKey<'_>| {
+            cluster.key_placement().serves(key) && cluster.quorum_of(key) == self.quorum
+        };
+        let fits = |one: &LocatedKey<'_>| engine.store.can_hold(one.vnode, one.key, now);
         self.routes_version == cluster.routes.version()
             && self.quorum_override == request.quorum_override
             && (self.allows_growth || !grows)
             && router.local.parked.is_idle()
-            && (!may_not_fit || engine.capacity_error(now).is_none())
-            && keys.iter().all(covers_key)
+            && keys.iter().all(has_vnode)
+            && (!unlikely(cluster.has_keyspaces()) || keys.iter().all(has_contract))
+            && (!unlikely(may_not_fit)
+                || engine.capacity_error(now).is_none() && keys.iter().all(fits))
     }
 }

@@ -15,6 +15,7 @@
 
 use std::sync::Arc;
 
+use crate::base::branch_hint::unlikely;
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
 use crate::command::args::blocking::is_null_reply;
@@ -96,6 +97,12 @@ impl Run {
     #[inline]
     pub(crate) fn expire_permits(&mut self) {
         (self.permits, self.leader) = Default::default();
+    }
+
+    /// Whether a request has been admitted by itself since the last call.
+    #[inline]
+    pub(crate) fn take_new_permit(&mut self) -> bool {
+        std::mem::take(&mut self.permits.is_new)
     }
 
     /// Keeps later replies from joining those that wait.
@@ -192,7 +199,7 @@ impl Run {
             false => offered.run_on_keys(router, batch, permit, keys, out)?,
         }
         let has_written = request.writes() && !batch.records.ends.is_empty();
-        if permit.needs_precheck {
+        if unlikely(permit.needs_precheck) {
             if !has_written {
                 // Its reply reveals a state, which must be confirmed like that of a read.
                 out.bytes.truncate(mark);

@@ -3,6 +3,7 @@
 use bytes::BytesMut;
 
 use super::local::LocalExecutor;
+use crate::base::branch_hint::unlikely;
 use crate::base::id::{Actor, VnodeId};
 use crate::base::time::UnixMs;
 use crate::command::spec::Spec;
@@ -46,7 +47,9 @@ impl WriteContext<'_> {
         (now, random): (UnixMs, &mut fastrand::Rng),
         out: &mut Reply,
     ) -> Result<(), ColdKeys> {
-        let may_skip_handler = self.is_replica && !self.events.is_enabled();
+        let may_skip_handler = !matches!(spec.fast_path, FastPath::None)
+            && self.is_replica
+            && !self.events.is_enabled();
         if may_skip_handler
             && write_plain(keys, (spec, args), self.actor, &mut self.records.bytes, out)
         {
@@ -67,13 +70,13 @@ impl WriteContext<'_> {
         let (mark, mut call) = (out.bytes.len(), Invocation::new(spec, args, now, random.u64(..)));
         call.run(keys, out);
         let needs_load = |(key, change, _): &&KeyMutation<'_>| keys.needs_load(key, change);
-        if keys.has_missing() || call.mutations.iter().any(|one| needs_load(&one)) {
+        if unlikely(keys.has_missing() || call.mutations.iter().any(|one| needs_load(&one))) {
             out.bytes.truncate(mark);
             let mut cold = keys.missing();
             cold.extend(call.mutations.iter().filter(needs_load).map(|(key, ..)| key.to_vec()));
             return Err(cold);
         }
-        if self.events.is_enabled() {
+        if unlikely(self.events.is_enabled()) {
             self.events.emit_all(&call.events);
         }
         let applied = match &call.mutations[..] {
@@ -82,8 +85,7 @@ impl WriteContext<'_> {
             changes => self.apply_atomically(keys, changes),
         };
         if let Err(error) = applied {
-            out.bytes.truncate(mark);
-            out.error(error.to_string());
+            replace_reply(out, mark, error);
         }
         Ok(())
     }
@@ -117,9 +119,7 @@ impl WriteContext<'_> {
         (key, change, events): &KeyMutation<'_>,
         previous_key: Option<&[u8]>,
     ) -> Result<(), ApplyError> {
-        let before = self
-            .events
-            .is_enabled()
+        let before = unlikely(self.events.is_enabled())
             .then(|| self.events.before_change(keys, key, self.expired_events));
         match self.is_replica {
             true => keys.apply(key, change, self.actor, &mut self.records.bytes)?,
@@ -136,7 +136,7 @@ impl WriteContext<'_> {
     #[inline(never)]
     fn end_record(&mut self, key: &[u8]) {
         self.records.end_record();
-        if self.blocked.any() {
+        if unlikely(self.blocked.any()) {
             self.changed_keys.push(key.to_vec());
         }
     }
@@ -165,7 +165,7 @@ impl WriteContext<'_> {
                 && self.events.before_change(&keys, key, self.expired_events);
             before = keys.install_built(key, built, &self.records.bytes);
             self.end_record(key);
-            if self.events.is_enabled() {
+            if unlikely(self.events.is_enabled()) {
                 self.events.changed(&keys, (key, events), existed, None, self.expired_events);
             }
             previous_key = Some(key);
@@ -181,7 +181,7 @@ impl WriteContext<'_> {
 
 /// Writes a plain string by the command's [fast path](FastPath), and replies. Returns `false` if
 /// nothing was done.
-#[inline]
+#[inline(never)]
 fn write_plain(
     keys: &mut VnodeWrite<'_>,
     (spec, args): (&Spec, &[&[u8]]),
@@ -206,6 +206,13 @@ fn locked_vnode<'u>(txn: &'u mut TxnGuard<'_>, key: &[u8]) -> VnodeWrite<'u> {
     txn.write_key(key).expect("all keys of a command are locked")
 }
 
+/// Replaces the reply from `mark` on by an error.
+#[cold]
+pub(super) fn replace_reply(out: &mut Reply, mark: usize, error: ApplyError) {
+    out.bytes.truncate(mark);
+    out.error(error.to_string());
+}
+
 impl LocalExecutor {
     /// Runs a command under the vnode's lock and leaves its records in `batch.records`. `Err` lists
     /// the cold keys that it needs; nothing was changed or written.
@@ -223,7 +230,9 @@ impl LocalExecutor {
             write.run(keys, (request.spec, request.args), (batch.now, &mut batch.random), out)
         })?;
         let changed = write.changed_keys;
-        self.blocked.signal_changed_keys(batch, changed.iter().map(Vec::as_slice));
+        if unlikely(!changed.is_empty()) {
+            self.blocked.signal_changed_keys(batch, changed.iter().map(Vec::as_slice));
+        }
         self.engine.require_commit(batch, vnode);
         Ok(())
     }
@@ -241,13 +250,18 @@ impl LocalExecutor {
             blocked: &self.blocked,
             expired_events: &self.expired_events,
             actor: self.engine.actor(),
-            is_replica: routes.members() == 1
-                || vnodes.iter().all(|&vnode| routes.receives_writes(vnode, routes.me())),
+            is_replica: routes.members() == 1 || self.is_replica_of(vnodes),
             has_peers: routes.members() > 1,
             records,
             events,
             changed_keys: Vec::new(),
         }
+    }
+
+    #[inline(never)]
+    fn is_replica_of(&self, vnodes: &[VnodeId]) -> bool {
+        let routes = &self.cluster.routes;
+        vnodes.iter().all(|&vnode| routes.receives_writes(vnode, routes.me()))
     }
 }
 

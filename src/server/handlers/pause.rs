@@ -13,6 +13,7 @@ use crate::server::session::Session;
 
 impl Session {
     /// Whether a pause in this mode holds up a request.
+    #[cold]
     pub(in crate::server) fn is_paused(
         &self,
         server: &Server,

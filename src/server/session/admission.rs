@@ -1,6 +1,7 @@
 //! The session's admission check: whether this connection may run a command now.
 
 use super::subscriptions::{MONITOR_ONLY_ERROR, is_allowed_for_monitor, is_allowed_for_subscriber};
+use crate::base::branch_hint::unlikely;
 use crate::command::acl::denial::Denial;
 use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::{Client, Connection, Info, Pubsub, SessionCommand};
@@ -84,10 +85,10 @@ impl Session {
         spec: &Spec,
         args: &[&[u8]],
     ) -> Result<(), SessionRejection> {
-        if self.is_monitor && !is_allowed_for_monitor(spec) {
+        if unlikely(self.is_monitor) && !is_allowed_for_monitor(spec) {
             return Err(SessionRejection::Monitor);
         }
-        if self.is_subscriber_mode() && !is_allowed_for_subscriber(spec) {
+        if unlikely(self.is_subscriber_mode()) && !is_allowed_for_subscriber(spec) {
             return Err(SessionRejection::Subscriber);
         }
         self.authorize(server, spec)?;
@@ -101,13 +102,13 @@ impl Session {
     }
 
     /// The part of [`Session::admit`] that also applies to the internal request of a transaction.
-    #[inline]
+    #[inline(always)]
     pub(in crate::server) fn authorize(
         &self,
         server: &Server,
         spec: &Spec,
     ) -> Result<(), SessionRejection> {
-        if !self.is_authenticated() {
+        if unlikely(!self.is_authenticated()) {
             if self.role == ListenerRole::Sentinel && !is_allowed_on_sentinel_port(spec) {
                 return Err(SessionRejection::SentinelPort);
             }
@@ -122,7 +123,7 @@ impl Session {
         }
         let is_loading =
             server.node.engine.is_loading() || server.import_gate.rejects(&self.client);
-        if is_loading && !spec.flags.has(Flag::Loading) {
+        if unlikely(is_loading) && !spec.flags.has(Flag::Loading) {
             return Err(SessionRejection::Loading);
         }
         Ok(())

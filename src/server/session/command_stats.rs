@@ -12,9 +12,11 @@
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use crate::base::branch_hint::unlikely;
 use crate::command::spec::Spec;
 use crate::command::spec::flags::Flag;
 use crate::command::table::error::LookupError;
+use crate::metrics::commands::MeasuredCalls;
 use crate::metrics::thread_slot::thread_slot;
 use crate::node::common::command_trace::{SlowCommand, SlowCommandSink};
 
@@ -24,6 +26,9 @@ use crate::server::{Server, linger};
 
 /// From this duration on, a slow command stands out in a shared measurement.
 const INDIVIDUAL_TIMING_BELOW: Duration = Duration::from_millis(1);
+
+/// Measurements that a session collects before it locks the shared table.
+const UNPUBLISHED_MAX: usize = 32;
 
 /// Error codes that mean the command was not run.
 const REJECTION_CODES: [&[u8]; 10] = [
@@ -47,11 +52,13 @@ pub(in crate::server) struct CommandTimer {
     pub(in crate::server) ran: Option<&'static Spec>,
     /// Requests since the clock was read.
     calls: u64,
+    /// The measurements that are not in the shared table yet.
+    unpublished: Vec<MeasuredCalls>,
 }
 
 impl Default for CommandTimer {
     fn default() -> CommandTimer {
-        CommandTimer { since: Instant::now(), ran: None, calls: 0 }
+        CommandTimer { since: Instant::now(), ran: None, calls: 0, unpublished: Vec::new() }
     }
 }
 
@@ -76,7 +83,8 @@ impl Session {
 
     /// Starts timing a batch.
     pub(in crate::server) fn begin_measuring(&mut self) {
-        let last = std::mem::take(&mut self.timer).since;
+        let last = std::mem::replace(&mut self.timer.since, Instant::now());
+        (self.timer.ran, self.timer.calls) = (None, 0);
         linger::record_batch(last, self.timer.since, self.settings.linger);
     }
 
@@ -106,10 +114,10 @@ impl Session {
         let (now, calls) = (Instant::now(), std::mem::take(&mut self.timer.calls));
         let took = now.saturating_duration_since(self.timer.since);
         self.timer.since = now;
-        server.node.metrics().commands.record_calls(thread_slot(), spec.name, calls, took);
+        self.record_calls(server, (spec.name, calls, Some(took)));
         server.hot_keys.record(self.database, spec, args, calls);
         let is_own = !self.batch.take_deferred() && !spec.flags.has(Flag::SkipSlowlog);
-        if is_own && slow.is_some_and(|slow| took >= slow) {
+        if unlikely(is_own && slow.is_some_and(|slow| took >= slow)) {
             let slow = SlowCommand::of(args, took);
             match self.blocked {
                 Some(_) => self.replies.hold_slow(slow),
@@ -117,7 +125,7 @@ impl Session {
             }
         }
         let threshold = self.settings.latency_monitor_threshold;
-        if !threshold.is_zero() && took >= threshold {
+        if unlikely(!threshold.is_zero()) && took >= threshold {
             let is_fast = spec.flags.has(Flag::Fast);
             server.latency.record(if is_fast { "fast-command" } else { "command" }, took);
         }
@@ -125,15 +133,26 @@ impl Session {
 
     /// Ends a batch. Counts the requests whose measurement was still open because the next one has
     /// to wait.
-    pub(in crate::server) fn end_measuring(&self, server: &Server) {
-        if let CommandTimer { since, ran: Some(spec), calls: calls @ 1.. } = self.timer {
-            server.node.metrics().commands.record_calls(
-                thread_slot(),
-                spec.name,
-                calls,
-                since.elapsed(),
-            );
+    pub(in crate::server) fn end_measuring(&mut self, server: &Server) {
+        if let CommandTimer { since, ran: Some(spec), calls: calls @ 1.., .. } = self.timer {
+            self.record_calls(server, (spec.name, calls, Some(since.elapsed())));
         }
+        self.publish_calls(server);
+    }
+
+    #[inline]
+    fn record_calls(&mut self, server: &Server, calls: MeasuredCalls) {
+        self.timer.unpublished.push(calls);
+        if unlikely(self.timer.unpublished.len() == UNPUBLISHED_MAX) {
+            self.publish_calls(server);
+        }
+    }
+
+    /// Adds the finished measurements to the shared table, under one lock.
+    #[inline(never)]
+    pub(super) fn publish_calls(&mut self, server: &Server) {
+        server.node.metrics().commands.record_calls(thread_slot(), &self.timer.unpublished);
+        self.timer.unpublished.clear();
     }
 
     /// Adds the held slow commands to the slow log. A blocking one is listed when its wait ends.
@@ -147,8 +166,8 @@ impl Session {
     }
 
     /// Counts a call of a queued command. Its time is part of the transaction's.
-    pub(in crate::server) fn count_queued(&self, server: &Server, spec: &Spec) {
-        server.node.metrics().commands.update(thread_slot(), spec.name, |cost| cost.calls += 1);
+    pub(in crate::server) fn count_queued(&mut self, server: &Server, spec: &Spec) {
+        self.record_calls(server, (spec.name, 1, None));
     }
 
     /// Records that a request got this error.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use tracing::warn;
 
+use crate::base::branch_hint::unlikely;
 use crate::base::id::{NodeId, Slot};
 use crate::command::args::blocking::block_timeout;
 use crate::command::key::database::{KeyRewrite, is_stored_verbatim};
@@ -26,6 +27,7 @@ use crate::node::common::{Request, Submitted};
 use crate::node::request::run::{ReplyState, RunRequest};
 use crate::node::request::txn::TxnBody;
 use crate::resp::reply::Reply;
+use crate::ring::key_placement::KeyPlacement;
 
 use super::flow_control::ExpectedReply;
 use super::key_order::OrderedRequest;
@@ -51,10 +53,10 @@ impl Session {
         let ScannedRequest { args, spec, slot, .. } = *request;
         out.protocol = self.protocol;
         let mark = out.bytes.len();
-        if self.tracking.is_some() {
+        if unlikely(self.tracking.is_some()) {
             self.reset_caching_override();
         }
-        if self.reply_mode == ReplyMode::SkipNext {
+        if unlikely(self.reply_mode == ReplyMode::SkipNext) {
             self.reply_mode = ReplyMode::Skip;
         }
         match spec {
@@ -71,14 +73,15 @@ impl Session {
                     break 'run self.reject(server, rejection, (spec, args), out);
                 }
                 self.timer.ran = Some(spec);
-                let is_monitored = server.node.pubsub.is_monitored() && self.is_authenticated();
+                let is_monitored =
+                    unlikely(server.node.pubsub.is_monitored()) && self.is_authenticated();
                 let timing =
                     if is_monitored { MonitorTiming::of(spec) } else { MonitorTiming::Never };
-                if timing == MonitorTiming::Before {
+                if unlikely(timing == MonitorTiming::Before) {
                     self.feed_monitors(server, args);
                 }
                 self.run_admitted(server, &self.request(spec, args, slot), out);
-                if timing == MonitorTiming::After {
+                if unlikely(timing == MonitorTiming::After) {
                     self.feed_monitors(server, args);
                 }
             }
@@ -96,16 +99,18 @@ impl Session {
         if out.bytes.get(mark) == Some(&b'-') {
             self.record_error(server, spec, &out.bytes[mark..]);
         }
-        if self.is_reply_suppressed() && !spec.is_ok_and(has_push_reply) {
+        if unlikely(self.is_reply_suppressed()) && !spec.is_ok_and(has_push_reply) {
             out.bytes.truncate(mark);
         }
-        if self.reply_mode == ReplyMode::Skip {
+        if unlikely(self.reply_mode == ReplyMode::Skip) {
             self.reply_mode = ReplyMode::On;
         }
         if self.pending > 0 {
             self.queue_reply(out, mark);
         }
-        self.order_invalidations();
+        if unlikely(self.tracking.is_some()) {
+            self.order_invalidations();
+        }
     }
 
     /// Builds an executor request with this connection's options.
@@ -128,6 +133,7 @@ impl Session {
     }
 
     /// Records the W of a write, which bounds what WAIT may report.
+    #[inline(never)]
     pub(in crate::server) fn record_w(&mut self, server: &Server, request: &Request<'_>) {
         let w = server.node.cluster.min_w_for(request);
         self.wrote_keyspace_ring |= server.node.cluster.uses_keyspace_ring(request);
@@ -182,7 +188,7 @@ impl Session {
     }
 
     /// Whether a request certainly has its keys by their stored names.
-    #[inline]
+    #[inline(always)]
     pub(in crate::server) fn is_stored_as_sent(
         &self,
         server: &Server,
@@ -190,16 +196,21 @@ impl Session {
         args: &[&[u8]],
     ) -> bool {
         let placement = server.node.cluster.key_placement();
-        let is_verbatim = |arg: &&[u8]| is_stored_verbatim(self.database, arg, placement);
+
         if spec.has_one_key(args) {
-            return is_verbatim(&args[1]);
+            return is_stored_verbatim(self.database, args[1], placement);
         }
         // A transaction's or script's keys are translated command by command.
         spec.key_specs.is_empty()
             || matches!(spec.run, ExecKind::Atomic(_))
-            || args[1..].iter().all(is_verbatim)
-                && !spec.can_name_database()
-                && (placement.is_main_ring_only() || !spec.has_derived_keys())
+            || self.are_all_verbatim(placement, spec, args)
+    }
+
+    #[inline(never)]
+    fn are_all_verbatim(&self, placement: &KeyPlacement, spec: &Spec, args: &[&[u8]]) -> bool {
+        args[1..].iter().all(|arg| is_stored_verbatim(self.database, arg, placement))
+            && !spec.can_name_database()
+            && (placement.is_main_ring_only() || !spec.has_derived_keys())
     }
 
     #[inline(never)]
@@ -236,20 +247,20 @@ impl Session {
     }
 
     /// Runs a request whose keys already have their stored names.
-    #[inline]
+    #[inline(always)]
     fn run_stored(&mut self, server: &Server, request: &Request<'_>, out: &mut Reply) {
         let Request { spec, args, .. } = *request;
         if let ExecKind::Session(command) = spec.run {
             return self.run_session_command(server, spec, command, args, out);
         }
         let mark = out.bytes.len();
-        if self.tracking.is_some() {
+        if unlikely(self.tracking.is_some()) {
             self.track_reads(server, spec, args);
         }
         if !self.run_here(server, request, None, out) {
             self.submit(server, request, out, Node::submit);
         }
-        if spec.flags.has(Flag::Admin) {
+        if unlikely(spec.flags.has(Flag::Admin)) {
             self.audit(server, spec, args, &out.bytes[mark..]);
         }
     }
@@ -277,7 +288,8 @@ impl Session {
         else {
             return false;
         };
-        if request.spec.flags.has(Flag::Write) {
+        // The writes that one permit covers have the same contract.
+        if request.spec.flags.has(Flag::Write) && self.run.take_new_permit() {
             self.record_w(server, request);
         }
         if outcome != ReplyState::Replied {
@@ -388,8 +400,9 @@ impl Session {
         out: &mut Reply,
     ) {
         if !matches!(command, SessionCommand::Transaction(_) | SessionCommand::Script(_)) {
-            // It may change a setting that admission depends on.
+            // It may change a setting that admission depends on, or read the statistics.
             self.run.expire_permits();
+            self.publish_calls(server);
         }
         let mark = out.bytes.len();
         match command {

@@ -13,6 +13,7 @@ use bytes::{Buf, BytesMut};
 use smallvec::SmallVec;
 use tracing::warn;
 
+use crate::base::branch_hint::unlikely;
 use crate::command::spec::Spec;
 use crate::command::spec::flags::Flag;
 use crate::node::request::run::Run;
@@ -172,16 +173,18 @@ impl Session {
         out: &Reply,
     ) -> Option<StopReason> {
         let ScannedRequest { args, spec, length: size, .. } = *request;
-        if self.closing {
+        if unlikely(self.closing) {
             return Some(StopReason::Close);
         }
-        if self.blocked.is_some() {
+        if unlikely(self.blocked.is_some()) {
             return Some(StopReason::Blocked);
         }
-        if self.pause_mode == Some(PauseMode::All) && self.is_paused(server, PauseMode::All, args) {
+        if unlikely(self.pause_mode == Some(PauseMode::All))
+            && self.is_paused(server, PauseMode::All, args)
+        {
             return Some(StopReason::ClientPause);
         }
-        if out.bytes.len() >= self.write_at {
+        if unlikely(out.bytes.len() >= self.write_at) {
             return Some(StopReason::FlushReplies);
         }
         if self.pending > 0 && self.window.is_full() {
@@ -201,10 +204,11 @@ impl Session {
         if self.pause_mode.is_some_and(|mode| self.is_paused(server, mode, args)) {
             return Some(StopReason::ClientPause);
         }
-        if self.may_publish && is_publish(args) {
+        if unlikely(self.may_publish) && is_publish(args) {
             return Some(StopReason::AwaitReplies);
         }
-        if self.publishes_remotely && server.node.replication.has_backpressure(usize::MAX) {
+        if unlikely(self.publishes_remotely) && server.node.replication.has_backpressure(usize::MAX)
+        {
             // A publisher does not wait for replies, so nothing else would slow it down.
             return Some(StopReason::Backpressure(usize::MAX));
         }
@@ -216,6 +220,7 @@ impl Session {
 
     /// Moves the reply written to `out` since `mark` into the reply queue, if earlier replies are
     /// pending.
+    #[inline(never)]
     pub(in crate::server) fn queue_reply(&mut self, out: &mut Reply, mark: usize) {
         if self.pending > 0 && out.bytes.len() > mark {
             if !(self.can_share_replies()

@@ -9,7 +9,7 @@ use crate::value::plain_string::PlainString;
 use crate::value::record::{encoded_size, plain_size};
 
 use super::block::{Block, ColdEntry, Encoding};
-use super::footprint::Footprint;
+use super::footprint::{BlockOverhead, Footprint};
 
 /// A block's contribution to its vnode's Merkle tree, counters and indexes.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -152,6 +152,15 @@ impl BlockStats {
         BlockStats::with_digest(entry.digest(seed, hash), key, entry, (len, block.footprint()))
     }
 
+    /// The same for a packed entry, without digest, footprint and last writes.
+    #[inline]
+    pub(super) fn of_packed(key: &[u8], len: usize, expire_at: Option<UnixMs>) -> BlockStats {
+        let (live, stored) =
+            (expire_at != Some(UnixMs(0)), HEADER_SIZE + encoded_size(key.len(), len));
+        let expire_at = expire_at.filter(|_| live);
+        BlockStats { live, database: Database::of(key), expire_at, stored, ..BlockStats::NONE }
+    }
+
     /// The same with a digest that the caller has computed, and the block's footprint.
     #[inline(never)]
     pub(super) fn with_digest(
@@ -176,18 +185,16 @@ impl BlockStats {
         }
     }
 
-    /// The statistics of an entry in a large `block`.
+    /// The statistics of an entry in a large block.
     #[inline(never)]
     pub(super) fn of_large(
-        seed: HashSeed,
-        hash: u64,
+        digest: Digest,
         key: &[u8],
         entry: &Entry,
-        block: &Block,
+        overhead: BlockOverhead,
     ) -> BlockStats {
         let sizes = entry.sizes();
-        let footprint = block.overhead().with(sizes);
-        BlockStats::with_digest(entry.digest(seed, hash), key, entry, (sizes.0, footprint))
+        BlockStats::with_digest(digest, key, entry, (sizes.0, overhead.with(sizes)))
     }
 
     fn of_cold_entry(key: &[u8], entry: &ColdEntry, block: &Block) -> BlockStats {
@@ -218,7 +225,9 @@ impl BlockStats {
             Encoding::Entry(bytes) => {
                 BlockStats::of_entry(seed, hash, key, &decoded(bytes), bytes.len(), block)
             }
-            Encoding::Large(entry) => BlockStats::of_large(seed, hash, key, entry, block),
+            Encoding::Large(entry) => {
+                BlockStats::of_large(entry.digest(seed, hash), key, entry, block.overhead())
+            }
             Encoding::ColdEntry(entry) => BlockStats::of_cold_entry(key, &entry, block),
         }
     }

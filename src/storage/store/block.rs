@@ -69,6 +69,7 @@ use std::alloc::{self, Layout};
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU8, Ordering};
 
+use crate::base::branch_hint::unlikely;
 use crate::base::hash::Digest;
 use crate::base::hash::HashSeed;
 use crate::base::id::Actor;
@@ -253,7 +254,7 @@ impl BlockLayout {
         // give.
         unsafe {
             let flags = at.read();
-            let (key_len, next) = if flags & WIDE_KEY != 0 {
+            let (key_len, next) = if unlikely(flags & WIDE_KEY != 0) {
                 (at.add(1).cast::<u32>().read_unaligned() as usize, 5)
             } else {
                 (at.add(1).read() as usize, 2)
@@ -292,6 +293,12 @@ impl BlockLayout {
             put(out, at, &position.segment.to_ne_bytes());
             put(out, at, &position.offset.to_ne_bytes());
         }
+    }
+
+    fn read_position(&self, bytes: &[u8]) -> LogPosition {
+        let at = &mut self.position.clone();
+        let segment = u32::from_ne_bytes(take(bytes, at));
+        LogPosition { segment, offset: u32::from_ne_bytes(take(bytes, at)) }
     }
 
     fn write_plain(&self, out: &mut [u8], plain: &PlainString<'_>) {
@@ -448,9 +455,15 @@ impl Block {
     }
 
     /// Replaces the value by an encoded entry, in place if the block has one of the same size
-    /// class. The caller then records its frame.
-    #[inline]
-    pub(super) fn set_entry(&mut self, key: &[u8], entry: &[u8]) {
+    /// class. Returns the footprints before and after, or zeros if they cannot differ.
+    #[inline(never)]
+    pub(super) fn set_entry(
+        &mut self,
+        key: &[u8],
+        entry: &[u8],
+        (base, no_deltas): (LogPosition, bool),
+        is_packed: bool,
+    ) -> (Footprint, Footprint) {
         let old = self.header();
         let flags = flags_of(key.len(), entry.len(), ENTRY);
         let new = BlockLayout { flags, body_len: entry.len(), end: old.body + entry.len(), ..old };
@@ -458,30 +471,37 @@ impl Block {
             || old.slot & COLD != 0
             || size_class(old.end) != size_class(new.end)
         {
-            return *self =
-                Block::entry(self.hash_of_tag(), key, entry, LogPosition::default(), false);
+            let fresh = Block::entry(self.hash_of_tag(), key, entry, base, no_deltas)
+                .with_packed(is_packed);
+            return (std::mem::replace(self, fresh).footprint(), self.footprint());
         }
         let (bytes, is_wide) = (self.bytes_mut(new), flags & WIDE_BODY != 0);
-        bytes[0] = flags;
+        bytes[0] =
+            flags | if no_deltas { NO_DELTAS } else { 0 } | if is_packed { PACKED } else { 0 };
         put_length(bytes, &mut (new.fields - length_len(is_wide)), is_wide, entry.len());
+        new.write_position(bytes, base);
         bytes[new.body..].copy_from_slice(entry);
+        Default::default()
     }
 
-    /// Records whether the encoded `entry` that the block has is packed.
+    /// Records whether the block's entry is packed, if that is encoded and in memory.
     #[inline]
-    pub(super) fn classify(&mut self, entry: &Entry) {
-        let header = self.header();
-        if header.flags & (ENTRY | LARGE) == ENTRY && !self.is_cold() && entry.is_packable() {
-            self.bytes_mut(header)[0] |= PACKED;
+    pub(super) fn with_packed(self, is_packed: bool) -> Block {
+        if is_packed && self.flags() & (ENTRY | LARGE) == ENTRY && !self.is_cold() {
+            // SAFETY: the block is owned, and PACKED does not change the layout of an entry.
+            unsafe { self.start().write(self.flags() | PACKED) };
         }
+        self
     }
 
-    /// The bytes of its entry, if that is [packed](crate::value::packed_entry).
-    #[inline]
-    pub(super) fn packed(&self) -> Option<&[u8]> {
+    /// The bytes of its entry and its [position](Self::position), if the entry is
+    /// [packed](crate::value::packed_entry).
+    #[inline(never)]
+    pub(super) fn packed(&self) -> Option<(&[u8], LogPosition)> {
         (self.flags() & (ENTRY | PACKED) == ENTRY | PACKED).then(|| {
             let header = self.header();
-            &self.bytes(header)[header.body..]
+            let bytes = self.bytes(header);
+            (&bytes[header.body..], header.read_position(bytes))
         })
     }
 
@@ -520,7 +540,12 @@ impl Block {
     /// The entry of a large block.
     #[inline]
     pub(in crate::storage) fn large_ref(&self) -> Option<&Entry> {
-        if self.flags() & LARGE == 0 { None } else { self.large_entry(self.header()) }
+        if self.is_large() { self.large_entry(self.header()) } else { None }
+    }
+
+    /// Whether it owns a decoded entry.
+    pub(super) fn is_large(&self) -> bool {
+        self.flags() & LARGE != 0
     }
 
     /// The entry of a large block.
@@ -672,12 +697,7 @@ impl Block {
     #[inline(never)]
     pub(in crate::storage) fn position(&self) -> Option<LogPosition> {
         let header = self.header();
-        (header.slot & LOCATED != 0).then(|| {
-            let at = &mut header.position.clone();
-            let bytes = self.bytes(header);
-            let segment = u32::from_ne_bytes(take(bytes, at));
-            LogPosition { segment, offset: u32::from_ne_bytes(take(bytes, at)) }
-        })
+        (header.slot & LOCATED != 0).then(|| header.read_position(self.bytes(header)))
     }
 
     /// Whether the key's newest frame in the log is a State.

@@ -202,9 +202,7 @@ pub(super) fn block_of(
     }
     let mut encoded = Vec::new();
     entry.encode(&mut encoded);
-    let mut block = Block::entry(hash, key, &encoded, base, no_deltas);
-    block.classify(&entry);
-    block
+    Block::entry(hash, key, &encoded, base, no_deltas).with_packed(entry.is_packable())
 }
 
 impl VnodeWrite<'_> {

@@ -12,6 +12,7 @@
 use std::cell::RefCell;
 
 use crate::anti_entropy::merkle::bucket_of;
+use crate::base::branch_hint::unlikely;
 use crate::base::hash::{Digest, HashSeed};
 use crate::storage::log::frame::FrameKind;
 use crate::storage::log::position::LogPosition;
@@ -102,22 +103,35 @@ impl VnodeWrite<'_> {
         let base = block.as_ref().map(|block| block.position().unwrap_or_default());
         let changed = ChangedKey { hash, key, journal: self.journal, base };
 
-        if let Some(block) = &mut block
-            && let Some(large) = block.large_ref()
-        {
-            let old = BlockStats::of_large(seed, hash, key, large, block);
-            let moving =
-                changed.change_large(block, self.vnode, &mut |large| change(large, editor));
-            let large = block.large_ref().expect("a large block");
-            let new = BlockStats::of_large(seed, hash, key, large, block);
+        if let Some(block) = block.as_mut().filter(|block| block.is_large()) {
+            let overhead = block.overhead();
+            let stats_of = |vnode: &mut VnodeState, large: &Entry| {
+                let digest = if defers_digest {
+                    vnode.defer_digest(hash, large.hlc_max())
+                } else {
+                    large.digest(seed, hash)
+                };
+                BlockStats::of_large(digest, key, large, overhead)
+            };
+            let large = block.large_mut().expect("a large block");
+            let old = stats_of(self.vnode, large);
+            let logged =
+                changed.change_large(large, self.vnode, &mut |large| change(large, editor));
+            let new = stats_of(self.vnode, large);
+            if let Some(Ok(frame)) = logged {
+                block.record_frame(frame);
+            }
+            let moving = logged.and_then(Result::err);
             self.reaccount(hash, &old, &new);
             return moving.into_iter().for_each(|record| self.move_large(&changed, record));
         }
 
         let stats_of = |entry: &Entry, len: usize, block: &Block| {
-            let elements =
-                if defers_digest { Digest::NONE } else { entry.elements_digest(seed, hash) };
-            let digest = entry.head_digest(seed, hash).plus(elements);
+            let digest = if defers_digest {
+                Digest(entry.hlc_max().0.into())
+            } else {
+                entry.digest(seed, hash)
+            };
             BlockStats::with_digest(digest, key, entry, (len, block.footprint()))
         };
         let len = load_small(block.as_deref(), entry, seed);
@@ -150,16 +164,17 @@ impl VnodeWrite<'_> {
         let (encoded, mut fresh) = (&state[encoded..], None);
         let block = match block {
             Some(block) => {
-                block.set_entry(key, encoded);
+                block.set_entry(key, encoded, frame, entry.is_packable());
                 if self.tracks_access && !old.cold {
                     block.visit();
                 }
                 block
             }
-            None => fresh.insert(Block::entry(hash, key, encoded, frame.0, frame.1)),
+            None => fresh.insert(
+                Block::entry(hash, key, encoded, frame.0, frame.1).with_packed(entry.is_packable()),
+            ),
         };
-        block.record_frame(frame);
-        block.classify(entry);
+
         let new = stats_of(entry, encoded.len(), block);
         if let Some(fresh) = fresh {
             self.insert(hash, fresh);
@@ -232,24 +247,22 @@ impl ChangedKey<'_> {
     #[inline]
     fn change_large<'r>(
         &self,
-        block: &mut Block,
+        entry: &mut Entry,
         vnode: &mut VnodeState,
         change: &mut dyn FnMut(&mut Entry) -> Option<LoggableRecord<'r>>,
-    ) -> Option<LoggableRecord<'r>> {
-        let (entry, seed) = (block.large_mut().expect("a large block"), self.journal.store.seed());
+    ) -> Option<Result<(LogPosition, bool), LoggableRecord<'r>>> {
+        let seed = self.journal.store.seed();
         entry.set_seed(seed);
         let record = change(entry);
-        if !entry.has_cached_digest() {
+        if unlikely(!entry.has_cached_digest()) {
             entry.cache_digest(seed, self.hash);
         }
         let record = record?;
         vnode.hlc = vnode.hlc.max(entry.hlc_max());
         if StoredForm::of(entry, &record, vnode.is_only_replica) != StoredForm::Large {
-            return Some(record);
+            return Some(Err(record));
         }
-        let frame = self.log(vnode, entry, None, record);
-        block.record_frame(frame);
-        None
+        Some(Ok(self.log(vnode, entry, None, record)))
     }
 
     /// Logs the change to `entry`, whose full record is `state` unless it is large. Returns the
@@ -305,7 +318,7 @@ fn load_small(block: Option<&Block>, entry: &mut Entry, seed: HashSeed) -> Optio
         entry.reset(seed);
         return None;
     };
-    let Some(bytes) = block.packed() else { return load_unpacked(block, entry, seed) };
+    let Some((bytes, _)) = block.packed() else { return load_unpacked(block, entry, seed) };
     PackedEntry::new(bytes).unpack_into(entry, seed);
     Some(bytes.len())
 }

@@ -73,6 +73,13 @@ impl VnodeWrite<'_> {
         }
         let seed = self.seed();
         let hash = seed.hash_key(key);
+        if let (Record::Compact(_), Some(dot), None) = (record, record.delta_dot(), &cleared)
+            && sender_watermark.is_none()
+            && !self.vnode.gc.watermark.covers(dot)
+            && self.merge_packed((hash, key), dot, record, bytes)
+        {
+            return MergeOutcome::Changed;
+        }
         let found = self.find(hash, key);
         if let Record::Plain(incoming) = record
             && !self.vnode.gc.watermark.covers(incoming.dot)

@@ -58,6 +58,7 @@ pub mod merge;
 pub mod merkle_scan;
 pub mod no_touch;
 pub mod off_lock_write;
+mod packed_change;
 mod page_file;
 mod resize;
 mod single_node;
@@ -84,7 +85,8 @@ use parking_lot::Mutex;
 use smallvec::{SmallVec, smallvec};
 
 use crate::anti_entropy::merkle::{BucketSet, MerkleTree, bucket_of};
-use crate::base::hash::{HashSeed, PrehashedMap};
+use crate::base::branch_hint::unlikely;
+use crate::base::hash::{Digest, HashSeed, PrehashedMap};
 use crate::base::id::Actor;
 use crate::base::id::VnodeId;
 use crate::base::prefetch::prefetch;
@@ -258,7 +260,7 @@ impl VnodeState {
         self.live = self.live + usize::from(new.live) - usize::from(old.live);
         self.expiring = self.expiring + usize::from(new.expire_at.is_some())
             - usize::from(old.expire_at.is_some());
-        if old.database != Database::FIRST || new.database != Database::FIRST {
+        if unlikely(old.database != Database::FIRST || new.database != Database::FIRST) {
             self.count_in_database(hash, old, false);
             self.count_in_database(hash, new, true);
         }
@@ -273,7 +275,7 @@ impl VnodeState {
         {
             tickets.revoke(hash);
         }
-        if new.has_history {
+        if unlikely(new.has_history) {
             self.gc.record_tombstone(hash, self.hlc);
         }
         self.idle_buckets = 0;
@@ -353,6 +355,14 @@ impl VnodeState {
         {
             self.expiry_index.add(hash, at, self.hlc.ms());
         }
+    }
+
+    /// Marks a key's Merkle bucket as stale, which spares a single node the hashing. Returns a
+    /// placeholder digest that differs from one `last_write` to the next.
+    #[inline]
+    fn defer_digest(&mut self, hash: u64, last_write: Hlc) -> Digest {
+        self.stale.insert(bucket_of(hash));
+        Digest(last_write.0.into())
     }
 
     /// Records that a key became cold or hot, with no other change.

@@ -18,7 +18,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-use crate::base::hash::HashSeed;
+use crate::base::hash::{Digest, HashSeed};
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
 use crate::storage::log::frame::FrameKind;
@@ -470,8 +470,13 @@ impl VnodeWrite<'_> {
                     let stub = build_stub(seed, block, position);
                     if let Encoding::Large(entry) = block.encoding() {
                         let hash = seed.hash_key(block.key());
-                        let old =
-                            BlockStats::of_large(seed, hash, block.key(), entry, block).stored;
+                        let old = BlockStats::of_large(
+                            Digest::NONE,
+                            block.key(),
+                            entry,
+                            block.overhead(),
+                        )
+                        .stored;
                         self.vnode.resize_stored(old, BlockStats::of(seed, hash, &stub).stored);
                     }
                     *block = stub;

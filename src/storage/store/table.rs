@@ -350,7 +350,7 @@ impl<'a> TableRef<'a> {
 
 impl TableMut<'_> {
     /// The block of `key`, whose hash is `hash`.
-    #[inline]
+    #[inline(never)]
     pub(in crate::storage) fn find_mut(&mut self, hash: u64, key: &[u8]) -> Option<&mut Block> {
         let found = self.0[self.shard_of(hash)]
             .get_mut(shard_hash(hash), |(block, _)| block.has_key(hash, key));

@@ -147,7 +147,7 @@ impl<'a> VnodeRead<'a> {
         }
         let memory = block.size() + size_of::<Block>();
         match block.packed() {
-            Some(bytes) => {
+            Some((bytes, _)) => {
                 PackedEntry::new(bytes).view(self.now).map(|view| KeyView { memory, ..view })
             }
             None => self.view_of_unpacked(block, memory),

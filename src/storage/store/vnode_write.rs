@@ -34,6 +34,7 @@ use crate::value::editor::Editor;
 use crate::value::entry::Entry;
 use crate::value::gc::RecordCoverage;
 use crate::value::mutation::{Amount, EditBatch, Expire, Mutation};
+use crate::value::packed_entry::PackedEntry;
 use crate::value::plain_string::{PlainString, expire_after, write_count_after_set};
 use crate::value::record::{LARGE_RECORD_SIZE, encode_delta, encode_full_state, encode_plain};
 use crate::value::view::{ColdMisses, KeyReader, KeyView};
@@ -71,7 +72,7 @@ enum LocalRole {
 }
 
 /// A fragment takes about this many bytes in addition to its elements.
-const FRAGMENT_OVERHEAD: usize = 64;
+pub(super) const FRAGMENT_OVERHEAD: usize = 64;
 
 /// One write of this node to an entry.
 struct LocalWrite<'w> {
@@ -326,16 +327,19 @@ impl VnodeWrite<'_> {
         let dot = Dot::new(after.next(self.now), actor);
         let (hash, now) = (self.seed().hash_key(key), self.now);
         self.record_access(hash);
+        if matches!((role, change), (LocalRole::Replica, Mutation::Edit(_) | Mutation::Expire(_)))
+            && !change.writes_stream()
+            && self.apply_packed((hash, key), change, dot, out)
+        {
+            return Ok(dot);
+        }
         let applied = match change {
             Mutation::Increment(Amount::Int(by)) => {
                 self.increment_plain(hash, key, *by, dot, out).is_some()
             }
             Mutation::Put { value, expire } => self.put(hash, key, value, *expire, dot, out),
             Mutation::Expire(at) => self.expire_plain(hash, key, *at, dot, out),
-            Mutation::Delete
-                if self.vnode.is_only_replica
-                    && self.find(hash, key).and_then(Block::packed).is_none() =>
-            {
+            Mutation::Delete if self.vnode.is_only_replica => {
                 self.delete_without_tombstone(hash, key, || tombstone(dot, now));
                 true
             }
@@ -584,8 +588,8 @@ impl VnodeWrite<'_> {
         base: LogPosition,
         no_deltas: bool,
     ) {
-        let mut fresh = Block::entry(hash, key, encoded, base, no_deltas);
-        fresh.classify(entry);
+        let fresh =
+            Block::entry(hash, key, encoded, base, no_deltas).with_packed(entry.is_packable());
         let new = BlockStats::of_entry(self.seed(), hash, key, entry, encoded.len(), &fresh);
         self.store(hash, key, fresh, &new);
     }
@@ -699,7 +703,14 @@ impl VnodeWrite<'_> {
     /// Removes a key from memory, and returns its block.
     pub(super) fn take_block(&mut self, hash: u64, key: &[u8]) -> Option<Block> {
         let block = self.unlink(hash, key)?;
-        let old = BlockStats::of(self.seed(), hash, &block);
+        let old = match block.packed().filter(|_| self.store.is_single_node()) {
+            Some((bytes, _)) => BlockStats {
+                digest: self.vnode.defer_digest(hash, Hlc::ZERO),
+                size: block.footprint(),
+                ..BlockStats::of_packed(key, bytes.len(), PackedEntry::new(bytes).expire_at())
+            },
+            None => BlockStats::of(self.seed(), hash, &block),
+        };
         self.reaccount(hash, &old, &BlockStats::NONE);
         Some(block)
     }
@@ -707,7 +718,9 @@ impl VnodeWrite<'_> {
     #[inline(never)]
     pub(super) fn reaccount(&mut self, hash: u64, old: &BlockStats, new: &BlockStats) {
         self.vnode.reaccount(hash, old, new, self.now);
-        self.resize_blocks(old.size, new.size);
+        if old.size != new.size {
+            self.resize_blocks(old.size, new.size);
+        }
         if old.is_tombstone() != new.is_tombstone() {
             self.store.eviction.count_tombstone(new.is_tombstone());
         }

@@ -3,6 +3,9 @@
 
 use std::ops::Range;
 
+use crate::base::branch_hint::unlikely;
+use crate::base::wire::append_pieces;
+
 /// Rounds a size up to the allocator's approximate size class, so that the slack is usable.
 pub(super) fn round_to_size_class(size: usize) -> usize {
     if size <= 128 {
@@ -38,7 +41,7 @@ pub(super) fn resize_range(bytes: &mut Vec<u8>, replaced: Range<usize>, len: usi
 pub(super) fn splice(bytes: &mut Vec<u8>, replaced: Range<usize>, pieces: &[&[u8]]) {
     let len = pieces.iter().fold(0, |len, piece| piece.len().saturating_add(len));
     let new_len = bytes.len() + len - replaced.len();
-    if new_len > bytes.capacity() {
+    if unlikely(new_len > bytes.capacity()) {
         // Avoid `realloc`: it takes a cache miss to look up the old size.
         let mut larger = Vec::with_capacity(round_to_size_class(new_len));
         larger.extend_from_slice(bytes);
@@ -47,7 +50,7 @@ pub(super) fn splice(bytes: &mut Vec<u8>, replaced: Range<usize>, pieces: &[&[u8
     let mut at = replaced.start;
     if replaced.end == bytes.len() {
         bytes.truncate(at);
-        return pieces.iter().for_each(|piece| bytes.extend_from_slice(piece));
+        return append_pieces(bytes, pieces);
     }
     resize_range(bytes, replaced, len);
     for piece in pieces {

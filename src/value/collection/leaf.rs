@@ -46,14 +46,14 @@ pub(in crate::value) const ACTORS_MAX: usize = 15;
 
 /// A few elements, packed into one byte buffer.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Leaf {
-    pub(super) bytes: Vec<u8>,
+pub(in crate::value) struct Leaf {
+    pub(in crate::value) bytes: Vec<u8>,
     /// The origin that timestamps are encoded relative to.
     pub(super) hlc: u64,
     /// For a list, the origin of positions, in steps. Otherwise the lowest hash that belongs in
     /// this leaf.
     pub(super) lower: u64,
-    pub(super) count: u32,
+    pub(in crate::value) count: u32,
     /// Cached index and offset of one element; both zero if there is none.
     pub(super) offset_hint: OffsetHint,
 }
@@ -226,7 +226,7 @@ fn skip_varint(bytes: &[u8], at: &mut usize) {
             return;
         }
     }
-    varint(bytes, at);
+    *at = long_varint(bytes, *at).1;
 }
 
 /// The elements of a leaf, borrowed from it or from an encoded entry.
@@ -312,6 +312,27 @@ impl<'a> LeafView<'a> {
         self.end_after_name(kind, head, at)
     }
 
+    /// The offset of the element that is `count` after the one at `at`.
+    #[inline(never)]
+    pub(in crate::value) fn skip(&self, kind: ValueKind, mut at: usize, count: usize) -> usize {
+        for _ in 0..count {
+            // Most list elements have their position, dot and length in one word.
+            if let Some(&[head, ref word @ ..]) = self.bytes[at..].first_chunk::<9>()
+                && kind.is_ordered_by_name()
+                && head & (FORM | EXPIRES | SPECIAL) == RAW
+            {
+                let ends = !u64::from_le_bytes(*word) & 0x8080_8080_8080_8080;
+                let len_at = (ends & ends.wrapping_sub(1)).trailing_zeros() as usize / 8 + 1;
+                if let Some(&len @ ..0x80) = word.get(len_at) {
+                    at += 2 + len_at + usize::from(len);
+                    continue;
+                }
+            }
+            at = self.next_offset(kind, at);
+        }
+        at
+    }
+
     /// The end offset of the element whose name ends at `at`.
     #[inline(always)]
     fn end_after_name(&self, kind: ValueKind, head: u8, mut at: usize) -> usize {
@@ -382,6 +403,15 @@ impl Leaf {
         LeafOrigin { hlc: self.hlc, lower: self.lower }
     }
 
+    /// Makes this a copy of `count` elements, and keeps its allocation.
+    #[inline]
+    pub(in crate::value) fn refill(&mut self, elements: LeafView<'_>, count: u32) {
+        self.bytes.clear();
+        self.bytes.extend_from_slice(elements.bytes);
+        (self.hlc, self.lower, self.count) = (elements.hlc, elements.lower, count);
+        self.offset_hint = OffsetHint::default();
+    }
+
     /// Prefetches the leaf's bytes; only the beginning if it has a long value.
     #[inline]
     pub(super) fn prefetch(&self) {
@@ -389,18 +419,18 @@ impl Leaf {
     }
 
     #[inline]
-    pub(super) fn view(&self) -> LeafView<'_> {
+    pub(in crate::value) fn view(&self) -> LeafView<'_> {
         LeafView { bytes: &self.bytes, hlc: self.hlc, lower: self.lower }
     }
 
     /// The element at an offset.
     #[inline]
-    pub(super) fn item(&self, context: LeafContext<'_>, at: usize) -> LeafItem<'_> {
+    pub(in crate::value) fn item(&self, context: LeafContext<'_>, at: usize) -> LeafItem<'_> {
         self.view().item(context, at)
     }
 
     /// The position of a list element, unless its name is explicit.
-    pub(super) fn list_position(&self, at: usize) -> Option<u64> {
+    pub(in crate::value) fn list_position(&self, at: usize) -> Option<u64> {
         let is_position = self.bytes[at] & SPECIAL == 0;
         is_position.then(|| unzigzag(varint(&self.bytes, &mut (at + 1)), self.lower))
     }
@@ -477,10 +507,28 @@ impl Leaf {
         Err(at)
     }
 
+    /// The same for a name that is probably at or beyond an end.
+    #[inline(never)]
+    pub(in crate::value) fn find_near_ends(
+        &self,
+        context: LeafContext<'_>,
+        name: &[u8],
+    ) -> Result<usize, usize> {
+        if self.count > 0 && self.compare_name(context, 0, name).is_lt() {
+            let last = self.offset(context.kind, self.count as usize - 1);
+            match self.compare_name(context, last, name) {
+                Ordering::Less => return Err(self.bytes.len()),
+                Ordering::Equal => return Ok(last),
+                Ordering::Greater => {}
+            }
+        }
+        self.find_in_order(context, name)
+    }
+
     /// Compares the name of the list element at an offset with `name`. Their first eight bytes
     /// mostly decide, and need no decoding of the element.
     #[inline]
-    pub(super) fn compare_name(
+    pub(in crate::value) fn compare_name(
         &self,
         context: LeafContext<'_>,
         at: usize,
@@ -500,20 +548,21 @@ impl Leaf {
     }
 
     /// The offset of the element at an index.
-    pub(super) fn offset(&self, kind: ValueKind, index: usize) -> usize {
+    pub(in crate::value) fn offset(&self, kind: ValueKind, index: usize) -> usize {
         if index >= self.count as usize {
             return self.bytes.len();
         }
         let known = usize::from(self.offset_hint.index);
         let (from, at) = if known <= index { (known, self.offset_hint.offset) } else { (0, 0) };
-        if from < index {
-            self.prefetch();
+        if from == index {
+            return usize::from(at);
         }
-        (from..index).fold(usize::from(at), |at, _| self.view().next_offset(kind, at))
+        self.prefetch();
+        self.view().skip(kind, usize::from(at), index - from)
     }
 
     /// Replaces the bytes from `start` to `end` with an element.
-    pub(super) fn write(
+    pub(in crate::value) fn write(
         &mut self,
         context: LeafContext<'_>,
         start: usize,
@@ -571,6 +620,14 @@ impl Leaf {
         }
         let (before, after) = fields.bytes().split_at(name_at);
         match step {
+            Some(_)
+                if start == self.bytes.len()
+                    && start + fields.bytes().len() + value.bytes.len()
+                        <= self.bytes.capacity() =>
+            {
+                self.bytes.extend_from_slice(fields.bytes());
+                self.bytes.extend_from_slice(value.bytes);
+            }
             Some(_) => splice(&mut self.bytes, start..end, &[fields.bytes(), value.bytes]),
             None => splice(&mut self.bytes, start..end, &[before, name, after, value.bytes]),
         }

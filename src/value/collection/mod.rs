@@ -172,10 +172,7 @@ impl Collection {
         actors.for_each(|actor| self.actors.push(actor));
         self.tail_offsets.clear();
         self.chunks.update(self.chunks.first(), |leaf| {
-            leaf.bytes.clear();
-            leaf.bytes.extend_from_slice(elements.bytes);
-            (leaf.hlc, leaf.lower, leaf.count) = (elements.hlc, elements.lower, count);
-            leaf.offset_hint = Default::default();
+            leaf.refill(elements, count);
             (self.used_bytes, self.capacity_bytes) = (leaf.bytes.len(), leaf.bytes.capacity());
         });
     }

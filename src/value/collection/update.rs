@@ -1,6 +1,7 @@
 //! Collection updates: inserts, replaces or removes one element, and keeps the digest, sizes and
 //! indexes up to date.
 
+use crate::base::branch_hint::unlikely;
 use crate::base::hash::Digest;
 use crate::base::time::Dot;
 use crate::value::element::{
@@ -229,7 +230,8 @@ impl Collection {
     /// Writes an element at its place, or removes it.
     #[inline(never)]
     fn put(&mut self, name: &[u8], place: &ElementPlace, new: &CellUpdate<'_>) {
-        let has_indexes = self.score_index.is_some() || self.owner_index.is_some();
+        let has_indexes =
+            self.score_index.is_some() || self.owner_index.is_some() && OwnerIndex::covers(name);
         let may_expire =
             !matches!(new, CellUpdate::Remove | CellUpdate::Single { expire_at: None, .. });
         let is_balanced = match has_indexes || may_expire || self.expiring > 0 {
@@ -260,7 +262,7 @@ impl Collection {
         }
         let (was_empty, is_large) = (self.is_empty(), self.is_large());
         self.chunks.update(position, |leaf| {
-            if was_empty {
+            if unlikely(was_empty) {
                 // Use the first dot and position as the origin, so that later ones encode as small
                 // deltas.
                 leaf.hlc = new.hlc().map_or(leaf.hlc, |hlc| hlc.0);

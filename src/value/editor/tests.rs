@@ -13,6 +13,7 @@ use crate::value::apply::Delta;
 use crate::value::entry::Entry;
 use crate::value::fragment::Fragment;
 use crate::value::mutation::{Amount, Edit, Expire, Mutation};
+use crate::value::packed_editor::{PackedBuffers, PackedEditor};
 use crate::value::packed_entry::PackedEntry;
 use crate::value::record::{Record, decode, encode_write};
 use crate::value::view::{ValueKind, ViewValue};
@@ -116,12 +117,39 @@ fn assert_same_when_packed(entry: &Entry, reused: &mut Entry, now: UnixMs) {
     }
 }
 
-/// Two replicas write, and merge records late, twice or never. Returns how many writes the editor
-/// has accepted.
-fn compare(shape: (ValueKind, u16), mut rng: Rng) -> usize {
+/// Repeats a change of `before` by the packed editor. Returns whether that has accepted it.
+fn is_same_in_place(
+    (before, after): (&Entry, &Entry),
+    (kind, dot, hashes): (ValueKind, Dot, bool),
+    change: impl FnOnce(&mut PackedEditor<'_, '_>) -> Option<()>,
+) -> bool {
+    let (mut bytes, mut buffers) = (Vec::new(), PackedBuffers::default());
+    if before.is_absent() && !hashes && kind != ValueKind::String {
+        bytes.extend(PackedEntry::encode_empty(kind, dot).bytes());
+    } else if before.is_packable() && !before.is_large() {
+        before.encode(&mut bytes);
+    } else {
+        return false;
+    }
+    let (packed, hashing) = (PackedEntry::new(&bytes), hashes.then_some((SEED, 1)));
+    let editor = PackedEditor::open((b"k", &packed), dot, hashing, &mut buffers);
+    let Some(changed) = editor.and_then(|mut editor| change(&mut editor).map(|()| editor.finish()))
+    else {
+        return false;
+    };
+    let entry = Entry::decode(changed.entry).unwrap();
+    assert_eq!(&entry, after);
+    assert!(entry.is_packable() && !entry.is_large() && decode(changed.state).unwrap().1.verify());
+    assert!(!hashes || before.digest(SEED, 1).plus(changed.digest) == after.digest(SEED, 1));
+    true
+}
+
+/// Two replicas write, and merge records late, twice or never. Counts what was accepted by the
+/// editor, and by the packed editor without a record, with one, and as a merge.
+fn compare(shape: (ValueKind, u16), mut rng: Rng, accepted: &mut [usize; 4]) {
     let (mut editor, mut reused) = (Editor::default(), Entry::new());
     let (mut replicas, mut records) = ([Entry::new(), Entry::new()], Vec::new());
-    let mut accepted = 0;
+
     for now in (1_000..1_100).map(UnixMs) {
         let at = usize::from(rng.u8(..5) == 0);
         let (dot, before) = (Dot::new(Hlc::at(now), Actor(at as u32 + 1)), replicas[at].clone());
@@ -135,7 +163,20 @@ fn compare(shape: (ValueKind, u16), mut rng: Rng) -> usize {
             (&mutation, dot, now),
             &delta,
         );
-        accepted += usize::from(record.is_some());
+        accepted[0] += usize::from(record.is_some());
+        let (entries, mut bytes) = ((&before, &replicas[at]), BytesMut::new());
+        if !before.is_absent() || matches!(mutation, Mutation::Edit(_)) {
+            accepted[1] +=
+                usize::from(is_same_in_place(entries, (shape.0, dot, false), |editor| {
+                    editor.apply(&mutation, (dot, now), None)
+                }));
+        }
+        if is_same_in_place(entries, (shape.0, dot, true), |editor| {
+            editor.apply(&mutation, (dot, now), Some(&mut bytes))
+        }) {
+            assert_eq!(Some(&bytes[..]), record.as_deref(), "{mutation:?}");
+            accepted[2] += 1;
+        }
         records.push(record.unwrap_or(general));
 
         for _ in 0..2 {
@@ -143,6 +184,11 @@ fn compare(shape: (ValueKind, u16), mut rng: Rng) -> usize {
             let record = decode(&records[records.len() - 1 - late]).unwrap().1;
             let mut expected = replicas[1 - at].clone();
             record.merge_into(&mut replicas[1 - at]);
+            let write = (shape.0, record.delta_dot().unwrap_or(dot), true);
+            accepted[3] +=
+                usize::from(is_same_in_place((&expected, &replicas[1 - at]), write, |editor| {
+                    editor.merge(&record)
+                }));
             record.expanded().merge_into(&mut expected);
             assert_eq!(replicas[1 - at], expected);
         }
@@ -150,7 +196,6 @@ fn compare(shape: (ValueKind, u16), mut rng: Rng) -> usize {
             assert_same_when_packed(entry, &mut reused, now);
         }
     }
-    accepted
 }
 
 proptest! {
@@ -159,7 +204,8 @@ proptest! {
     #[test]
     fn editor_and_general_merge_agree(seed: u64) {
         let shapes = ValueKind::ALL[..5].iter().flat_map(|&kind| [2, 12, 900].map(|names| (kind, names)));
-        let accepted: usize = shapes.map(|shape| compare(shape, Rng::with_seed(seed))).sum();
-        prop_assert!(accepted > 300, "the editor has accepted only {accepted} of 1,500 writes");
+        let (mut rng, mut accepted) = (Rng::with_seed(seed), [0; 4]);
+        shapes.for_each(|shape| compare(shape, rng.fork(), &mut accepted));
+        prop_assert!(accepted[0] > 300 && !accepted.contains(&0), "of 1,500 writes: {accepted:?}");
     }
 }

@@ -145,8 +145,11 @@ impl<'v> StreamEdits<'v> {
     /// [range removal](crate::value::range_removal).
     pub fn into_mutations(self) -> [Option<Mutation<'static>>; 2] {
         let StreamEdits { stream, trimmed, edits, .. } = self;
-        let range = || Edit::RemoveRange { index: stream.index_of(&[name::ENTRY]), count: trimmed };
-        let mut range = (trimmed > 0).then(range);
+        if trimmed == 0 {
+            return [None, (!edits.is_empty()).then(|| Mutation::edit(ValueKind::Stream, edits))];
+        }
+        let mut range =
+            Some(Edit::RemoveRange { index: stream.index_of(&[name::ENTRY]), count: trimmed });
         let apart = range.take_if(|_| trimmed >= REMOVED_MIN);
         let has_rest = range.is_some() || !edits.is_empty();
         [

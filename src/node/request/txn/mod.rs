@@ -24,6 +24,7 @@ use parking_lot::MutexGuard;
 use script::ScriptArgs;
 use smallvec::SmallVec;
 
+use crate::base::branch_hint::unlikely;
 use crate::base::events::EventClass;
 use crate::base::hash::Digest;
 use crate::base::id::{MemberIndex, Slot, VnodeId};
@@ -62,7 +63,7 @@ use crate::value::view::KeyReader;
 use super::invoke::Invocation;
 use super::router::{PART_REPLY_SIZE, Router};
 use super::slowlog::is_timed;
-use super::write::WriteContext;
+use super::write::{WriteContext, replace_reply};
 
 /// A transaction makes no more changes once its frames reach this size, because they go to the WAL
 /// and to peers in one piece.
@@ -353,10 +354,10 @@ impl LocalTxn<'_> {
         let _one = (owns_ring && ring.is_none()).then(|| executor.lock_exclusive_txn());
         let (mut undeclared, mut changed, mut may_be_long) = (Vec::new(), Vec::new(), false);
         engine.store.txn(vnodes, now, |txn| {
-            if what == AtomicCommand::Watch {
+            if unlikely(what == AtomicCommand::Watch) {
                 return write_watch_digests(txn, request, &mut batch.random, out);
             }
-            if txn.has_cold() {
+            if unlikely(txn.has_cold()) {
                 self.require_hot(txn)?;
             }
             if owns_ring {
@@ -708,7 +709,7 @@ impl TxnExecutor<'_, '_> {
             call.run(if records_misses { &counted } else { &*self.txn }, out);
             let absent = counted.missing();
             let unlocked = self.txn.unlocked_reads();
-            if !unlocked.is_empty() {
+            if unlikely(!unlocked.is_empty()) {
                 out.bytes.truncate(mark);
                 match self.lock_more(&unlocked) {
                     Ok(()) => continue,
@@ -745,8 +746,7 @@ impl TxnExecutor<'_, '_> {
                 return out.error("CROSSSLOT a key is not among those locked by the transaction");
             };
             if let Err(error) = self.write.apply(&mut keys, mutation, previous_key.replace(key)) {
-                out.bytes.truncate(mark);
-                return out.error(error.to_string());
+                return replace_reply(out, mark, error);
             }
         }
     }
