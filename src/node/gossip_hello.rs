@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use tracing::{debug, error, warn};
 
 use crate::node::cluster::address_discovery::GossipHello;
+use crate::node::common::task::spawn_blocking;
 use crate::peer::address_book::AddressHint;
 use crate::peer::identity::RemoteIdentity;
 use crate::peer::inbox::GossipHelloOutcome;
@@ -96,7 +97,7 @@ impl Node {
     pub(super) fn persist_moved_members(&self) {
         if let Some(moved) = self.cluster.take_unpersisted_addresses() {
             let node_state = self.engine.node_state.clone();
-            tokio::task::spawn_blocking(move || {
+            spawn_blocking(move || {
                 if let Err(why) = node_state.persist_address_changes(&moved) {
                     warn!(%why, "cannot persist changed member addresses");
                 }

@@ -54,6 +54,7 @@ use crate::base::id::Actor;
 use crate::command::spec::ExecKind;
 use crate::command::spec::handler::AdminCommand;
 use crate::metrics::counters::Metrics;
+use crate::node::common::task::{spawn, spawn_blocking};
 use crate::peer;
 use crate::resp::reply::Reply;
 use crate::storage::log::Log;
@@ -217,23 +218,21 @@ impl Node {
         self.linear.spawn_keepalives();
         self.repair.spawn_exchanges();
         let repair = self.repair.clone();
-        tokio::spawn(async move { repair.handoff_loop().await });
+        spawn(async move { repair.handoff_loop().await });
         let (engine, cluster) = (self.engine.clone(), self.cluster.clone());
-        tokio::spawn(async move {
-            engine.scrub_trees_loop(|| cluster.replica_vnodes().collect()).await
-        });
+        spawn(async move { engine.scrub_trees_loop(|| cluster.replica_vnodes().collect()).await });
         let freeing = self.engine.clone();
-        tokio::spawn(async move { freeing.lazy_free_loop().await });
+        spawn(async move { freeing.lazy_free_loop().await });
         let compressing = self.engine.clone();
-        tokio::spawn(async move { compressing.compress_loop().await });
+        spawn(async move { compressing.compress_loop().await });
         let ticking = self.clone();
-        tokio::spawn(async move { ticking.tick_loop().await });
+        spawn(async move { ticking.tick_loop().await });
         let watching = self.executor.clone();
-        tokio::spawn(async move { watching.hedge_loop().await });
+        spawn(async move { watching.hedge_loop().await });
         let expiring = self.executor.clone();
-        tokio::spawn(async move { expiring.expire_loop().await });
+        spawn(async move { expiring.expire_loop().await });
         let collecting = self.repair.clone();
-        tokio::spawn(async move { collecting.tombstone_gc_loop().await });
+        spawn(async move { collecting.tombstone_gc_loop().await });
         self.cluster.wait_for_peer_contact().await;
         self.repair.update_pending_sync(PendingSync::on_handshakes_done);
         self.repair.poll_config_check();
@@ -261,9 +260,7 @@ impl Node {
             replication.shutdown().await;
         }
         let node_state = self.engine.node_state.clone();
-        if let Ok(Err(why)) =
-            tokio::task::spawn_blocking(move || node_state.compact_journals()).await
-        {
+        if let Ok(Err(why)) = spawn_blocking(move || node_state.compact_journals()).await {
             tracing::warn!(%why, "cannot rewrite the metadata files; an older release may refuse them");
         }
     }

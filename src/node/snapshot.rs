@@ -5,6 +5,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use crate::node::common::task::spawn_blocking;
 use crate::storage::node_state::require_together;
 
 use super::Node;
@@ -23,7 +24,7 @@ impl PendingSnapshot {
     /// Writes the snapshot to `dir` on a blocking thread and calls `done` with the result.
     pub fn run(self, dir: PathBuf, done: impl FnOnce(io::Result<()>) + Send + 'static) {
         let PendingSnapshot { node, guard } = self;
-        tokio::task::spawn_blocking(move || {
+        spawn_blocking(move || {
             let outcome = node.engine.take_snapshot(&dir, |part| {
                 // From memory, because the node's own file is written in the background.
                 if node.cluster.is_together_required() {
@@ -73,7 +74,7 @@ impl Node {
     fn begin_rewrite_of(self: &Arc<Node>, engines: Vec<Arc<Engine>>) -> bool {
         let Some(guard) = self.engine.rewrite.begin(now()) else { return false };
         let node = self.clone();
-        tokio::task::spawn_blocking(move || {
+        spawn_blocking(move || {
             let rewrite = |engine: Arc<Engine>| match engine.rewrite_log() {
                 // The group was reloaded or dropped meanwhile, which is no failure of the disk.
                 Err(_)

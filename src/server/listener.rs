@@ -10,6 +10,8 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::watch;
 use tracing::{debug, warn};
 
+use crate::node::common::task::spawn;
+
 use super::client_registry::MAX_CLIENTS_ERROR;
 use super::fd_limit::{self, SpareFd};
 use super::handlers::{kv_report, sentinel_events};
@@ -41,10 +43,9 @@ impl Server {
     ) {
         kv_report::install(&self);
         let server = self.clone();
-        let rates =
-            tokio::spawn(async move { server.rates.sample_loop(server.node.metrics()).await });
-        let events = tokio::spawn(sentinel_events::publish_loop(self.clone()));
-        let users = tokio::spawn(self.clone().wake_on_user_changes());
+        let rates = spawn(async move { server.rates.sample_loop(server.node.metrics()).await });
+        let events = spawn(sentinel_events::publish_loop(self.clone()));
+        let users = spawn(self.clone().wake_on_user_changes());
         let mut spare = SpareFd::new();
         let mut warned_at: Option<Instant> = None;
         loop {
@@ -71,7 +72,7 @@ impl Server {
                         let peer = &origin.remote;
                         debug!(%peer, %error, "cannot set a socket option on a client connection");
                     }
-                    tokio::spawn(session::run(self.clone(), stream, origin));
+                    spawn(session::run(self.clone(), stream, origin));
                 }
                 // The next accept uses the released descriptor.
                 Err(error) if fd_limit::is_out_of_fds(&error) && spare.release() => {}
@@ -104,7 +105,7 @@ impl Server {
             return Err(io::Error::other("the node has reached its limit of open files"));
         }
         origin.is_tls = false;
-        tokio::spawn(session::run(self.clone(), Transport::Unix(session_end), origin));
+        spawn(session::run(self.clone(), Transport::Unix(session_end), origin));
         Ok(client_end)
     }
 

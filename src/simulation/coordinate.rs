@@ -1,6 +1,6 @@
 //! The simulated request path, from arrival to reply: route → admit → run → replicate → reply.
 //!
-//! It mirrors the real driver (`node/request/execute.rs`, `node/request/inflight.rs`), with CRDT
+//! It mirrors the real driver (`node/request/router.rs`, `node/request/inflight.rs`), with CRDT
 //! mutations in place of commands.
 
 use std::borrow::Cow;

@@ -76,7 +76,6 @@ def elements(options: Options) -> Rows:
             yield ["HSET", f"user:{key:08}", *words]
 
     def measure(servers: Servers, name: str) -> Sample:
-        call(servers.port, "FLUSHALL")
         return measure_growth(servers, count, lambda: send_all(servers.port, fills[name](count)))
 
     fills: dict[str, Callable[[int], Iterator[Command]]] = {
@@ -88,8 +87,9 @@ def elements(options: Options) -> Rows:
         "one list": partial(add_elements, "RPUSH l", lambda n: [f"v:{n:08}"]),
         "hashes of 10 fields": add_small_hashes,
     }
-    with running(lineup(options, peer(options, "redis", AOF))) as group:
-        for name in fills:
+    for name in fills:
+        # New servers, because the pages that an earlier collection has freed would hide growth.
+        with running(lineup(options, peer(options, "redis", AOF))) as group:
             yield from Comparison(options, group, rounds=1).row(name, measure, name)
 
 

@@ -14,13 +14,14 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::sync::mpsc;
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
 use crate::base::id::NodeId;
 use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::linear::lane::{LanePosition, StoredEntries};
+use crate::node::common::task::{spawn, spawn_blocking};
 use crate::raft::log::{LogId, LogIndex, Term};
 use crate::raft::message::{decode_log_id, put_log_id};
 use crate::ring::topology::groups::GroupId;
@@ -223,7 +224,7 @@ impl LaneCopies {
 
     fn enqueue(&mut self, work: impl Future<Output = ()> + Send + 'static) {
         let previous = self.task.take();
-        self.task = Some(tokio::spawn(async move {
+        self.task = Some(spawn(async move {
             if let Some(previous) = previous {
                 let _ = previous.await;
             }

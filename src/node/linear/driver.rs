@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{error, info};
 
@@ -31,6 +31,7 @@ use crate::linear::replica::{
 use crate::node::common::batch::Batch;
 use crate::node::common::clock;
 use crate::node::common::held_output::HeldOutput;
+use crate::node::common::task::{spawn, spawn_blocking};
 use crate::raft::log::Term;
 use crate::raft::state_machine::RaftTiming;
 use crate::storage::log::disk::is_disk_full;
@@ -481,7 +482,7 @@ impl GroupDriver {
         let (handle, store) = (self.handle.clone(), self.store.take());
         handle.loader.group.set_executor(None);
         self.read_until.clear();
-        self.loading = Some(tokio::spawn(async move {
+        self.loading = Some(spawn(async move {
             let loader = handle.loader.clone();
             let is_clean =
                 spawn_blocking(move || store.is_none_or(|store| loader.close(&store))).await;

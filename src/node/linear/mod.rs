@@ -27,6 +27,7 @@ use crate::base::id::NodeId;
 use crate::linear::message::Message;
 use crate::linear::replica::GroupRoute;
 use crate::meta::document::TopologyDocument;
+use crate::node::common::task::{spawn, spawn_blocking};
 use crate::ring::topology::Topology;
 use crate::ring::topology::groups::GroupId;
 
@@ -115,8 +116,8 @@ impl LinearService {
                 executor.local.follow_topology(&topology);
             }
             tasks.entry(*id).or_insert_with(|| {
-                tokio::spawn(upkeep::keep_up(driver.clone(), self.links.clone()));
-                tokio::spawn(drive_group(driver.clone(), self.links.clone()))
+                spawn(upkeep::keep_up(driver.clone(), self.links.clone()));
+                spawn(drive_group(driver.clone(), self.links.clone()))
             });
         }
         // A directory with a later number belongs to a topology that this node has lost.
@@ -125,12 +126,11 @@ impl LinearService {
             |id: &GroupId| id.0 > 0 && id.0 <= topology.epoch().0 && !drivers.contains_key(id);
         for id in GroupFiles::list(data_dir).into_iter().filter(is_dropped) {
             let (task, files) = (tasks.remove(&id), GroupFiles::new(data_dir, id));
-            tokio::spawn(async move {
+            spawn(async move {
                 if let Some(task) = task {
                     let _ = task.await;
                 }
-                if let Ok(Err(why)) = tokio::task::spawn_blocking(move || files.remove_all()).await
-                {
+                if let Ok(Err(why)) = spawn_blocking(move || files.remove_all()).await {
                     warn!(group = id.0, %why, "cannot remove the files of a dropped keyspace");
                 }
             });

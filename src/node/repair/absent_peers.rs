@@ -24,6 +24,7 @@ use crate::membership::incarnation::IncarnationTable;
 use crate::node::common::batch::{Batch, ReplyTo};
 use crate::node::common::reply_queue::ReplyBytes;
 use crate::node::common::scatter_gather::{MergeRule, ScatterGather};
+use crate::node::common::task::spawn_blocking;
 use crate::node::common::{DONE, Request, RequestOutcome, reply_error};
 use crate::node::engine::data_loss::DataLoss;
 use crate::resp::reply::Reply;
@@ -100,7 +101,7 @@ impl RepairService {
                 && !self.is_recording_absence.swap(true, Ordering::AcqRel)
             {
                 let repair = self.clone();
-                tokio::task::spawn_blocking(move || {
+                spawn_blocking(move || {
                     if let Err(error) = repair.record_absent(peer) {
                         warn!(%error, "cannot persist that a member is absent");
                     }

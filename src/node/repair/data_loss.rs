@@ -17,6 +17,7 @@ use std::sync::atomic::Ordering;
 use tracing::{error, info, warn};
 
 use crate::base::id::VnodeId;
+use crate::node::common::task::spawn_blocking;
 use crate::node::engine::data_loss::DataLoss;
 
 use super::RepairService;
@@ -72,7 +73,7 @@ impl RepairService {
             return;
         }
         let repair = self.clone();
-        tokio::task::spawn_blocking(move || {
+        spawn_blocking(move || {
             let durable = log.sync().map_err(std::io::Error::other);
             // Keep handshakes from reporting a lost incarnation meanwhile.
             let guard = repair.replication.link_up_lock.lock();

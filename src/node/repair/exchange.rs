@@ -38,6 +38,7 @@ use crate::base::id::{MemberIndex, NodeId, VnodeId};
 use crate::base::time::{MonotonicMs, UnixMs};
 use crate::causality::watermark::Watermark;
 use crate::node::common::clock;
+use crate::node::common::task::spawn;
 use crate::peer::outbox::Outbox;
 use crate::peer::state::DownReason;
 use crate::ring::topology::MEMBERS_MAX;
@@ -282,7 +283,7 @@ impl RepairService {
                 continue;
             }
             let repair = self.clone();
-            tokio::spawn(async move { repair.exchange_loop(peer).await });
+            spawn(async move { repair.exchange_loop(peer).await });
         }
     }
 

@@ -21,6 +21,7 @@ use crate::base::time::UnixMs;
 use crate::causality::watermark::Watermark;
 use crate::handoff::rate_control;
 use crate::node::common::clock;
+use crate::node::common::task::spawn_blocking;
 use crate::node::replication::pending_rpc::{PendingRpc, SentEntries};
 use crate::peer::message::{Message as Frame, PUT_FROM_EXCHANGE, PUT_NO_ACK};
 use crate::peer::state::DownReason;
@@ -318,7 +319,7 @@ impl RepairService {
     /// Reads cold records on a blocking thread, without loading them into the store.
     async fn read_cold_records(&self, vnode: VnodeId, cold: Vec<ColdRecord>) -> Vec<Vec<u8>> {
         let store = self.engine.store.clone();
-        let read = tokio::task::spawn_blocking(move || {
+        let read = spawn_blocking(move || {
             let fetch = |record: &ColdRecord| match store.fetch(vnode, record) {
                 Ok(bytes) => Some(bytes),
                 Err(why) => {

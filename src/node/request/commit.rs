@@ -14,6 +14,7 @@ use std::sync::Arc;
 use tracing::error;
 
 use crate::node::common::batch::Batch;
+use crate::node::common::task::spawn;
 use crate::storage::log::LogError;
 
 use super::Executor;
@@ -74,7 +75,7 @@ impl Executor {
     /// Commits a batch in a new task, for callers that cannot wait.
     pub(in crate::node) fn spawn_commit(self: &Arc<Executor>, mut batch: Batch) {
         let node = self.clone();
-        tokio::spawn(async move {
+        spawn(async move {
             // On failure, link events and deadlines complete the waiting requests.
             let _ = node.commit_batch(&mut batch).await;
         });

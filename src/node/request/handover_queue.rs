@@ -29,6 +29,7 @@ use crate::node::cluster::handover::StatusMessage;
 use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo, take_once};
 use crate::node::common::blocked_clients::{BlockedAt, session_of};
 use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
+use crate::node::common::task::spawn;
 use crate::node::common::{OwnedRequest, RequestOutcome, VnodeRequest};
 use crate::node::pubsub::monitor::RequestOrigin;
 use crate::peer::message::{ForwardMode, FwdStatus};
@@ -427,7 +428,7 @@ impl Executor {
     /// before is still running here.
     pub(in crate::node) fn step_back(self: &Arc<Self>, peer: MemberIndex) {
         let node = self.clone();
-        tokio::spawn(async move {
+        spawn(async move {
             node.wait_for_earlier_batches().await;
             node.pubsub.send_expiry_watermarks(peer);
             let amend = |status| StatusMessage { stepped_back: true, ..status };

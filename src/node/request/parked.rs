@@ -29,6 +29,7 @@ use super::local::LocalExecutor;
 use crate::base::id::VnodeId;
 use crate::base::time::MonotonicMs;
 use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo};
+use crate::node::common::task::{spawn, spawn_blocking};
 use crate::node::common::{
     ColdKeys, OwnedRequest, Request, RequestOutcome, VnodeRequest, keys_of, reply_error,
 };
@@ -225,10 +226,10 @@ impl Router {
         let Some(node) = self.executor.upgrade() else { return };
         let wanted = first.capacity_wait.filter(|_| !self.has_capacity_for(&first));
         if wanted.is_none() && self.local.busy_script_for_parked(&first).is_none() {
-            tokio::task::spawn_blocking(move || node.run_parked_queue(first));
+            spawn_blocking(move || node.run_parked_queue(first));
             return;
         }
-        tokio::spawn(async move {
+        spawn(async move {
             let requester = first.reply_to.lock().as_ref().and_then(ReplyTo::peer);
             let busy = node
                 .local
@@ -240,7 +241,7 @@ impl Router {
                 .await;
             *first.busy_error.lock() = busy;
             let Some(wanted) = wanted.filter(|_| busy.is_none()) else {
-                tokio::task::spawn_blocking(move || node.run_parked_queue(first));
+                spawn_blocking(move || node.run_parked_queue(first));
                 return;
             };
             node.replication.count_deferred(requester, true);
@@ -248,7 +249,7 @@ impl Router {
             node.replication.count_deferred(requester, false);
             let running = node.clone();
             // The thread has already reported any panic.
-            let _ = tokio::task::spawn_blocking(move || running.run_parked_queue(first)).await;
+            let _ = spawn_blocking(move || running.run_parked_queue(first)).await;
             drop(guard);
         });
     }

@@ -8,6 +8,7 @@ use crate::command::txn::specs;
 use crate::node::common::batch::ReplyTo;
 use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
 use crate::node::common::script_cache::{PeerLookup, PeerReplies};
+use crate::node::common::task::spawn;
 use crate::peer::message::{ForwardMode, ForwardOptions, FwdStatus};
 
 use super::Executor;
@@ -70,7 +71,7 @@ impl Executor {
         let Some(node) = self.router.executor.upgrade() else { return };
         let arg = |at| args.get(at).copied().unwrap_or_default();
         let report = self.own_report(arg(1), arg(2));
-        tokio::spawn(async move {
+        spawn(async move {
             let report = report.await;
             let mut batch = node.batch();
             node.begin(&mut batch);

@@ -316,10 +316,9 @@ impl<'r> RunRequest<'r> {
     fn keys(&self, router: &Router) -> Option<Vec<LocatedKey<'r>>> {
         let (Request { spec, args, .. }, cluster) = (*self.request, &router.cluster);
         let is_taken = match spec.run {
-            // The first may run outside the lock, and the last may change a key before it blocks.
+            // A stream read may change a key before it blocks.
             ExecKind::Slot(_) => {
-                !(spec.flags.has(Flag::BuildsCollection)
-                    || spec.has_derived_keys()
+                !(spec.has_derived_keys()
                     || spec.is_stream_read() && spec.can_block(args))
             }
             ExecKind::Atomic(what) => {
@@ -370,15 +369,19 @@ impl<'r> RunRequest<'r> {
             return None;
         }
         let is_one_slot = keys.iter().all(|one| one.slot == keys[0].slot);
-        if is_one_slot && matches!(request.spec.run, ExecKind::Slot(_)) {
+        let is_command = matches!(request.spec.run, ExecKind::Slot(_));
+    let may_offload = request.spec.flags.has(Flag::BuildsCollection) || !is_one_slot && !request.writes();
+    if unlikely(may_offload) && router.local.has_large_input(request, keys.iter().map(|one| (one.vnode, one.key))) {
+        return None;
+    }
+    if is_one_slot && is_command {
             router
                 .local
                 .run_command(batch, VnodeRequest { request, vnode: keys[0].vnode }, out)
                 .ok()?;
         } else {
             let vnodes = sorted_vnodes(keys.iter().map(|one| one.vnode));
-            // A read of several slots may run outside the locks.
-            if !request.writes() || !is_one_slot && router.local.check_cross_slot(&vnodes).is_err()
+            if !is_command && !request.writes() || !is_one_slot && router.local.check_cross_slot(&vnodes).is_err()
             {
                 return None;
             }

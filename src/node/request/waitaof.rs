@@ -26,6 +26,7 @@ use crate::coordinator::reachability::Reachability;
 use crate::node::common::batch::ReplyTo;
 use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
 use crate::node::common::script_cache::{PeerLookup, PeerReplies};
+use crate::node::common::task::{spawn, spawn_blocking};
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::{Protocol, Reply};
 use crate::ring::contract::majority;
@@ -208,7 +209,7 @@ impl Executor {
             DurabilityQuery::Sent => self.caught_up_peers().await,
             DurabilityQuery::Synced => {
                 let engine = self.engine.clone();
-                let is_synced = tokio::task::spawn_blocking(move || engine.sync()).await;
+                let is_synced = spawn_blocking(move || engine.sync()).await;
                 (is_synced.unwrap_or_default() && counts()).then_some(me).into_iter().collect()
             }
         }
@@ -245,7 +246,7 @@ impl Executor {
         let (Some(node), Some(&(query, _))) = (self.router.executor.upgrade(), named) else {
             return;
         };
-        tokio::spawn(async move {
+        spawn(async move {
             let mut reply = Reply::new(Protocol::Resp2);
             let nodes = node.answer_locally(query).await;
             let (epoch, ranked) =

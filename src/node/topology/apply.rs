@@ -21,6 +21,7 @@ use crate::anti_entropy::ownership::Ownership;
 use crate::anti_entropy::pending_sync::PendingSync;
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::wire::Cursor;
+use crate::node::common::task::spawn;
 use crate::peer::message::Message;
 use crate::ring::layout::Layout;
 use crate::ring::prefix_move::PrefixMove;
@@ -82,7 +83,7 @@ impl Node {
         }
         info!(epoch = epoch.0, members = members.len(), "applied a newer topology");
         let node = self.clone();
-        tokio::spawn(async move {
+        spawn(async move {
             node.executor.wait_for_earlier_requests().await;
             node.cluster.set_applied_epoch(epoch);
             node.cluster.advance_fence(|peer| node.replication.is_linked(peer));
@@ -196,7 +197,7 @@ impl Node {
                 let node = self.clone();
                 // Spawned because it waits for links to close, possibly the one that delivered this
                 // message.
-                tokio::spawn(async move {
+                spawn(async move {
                     if let Err(why) = node.apply_topology(topology).await {
                         debug!(%why, "topology from a peer not applied");
                     }

@@ -29,6 +29,7 @@ use crate::command::spec::parse::{is_keyword, parse_i64};
 use crate::config::members::{parse_member, zone};
 use crate::meta::change_plan::{PlanError, TopologyOp};
 use crate::meta::message::{MetaRequest, MetaResponse};
+use crate::node::common::task::spawn;
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::{Protocol, Reply};
 use crate::ring::layout::Layout;
@@ -239,7 +240,7 @@ impl Node {
         committed: impl Future<Output = MetaResponse> + Send + 'static,
     ) -> RequestOutcome {
         let node = self.clone();
-        tokio::spawn(async move {
+        spawn(async move {
             let mut reply = Reply::new(protocol);
             match committed.await {
                 Ok(epoch) => reply.integer(epoch.0 as i64),
@@ -332,7 +333,7 @@ impl Node {
         // Use the member's current address.
         let known =
             known.map(|known| self.cluster.topology().member(member.node).unwrap_or(known).clone());
-        tokio::spawn(async move {
+        spawn(async move {
             let mut reply = Reply::new(protocol);
             let since = match known {
                 _ if node.cluster.config_check.is_removed() => Err(REMOVED_ERROR.to_owned()),

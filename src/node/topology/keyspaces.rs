@@ -15,6 +15,7 @@ use crate::command::spec::parse::is_keyword;
 use crate::coordinator::quorum::Quorum;
 use crate::meta::contract_change::ContractReport;
 use crate::meta::message::MetaRequest;
+use crate::node::common::task::spawn;
 use crate::resp::reply::Reply;
 use crate::ring::contract::{ConsistencyLevel, Contract};
 use crate::ring::keyspace_ring::{KeyspaceRing, Ring};
@@ -140,7 +141,7 @@ impl Node {
         };
         let (node, reply_to, protocol) = (self.clone(), reply_to(), request.protocol);
         let prefix = request.args[2].to_vec();
-        tokio::spawn(async move {
+        spawn(async move {
             let mut reply = Reply::new(protocol);
             let is_created = matches!(proposal, MetaRequest::Create(..));
             match node.change_keyspace(&prefix, proposal).await {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use crate::command::spec::parse::is_keyword;
 use crate::node::Node;
 use crate::node::common::batch::ReplyTo;
+use crate::node::common::task::spawn;
 use crate::node::common::{Request, RequestOutcome, reply_error};
 use crate::node::linear::view::GroupView;
 use crate::resp::reply::Reply;
@@ -31,7 +32,7 @@ impl Node {
             return reply_error(out, "ERR no such keyspace of level linear, see KV.KEYSPACE LIST");
         }
         let (node, reply_to, protocol) = (self.clone(), reply_to(), request.protocol);
-        tokio::spawn(async move {
+        spawn(async move {
             let mut reply = Reply::new(protocol);
             let done = match is_recovery {
                 true => node.recover_groups(groups, &mut reply).await,

@@ -29,6 +29,7 @@ use crate::meta::document::TopologyDocument;
 use crate::meta::group::{MetaGroup, Ready};
 use crate::meta::message::{MetaMessage, MetaRequest, MetaResponse};
 use crate::meta::persistent_state::PersistentState;
+use crate::node::common::task::{spawn, spawn_blocking};
 use crate::peer::message::Message;
 use crate::raft::state_machine::RaftTiming;
 use crate::ring::contract::Contract;
@@ -270,7 +271,7 @@ impl Node {
     async fn publish_together_required(&self) {
         self.cluster.peers().for_each(|peer| self.report_layout(self.cluster.routes.node(peer)));
         let dir = self.engine.node_state.dir().to_owned();
-        if let Ok(Err(why)) = tokio::task::spawn_blocking(move || require_together(&dir)).await {
+        if let Ok(Err(why)) = spawn_blocking(move || require_together(&dir)).await {
             warn!(%why, "cannot persist that layout together is required; a restart of all nodes may forget it");
         }
     }
@@ -316,7 +317,7 @@ impl Node {
     pub(in crate::node) fn spawn_meta(self: &Arc<Node>) {
         let Some(receiver) = self.meta.receiver.lock().take() else { return };
         let node = Arc::downgrade(self);
-        tokio::spawn(async move {
+        spawn(async move {
             let mut receiver = receiver;
             while let Some(node) = node.upgrade() {
                 let start = node.engine.node_state.incarnation().start;
@@ -430,7 +431,7 @@ impl Node {
                 let before = stored.replace(next.clone());
                 // This runs several times a second during rebalancing; `block_in_place` would move
                 // client tasks to another thread each time.
-                let state = tokio::task::spawn_blocking(move || {
+                let state = spawn_blocking(move || {
                     node_state.persist_raft_state_of(start, &next, before.as_ref())
                 })
                 .await;
@@ -469,7 +470,7 @@ impl Node {
         let decided = &group.document().topology;
         if decided.epoch() > self.cluster.topology().epoch() && self.apply_lock.try_lock().is_ok() {
             let (node, decided) = (self.clone(), decided.clone());
-            tokio::spawn(async move {
+            spawn(async move {
                 if let Err(why) = node.apply_topology(decided).await {
                     debug!(%why, "committed topology not applied");
                 }

@@ -12,6 +12,7 @@ use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
 use crate::meta::contract_change::PrefixCheck;
 use crate::node::common::clock;
+use crate::node::common::task::spawn_blocking;
 use crate::ring::contract::Contract;
 use crate::ring::database::{Database, name_of};
 use crate::ring::prefix_move::MovePhase;
@@ -59,7 +60,7 @@ impl Node {
                 MovePhase::Requested | MovePhase::Drained if is_new() => {
                     let (node, topology, prefix) =
                         (self.clone(), topology.clone(), prefix_move.prefix.clone());
-                    tokio::task::spawn_blocking(move || {
+                    spawn_blocking(move || {
                         let has_keys = node.has_keys(&topology, &prefix);
                         node.prefix_search.record(PrefixCheck { since, has_keys });
                     });

@@ -28,6 +28,7 @@ use crate::node::access::user_change::{UserChange, has_same_users};
 use crate::node::cluster::capabilities::Capability;
 use crate::node::common::batch::ReplyTo;
 use crate::node::common::reply_queue::ReplyQueue;
+use crate::node::common::task::{spawn, spawn_blocking};
 use crate::resp::reply::{Protocol, Reply};
 use crate::storage::node_state::user_files::UserFile;
 
@@ -91,7 +92,7 @@ impl Node {
 
     /// Starts the replication, and returns once logins can be decided.
     pub(in crate::node) async fn start_users(self: &Arc<Node>) {
-        tokio::spawn(self.clone().report_users_loop());
+        spawn(self.clone().report_users_loop());
         let is_compared = || {
             let peers = self.users.peers.lock();
             let is_majority = 2 * (peers.len() + 1) > self.cluster.peers().count() + 1;
@@ -103,7 +104,7 @@ impl Node {
         }
         self.access.set_current();
         let node = self.clone();
-        tokio::spawn(async move {
+        spawn(async move {
             while let Err(why) =
                 node.commit_file(&mut *node.users.unrecorded_file.lock().await).await
             {
@@ -162,8 +163,7 @@ impl Node {
         stored: Option<Arc<UserDocument>>,
     ) -> io::Result<()> {
         let node_state = self.engine.node_state.clone();
-        tokio::task::spawn_blocking(move || node_state.store_users(file, &users, stored.as_deref()))
-            .await?
+        spawn_blocking(move || node_state.store_users(file, &users, stored.as_deref())).await?
     }
 
     /// Checks that a peer would enforce the cluster's users.
@@ -227,7 +227,7 @@ impl Node {
     ) {
         let reply_to = ReplyTo::Session { replies: replies.clone(), position: replies.reserve() };
         let node = self.clone();
-        tokio::spawn(async move {
+        spawn(async move {
             let mut reply = Reply::new(protocol);
             match node.commit_in_turn(&change).await {
                 Ok(deleted) if matches!(change, UserChange::Delete(_)) => {

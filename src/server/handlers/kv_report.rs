@@ -6,13 +6,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::task::spawn_blocking;
-
 use crate::base::id::VnodeId;
 use crate::command::spec::handler::Report;
 use crate::metrics::exposition::MetricSet;
 use crate::metrics::latency_buckets::{BOUNDS_NS, LatencyBuckets};
 use crate::node::common::reply_queue::ReplyBytes;
+use crate::node::common::task::{spawn, spawn_blocking};
 use crate::node::common::{Submitted, clock};
 use crate::resp::decode::decode;
 use crate::resp::reply::{Protocol, Reply};
@@ -91,7 +90,7 @@ pub(in crate::server) fn run(server: &Server, session: &mut Session, what: Repor
     let key = args.get(2).copied().unwrap_or_default().to_vec();
     let (executor, replies) = (server.node.executor.clone(), session.replies.clone());
     let (position, protocol) = (replies.reserve(), session.protocol);
-    tokio::spawn(async move {
+    spawn(async move {
         let (own, others) = tokio::join!(
             executor.own_report(name.as_bytes(), &key),
             executor.query_reports(name.as_bytes(), &key, Duration::from_secs(timeout_s)),

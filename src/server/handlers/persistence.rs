@@ -16,6 +16,7 @@ use crate::command::spec::handler::PersistenceCommand;
 use crate::command::spec::parse::{is_keyword, parse_i64};
 use crate::node::common::Submitted;
 use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
+use crate::node::common::task::spawn;
 use crate::resp::reply::{Protocol, Reply};
 use crate::value::number::parse_strict_integer;
 
@@ -82,7 +83,7 @@ pub(in crate::server) fn waitaof<'a>(
     let in_keyspace_ring = session.wrote_keyspace_ring;
     let counts_groups = session.may_have_written_linear(server);
     let (deferred, node) = (DeferredReply::new(&session.replies), server.node.clone());
-    tokio::spawn(async move {
+    spawn(async move {
         // Once the connection has ended, only this task holds the reply queue.
         let is_disconnected = || Arc::strong_count(&deferred.replies) == 1;
         // Waiting would not raise this bound.

@@ -157,7 +157,7 @@ fn sentinel_port_has_its_own_password_and_gives_no_access_to_data() {
     assert!(!sentinel.run("INFO everything").unwrap().text().contains("Keyspace"));
     let denied = "GET k;SET k v;MULTI;MONITOR;CONFIG GET *;CLIENT LIST;PUBLISH a b;SCRIPT FLUSH;\
                   EVAL x 0;KV.READY;KV.JOIN x;SSUBSCRIBE a;SHUTDOWN";
-    // Pipelined and repeated, which is what the fast paths look for.
+    // Pipelined and repeated, so that the requests could form a run.
     let requests: Vec<Vec<&str>> =
         denied.split(';').flat_map(|one| vec![one.split(' ').collect(); 3]).collect();
     for (request, reply) in requests.iter().zip(sentinel.pipeline(requests.clone()).unwrap()) {

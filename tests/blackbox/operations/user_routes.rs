@@ -80,7 +80,7 @@ fn check_routes(options: Options, nodes: usize) {
     assert_eq!(admin.run("EXISTS {k}own2").unwrap(), Value::Integer(0));
 }
 
-/// The fast paths take runs of one command, and only the first request passes admission.
+/// Only the first request of a run passes admission, but permissions apply to each.
 fn check_pipelines(app: &mut Client) {
     for command in ["SET KEY 1", "GET KEY", "APPEND KEY 1", "STRLEN KEY"] {
         let keys =

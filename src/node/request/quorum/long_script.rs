@@ -13,6 +13,7 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::coordinator::operation::Effect;
 use crate::node::common::VnodeRequest;
 use crate::node::common::slab::SlabKey;
+use crate::node::common::task::spawn_blocking;
 
 use super::{QuorumCoordinator, QuorumTask};
 
@@ -45,7 +46,7 @@ impl QuorumCoordinator {
             return false;
         };
         operation.thread = RunThread::Awaited;
-        tokio::task::spawn_blocking(move || {
+        spawn_blocking(move || {
             let Some(operation) = node.coordinator.operation(slab_key) else { return };
             let mut batch = node.batch();
             node.begin(&mut batch);

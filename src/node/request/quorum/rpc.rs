@@ -17,6 +17,7 @@ use crate::causality::watermark::Watermark;
 use crate::coordinator::operation::{ReplicaRequest, ReplicaResponse};
 use crate::node::common::batch::Batch;
 use crate::node::common::slab::SlabKey;
+use crate::node::common::task::spawn;
 use crate::node::replication::pending_rpc::{PendingRpc, QuorumRpc};
 use crate::peer::message::{CHECK_DIGEST_READ, CHECK_FULL_RECORD, CheckResponse, Message};
 use crate::value::record;
@@ -55,7 +56,7 @@ impl QuorumCoordinator {
     /// Delays a check, because what the peer lacks may still be in flight to it.
     fn check_later(&self, id: u64, after_ms: u64) {
         let Some(node) = self.executor.upgrade() else { return };
-        tokio::spawn(async move {
+        spawn(async move {
             sleep(Duration::from_millis(after_ms)).await;
             let mut batch = node.batch();
             node.begin(&mut batch);

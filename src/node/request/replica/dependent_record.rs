@@ -9,6 +9,7 @@ use tokio::time::sleep;
 
 use crate::base::id::MemberIndex;
 use crate::node::common::batch::Batch;
+use crate::node::common::task::spawn;
 use crate::node::request::Executor;
 use crate::peer::message::Message;
 use crate::peer::outbox::Outbox;
@@ -72,7 +73,7 @@ impl ReplicaReceiver {
         if let Some(link) = self.replication.outbox(peer).filter(|_| !waiting.is_empty()) {
             self.request_entries(&link, waiting);
             if !std::mem::replace(&mut waiting.has_timer, true) {
-                tokio::spawn(run_timer(self.executor.clone(), peer, link, Arc::downgrade(shared)));
+                spawn(run_timer(self.executor.clone(), peer, link, Arc::downgrade(shared)));
             }
         }
     }

@@ -14,6 +14,7 @@ use tokio::time::timeout;
 
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::causality::watermark::Watermark;
+use crate::node::common::task::{spawn, spawn_blocking};
 use crate::peer::stream_receiver::BackgroundMerge;
 
 use super::ReplicaReceiver;
@@ -48,9 +49,9 @@ impl ReplicaReceiver {
         let Some(node) = self.executor.upgrade() else { return };
         let PartialRecord { position, vnode, .. } = complete;
         node.replication.begin_large_merge(peer);
-        tokio::spawn(async move {
+        spawn(async move {
             let executor = node.clone();
-            let mut merged = tokio::task::spawn_blocking(move || {
+            let mut merged = spawn_blocking(move || {
                 let merged = executor.merge_and_commit(&complete);
                 if merged.lacks_base {
                     executor.receiver.add_waiting_record(peer, &waiting, &complete);

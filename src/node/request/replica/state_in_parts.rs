@@ -11,6 +11,7 @@ use tracing::error;
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::wire::WireError;
 use crate::causality::watermark::Watermark;
+use crate::node::common::task::spawn_blocking;
 use crate::node::request::Executor;
 use crate::node::request::offload::OFF_LOCK_ATTEMPTS;
 use crate::storage::store::merge::MergeOutcome;
@@ -57,7 +58,7 @@ impl ReplicaReceiver {
         done: impl FnOnce(MergeResult) + Send + 'static,
     ) {
         let Some(executor) = self.executor.upgrade() else { return };
-        tokio::task::spawn_blocking(move || {
+        spawn_blocking(move || {
             if !executor.receiver.accepts_changes_for(vnode) {
                 return done(MergeResult::default());
             }

@@ -21,6 +21,7 @@ use crate::command::txn::specs;
 use crate::node::common::batch::{Batch, TakeReplyTo};
 use crate::node::common::reply_queue::ReplyQueue;
 use crate::node::common::script_cache::{PeerLookup, PeerReplies};
+use crate::node::common::task::spawn;
 use crate::node::common::{OwnedRequest, Request, RequestOutcome, VnodeRequest, reply_error};
 use crate::node::request::forward::Forwarder;
 use crate::node::request::local::LocalExecutor;
@@ -331,7 +332,7 @@ impl Router {
         }
         let node = self.executor.upgrade()?;
         let (owned, vnodes, reply_to) = (OwnedRequest::of(request), vnodes.to_vec(), reply_to());
-        tokio::spawn(async move {
+        spawn(async move {
             let blocker =
                 || node.local.scripting.busy_scripts.find(|vnode| vnodes.contains(&vnode));
             let busy = node

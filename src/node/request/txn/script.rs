@@ -34,6 +34,7 @@ use crate::node::common::batch::Batch;
 use crate::node::common::function_cache::FunctionCache;
 use crate::node::common::reply_queue::ReplyQueue;
 use crate::node::common::script_cache::{PeerLookup, ScriptCache, ScriptDuration};
+use crate::node::common::task::spawn;
 use crate::node::engine::Engine;
 use crate::node::request::forward::Forwarder;
 use crate::resp::reply::Reply;
@@ -350,7 +351,7 @@ impl ScriptHost<'_, '_, '_> {
         requests.scripting.busy_scripts.enter(&busy);
         requests.parked.add_busy_script();
         let (taken, is_taken) = channel();
-        tokio::spawn(async move { taken.send(()) });
+        spawn(async move { taken.send(()) });
         tokio::task::block_in_place(|| is_taken.recv_timeout(OFFLOAD_WAIT_MAX).ok());
         self.busy = Some(busy.clone());
         busy

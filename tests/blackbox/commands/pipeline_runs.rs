@@ -1,6 +1,5 @@
-//! Same-key runs: consecutive writes to one key in a pipeline execute in one step. The result must
-//! equal that of the same requests sent one by one. So must that of consecutive requests with one
-//! command and different keys.
+//! Runs: pipelined requests are admitted and confirmed together. The result must equal that of the
+//! same requests sent one by one, or routed.
 
 use fastrand::Rng;
 
@@ -36,8 +35,8 @@ const SAME_KEY_REQUESTS: [&str; 22] = [
     "EXPIRE @ 1000",
 ];
 
-/// Generates runs of repeated requests, sometimes separated by a delete, a read, or a write to
-/// another key.
+/// Generates runs of repeated requests, sometimes separated by a delete, a read, a write to
+/// another key, a transaction or a script.
 fn requests(rng: &mut Rng) -> Vec<&'static str> {
     let mut requests = Vec::new();
     for _ in 0..rng.usize(1..6) {
@@ -47,6 +46,8 @@ fn requests(rng: &mut Rng) -> Vec<&'static str> {
             0 => requests.push("DEL @"),
             1 => requests.push("TYPE @"),
             2 => requests.push("SET other@ 1"),
+            3 => requests.extend(["MULTI", words, "SET other@ 2", "TYPE @", "EXEC"]),
+            4 => requests.push("EVAL return(redis.pcall('INCR',KEYS[1])) 1 @"),
             _ => {}
         }
     }
@@ -105,7 +106,7 @@ fn same_key_run_matches_serial_execution() {
 
 /// Request templates in which `@` is one of a few keys. The keys of an MSET sometimes have strings
 /// and sometimes other types.
-const MULTI_KEY_REQUESTS: [&str; 12] = [
+const MULTI_KEY_REQUESTS: [&str; 16] = [
     "SET @ 1",
     "set @ 2",
     "SET @ x NX",
@@ -115,7 +116,7 @@ const MULTI_KEY_REQUESTS: [&str; 12] = [
     "RPUSH @ a",
     "DEL @",
     "MSET @ 3 @ y @ 4",
-    "MGET @ @",
+    "MGET @ @", "SINTERCARD 2 @ @", "ZUNION 2 @ other", "COPY @ other REPLACE", "RENAME other @",
     "PING",
     "PING hello",
 ];
@@ -190,6 +191,7 @@ fn runs_match_routed_requests_in_replies_data_and_statistics() {
             let keys = rng.u8(1..4);
             let mut templates = requests(&mut rng);
             templates.extend([MULTI_KEY_REQUESTS[round % MULTI_KEY_REQUESTS.len()]; 4]);
+            templates.extend(["RPUSH jobs a b", "BRPOP urgent jobs 0", "BLPOP jobs 0"]);
             let with_key = |words: &&str| args_for_key(words, &format!("key:{}", rng.u8(..keys)));
             let requests: Vec<Vec<String>> = templates.iter().map(with_key).collect();
             let [one, other] = [&mut fast, &mut general].map(|client| {
@@ -199,5 +201,20 @@ fn runs_match_routed_requests_in_replies_data_and_statistics() {
             assert_eq!(one, other, "{nodes} nodes, W={w}, round {round}: {requests:?}");
         }
         assert_eq!(statistics(&mut fast), statistics(&mut general), "{nodes} nodes, W={w}");
+    }
+}
+
+#[test]
+fn unconfirmed_run_acknowledges_none_of_its_writes() {
+    let mut cluster = Cluster::with(Options::new(3, 3, 1, 2).together());
+    let mut client = cluster.client(1);
+    assert_eq!(client.run("RPUSH jobs a").expect("an answer"), Value::Integer(1));
+    [2, 3].into_iter().for_each(|node| cluster.freeze(node));
+    let script = "EVAL return(redis.call('INCR',KEYS[1])) 1 c";
+    let requests = ["SET a 1", "PING", "MULTI", "SADD b x", "EXEC", "BRPOP jobs 1", script];
+    let replies = client.pipeline(requests.map(|words| args_for_key(words, ""))).expect("answers");
+    assert_eq!(replies[1..4], ["PONG", "OK", "QUEUED"].map(|text| Value::Simple(text.into())));
+    for reply in [0, 4, 5, 6].map(|nth| &replies[nth]) {
+        assert!(reply.error_code() == Some("UNCERTAIN") || reply.is_rejection(), "{replies:?}");
     }
 }
