@@ -143,7 +143,9 @@ impl StackBuffer {
     #[inline(never)]
     pub(crate) fn flush_before(&mut self, following: &[u8], out: &mut impl WireWrite) {
         out.put(self.bytes());
-        out.put(following);
+        if !following.is_empty() {
+            out.put(following);
+        }
         self.len = 0;
     }
 }

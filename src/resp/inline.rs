@@ -6,10 +6,8 @@
 //!
 //! Redis reads the line as a C string and stops at a zero byte; here a zero byte is ordinary data.
 
-use smallvec::SmallVec;
-
 /// Byte ranges of the words in a buffer. Most requests have few.
-pub type ArgRanges = SmallVec<[(u32, u32); 8]>;
+pub type ArgRanges = Vec<(u32, u32)>;
 
 /// A quote is not closed, or a closing quote does not end the word. The whole line is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

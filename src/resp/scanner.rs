@@ -1,5 +1,4 @@
-//! The request scanner: an incremental parser from client bytes to argument ranges, without copying
-//! or allocating.
+//! The request scanner: an incremental parser from client bytes to argument ranges, without copying.
 //!
 //! Each call receives the whole unfinished request and resumes where the last one stopped, so the
 //! work is linear however the bytes are split. The scanner stores only offsets (and the unescaped
@@ -212,7 +211,7 @@ impl ScannedArgs {
     }
 
     fn clear(&mut self) {
-        if self.ranges.spilled() && self.ranges.capacity() > RETAINED_CAPACITY_MAX {
+        if self.ranges.capacity() > RETAINED_CAPACITY_MAX {
             self.ranges = ArgRanges::new();
         }
         if self.text.capacity() > RETAINED_CAPACITY_MAX {

@@ -463,6 +463,25 @@ impl Entry {
         }
     }
 
+    /// The expiry time and the last write, if one actor has written one value without conflicts or
+    /// expiring fields.
+    #[inline]
+    pub fn single_version(&self) -> Option<(Option<UnixMs>, Dot)> {
+        let ([meta], [last], []) = (&self.meta[..], self.context.vector(), self.context.cloud())
+        else {
+            return None;
+        };
+        let is_single = match (self.string.siblings(), &self.collections[..]) {
+            ([], [all]) => meta.kind == all.kind() && all.first_expiry().is_none(),
+            ([_], []) => meta.kind == ValueKind::String,
+            _ => false,
+        };
+        let is_plain = is_single
+            && meta.expire_at != Some(UnixMs(0))
+            && !self.context.has_out_of_order_writes();
+        is_plain.then(|| (meta.specified_expiry(), last.dot))
+    }
+
     /// The same, if it is visible at `now`.
     #[inline(never)]
     pub(super) fn only_visible_collection(&self, now: UnixMs) -> Option<(&KeyMeta, &Collection)> {
@@ -478,7 +497,12 @@ impl Entry {
     pub fn visible(&self, now: UnixMs) -> Option<(ValueKind, Option<UnixMs>)> {
         match self.only_visible_collection(now) {
             Some((meta, _)) => Some((meta.kind, meta.specified_expiry())),
-            None => self.visible_winner(now),
+            None => match (&self.meta[..], self.string.siblings(), &self.collections[..]) {
+                ([KeyMeta { kind: ValueKind::String, expire_at: None, .. }], [_], []) => {
+                    Some((ValueKind::String, None))
+                }
+                _ => self.visible_winner(now),
+            },
         }
     }
 

@@ -70,7 +70,7 @@ type ElementSpan = (Range<usize>, Option<Dot>);
 
 impl<'a, 'b> PackedEditor<'a, 'b> {
     /// Begins the write `dot`. `hashing` has the seed and the key's hash, if a digest is needed.
-    #[inline]
+    #[inline(always)]
     pub fn open(
         (key, entry): (&'a [u8], &'a PackedEntry<'a>),
         dot: Dot,

@@ -6,6 +6,7 @@
 
 use std::ops::Range;
 
+use crate::base::branch_hint::unlikely;
 use crate::base::hash::HashSeed;
 use crate::base::id::Actor;
 use crate::base::time::{Dot, Hlc, UnixMs};
@@ -14,7 +15,9 @@ use crate::causality::context::CountedDot;
 
 use super::collection::Collection;
 use super::collection::cell::{score_of, to_element};
-use super::collection::leaf::{ACTORS_MAX, Leaf, LeafContext, LeafItem, LeafView, varint};
+use super::collection::leaf::{
+    ACTORS_MAX, Leaf, LeafContext, LeafItem, LeafView, skip_varint, varint,
+};
 use super::collection::score_index::compare_members;
 use super::collection_view::CollectionView;
 use super::element::{Element, FIRST_STEP, tag};
@@ -51,13 +54,13 @@ impl<'a> PackedEntry<'a> {
         let at = &mut 0;
         for _ in 0..varint(bytes, at) {
             *at += DOT_SIZE;
-            varint(bytes, at);
+            skip_varint(bytes, at);
         }
         let vector_end = *at;
         // The numbers of single dots and of metadata versions.
         *at += 2;
-        let hlc = Hlc(u64::from_le_bytes(take(bytes, at)));
-        let (actor, [tag]) = (Actor(u32::from_le_bytes(take(bytes, at))), take(bytes, at));
+        let [hlc @ .., a, b, c, d, tag] = take::<{ DOT_SIZE + 1 }>(bytes, at);
+        let (hlc, actor) = (Hlc(u64::from_le_bytes(hlc)), Actor(u32::from_le_bytes([a, b, c, d])));
         let kind = ValueKind::ALL[usize::from(tag & 0x7F)];
         let expire_at = (tag & 0x80 != 0).then(|| UnixMs(varint(bytes, at)));
         let (layout, [_collections, _kind, actors]) = (*at, take(bytes, at));
@@ -65,7 +68,8 @@ impl<'a> PackedEntry<'a> {
         let origin = u64::from_le_bytes(take(bytes, at));
         let lower = if kind.is_ordered_by_name() { u64::from_le_bytes(take(bytes, at)) } else { 0 };
         let layout = &bytes[layout..*at];
-        let (count, _size) = (varint(bytes, at) as u32, varint(bytes, at));
+        let count = varint(bytes, at) as u32;
+        skip_varint(bytes, at);
         let meta = KeyMeta { dot: Dot::new(hlc, actor), kind, expire_at };
         let leaf = LeafView { bytes: &bytes[*at..], hlc: origin, lower };
         PackedEntry { bytes, vector_end, meta, layout, leaf, count }
@@ -125,7 +129,7 @@ impl<'a> PackedEntry<'a> {
     }
 
     /// Appends the entry with another component of its [vector](Self::vector), metadata and leaf.
-    #[inline(never)]
+    #[inline(always)]
     pub(super) fn encode_changed(
         &self,
         (last, at): &(CountedDot, Range<usize>),
@@ -137,21 +141,24 @@ impl<'a> PackedEntry<'a> {
         fields.put_u64(last.dot.hlc.0);
         fields.put_varint(last.n.into());
         let meta_at = fields.bytes().len();
-        encode_meta(&mut fields, meta);
+        let layout_end = self.layout.as_ptr_range().end.addr() - self.bytes.as_ptr().addr();
+        let is_same = meta.dot == self.meta.dot;
+        if unlikely(!is_same) {
+            encode_meta(&mut fields, meta);
+        }
         let sizes_at = fields.bytes().len();
         fields.put_varint(leaf.count.into());
         fields.put_varint(leaf.bytes.len() as u64);
         let (old, new) = (self.bytes, fields.bytes());
-        let pieces = [
-            &old[..at.start],
-            &new[..meta_at],
-            &old[at.end..self.vector_end + 2],
-            &new[meta_at..sizes_at],
-            self.layout,
-            &new[sizes_at..],
-            &leaf.bytes,
-        ];
-        append_pieces(out, &pieces);
+        let (before, last, sizes) = (&old[..at.start], &new[..meta_at], &new[sizes_at..]);
+        if unlikely(!is_same) {
+            let (others, meta) = (&old[at.end..self.vector_end + 2], &new[meta_at..sizes_at]);
+            return append_pieces(
+                out,
+                &[before, last, others, meta, self.layout, sizes, &leaf.bytes],
+            );
+        }
+        append_pieces(out, &[before, last, &old[at.end..layout_end], sizes, &leaf.bytes]);
     }
 
     /// What commands see at `now`.

@@ -13,10 +13,9 @@ use std::borrow::Cow;
 
 use crate::base::limits::VALUE_SIZE_MAX;
 use crate::base::time::{Dot, UnixMs};
-use crate::base::wire::{Cursor, WireError, WireWrite};
+use crate::base::wire::{Cursor, StackBuffer, WireError, WireWrite};
 use crate::causality::context::CausalContext;
 
-use super::apply::AuthorRole;
 use super::entry::{Entry, KeyMeta};
 use super::record::STRING_PATCH;
 use super::register::{CounterBase, PackedBuf, Register, Sibling, decode_dot, encode_dot};
@@ -143,20 +142,24 @@ impl Entry {
         let visible = self.visible(now).filter(|_| !self.needs_expired_removal(now, false));
         let Some((_, expire_at)) = visible else { return false };
         let Some(value) = self.string.take_value(base) else { return false };
-        self.record_own_write(dot, AuthorRole::Replica);
+        assert!(dot.hlc > self.hlc_max(), "a new dot is above every dot seen on the key");
+        self.context.record_next_write(dot);
         self.meta[0] = KeyMeta { dot, kind: ValueKind::String, expire_at };
         self.string = register_of(dot, value.edited(|string| edit.apply_to(string)));
         out.put_u8(STRING_PATCH);
         out.put_bytes(key);
         self.context.encode(out);
-        encode_dot(out, dot);
-        encode_dot(out, base);
-        out.put_u8(u8::from(expire_at.is_some()));
-        expire_at.into_iter().for_each(|at| out.put_varint(at.0));
-        out.put_varint(edit.len as u64);
+        let mut fields = StackBuffer::new();
+        encode_dot(&mut fields, dot);
+        encode_dot(&mut fields, base);
+        fields.put_u8(u8::from(expire_at.is_some()));
+        expire_at.into_iter().for_each(|at| fields.put_varint(at.0));
+        fields.put_varint(edit.len as u64);
+        fields.flush_before(&[], out);
         for (offset, bytes) in &edit.pieces {
-            out.put_varint(*offset as u64);
-            out.put_bytes(bytes);
+            fields.put_varint(*offset as u64);
+            fields.put_varint(bytes.len() as u64);
+            fields.flush_before(bytes, out);
         }
         true
     }

@@ -66,6 +66,10 @@ impl Router {
             }
             FanOutCommand::Flush | FanOutCommand::FlushDb => MergeRule::Merge(ReplyMerge::Ok),
         };
+        if !request.writes() && self.has_all_keys() {
+            let all: Vec<VnodeId> = (0..self.cluster.routes.vnodes()).map(VnodeId).collect();
+            return self.run_vnode_part(batch, request, kind, &all, out, reply_to);
+        }
         let mut parts: Vec<(MemberIndex, Vec<VnodeId>)> = Vec::new();
         let (mut groups, serving_node) = (self.groups.all(), self.serving_nodes(request.writes()));
         let is_covered = self.covered_vnodes(request);
@@ -132,6 +136,15 @@ impl Router {
             !is_own_only
                 || self.leader_or_coordinator(vnode).is_none_or(|node| node == self.cluster.id())
         }
+    }
+
+    /// Whether this node certainly serves reads of every vnode, so that none needs a route.
+    fn has_all_keys(&self) -> bool {
+        let routes = &self.cluster.routes;
+        self.local.is_single_node()
+            && !self.groups.is_any()
+            && routes.vnodes() == routes.main_vnodes()
+            && self.serving_node(VnodeId(0), false).is_some()
     }
 
     /// [`Self::serving_node`] for many vnodes. Those of the main ring often have the same one.
@@ -247,7 +260,10 @@ impl Router {
         let rest = rest.take_while(|vnode| !self.groups.contains(*vnode) && is_covered(*vnode));
         let (mut here, serving_node) =
             (Vec::with_capacity(vnodes.into()), self.serving_nodes(false));
-        here.extend(rest.take_while(|&vnode| serving_node(vnode) == Some(me)));
+        match self.has_all_keys() {
+            true => here.extend((scan.cursor.vnode.0..vnodes).map(VnodeId)),
+            false => here.extend(rest.take_while(|&vnode| serving_node(vnode) == Some(me))),
+        }
         if !here.is_empty() {
             return self.run_vnode_part(batch, request, FanOutCommand::Scan, &here, out, reply_to);
         }

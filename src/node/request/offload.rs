@@ -76,14 +76,22 @@ impl<'a> OffloadCommand<'a> {
 
 impl LocalExecutor {
     /// Whether a request should run off-lock: it reads or builds a large collection.
-pub(super) fn should_offload(&self, request: &Request<'_>, vnode: VnodeId) -> bool {
-        OffloadCommand::of(request).is_some() && self.has_large_input(request, self.engine.keys_with_vnodes(request, vnode))
+    pub(super) fn should_offload(&self, request: &Request<'_>, vnode: VnodeId) -> bool {
+        OffloadCommand::of(request).is_some()
+            && self.has_large_input(request, self.engine.keys_with_vnodes(request, vnode))
     }
 
     /// Whether a request is large, or one of its `keys` is a large collection.
-    pub(super) fn has_large_input<'k>(&self, request: &Request<'_>, mut keys: impl Iterator<Item = (VnodeId, &'k [u8])>) -> bool {
+    pub(super) fn has_large_input<'k>(
+        &self,
+        request: &Request<'_>,
+        mut keys: impl Iterator<Item = (VnodeId, &'k [u8])>,
+    ) -> bool {
         let (store, now) = (&self.engine.store, crate::node::common::clock::now());
-        request.size() > LARGE || keys.any(|(vnode, key)| store.read(vnode, now, |keys| keys.has_collection_larger_than(key, LARGE)))
+        request.size() > LARGE
+            || keys.any(|(vnode, key)| {
+                store.read(vnode, now, |keys| keys.has_collection_larger_than(key, LARGE))
+            })
     }
 
     /// Runs a request off-lock and leaves its records in `batch.records`. `None` if nothing was

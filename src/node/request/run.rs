@@ -318,8 +318,7 @@ impl<'r> RunRequest<'r> {
         let is_taken = match spec.run {
             // A stream read may change a key before it blocks.
             ExecKind::Slot(_) => {
-                !(spec.has_derived_keys()
-                    || spec.is_stream_read() && spec.can_block(args))
+                !(spec.has_derived_keys() || spec.is_stream_read() && spec.can_block(args))
             }
             ExecKind::Atomic(what) => {
                 !matches!(what, AtomicCommand::Watch | AtomicCommand::Function)
@@ -370,18 +369,22 @@ impl<'r> RunRequest<'r> {
         }
         let is_one_slot = keys.iter().all(|one| one.slot == keys[0].slot);
         let is_command = matches!(request.spec.run, ExecKind::Slot(_));
-    let may_offload = request.spec.flags.has(Flag::BuildsCollection) || !is_one_slot && !request.writes();
-    if unlikely(may_offload) && router.local.has_large_input(request, keys.iter().map(|one| (one.vnode, one.key))) {
-        return None;
-    }
-    if is_one_slot && is_command {
+        let may_offload =
+            request.spec.flags.has(Flag::BuildsCollection) || !is_one_slot && !request.writes();
+        if unlikely(may_offload)
+            && router.local.has_large_input(request, keys.iter().map(|one| (one.vnode, one.key)))
+        {
+            return None;
+        }
+        if is_one_slot && is_command {
             router
                 .local
                 .run_command(batch, VnodeRequest { request, vnode: keys[0].vnode }, out)
                 .ok()?;
         } else {
             let vnodes = sorted_vnodes(keys.iter().map(|one| one.vnode));
-            if !is_command && !request.writes() || !is_one_slot && router.local.check_cross_slot(&vnodes).is_err()
+            if !is_command && !request.writes()
+                || !is_one_slot && router.local.check_cross_slot(&vnodes).is_err()
             {
                 return None;
             }

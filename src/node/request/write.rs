@@ -133,7 +133,7 @@ impl WriteContext<'_> {
     }
 
     /// Marks the bytes appended since the last change as the record of `key`.
-    #[inline(never)]
+    #[inline(always)]
     fn end_record(&mut self, key: &[u8]) {
         self.records.end_record();
         if unlikely(self.blocked.any()) {

@@ -78,7 +78,7 @@ fn is_allowed_on_sentinel_port(spec: &Spec) -> bool {
 
 impl Session {
     /// Checks a request as the client has sent it, alone or wrapped in another.
-    #[inline]
+    #[inline(always)]
     pub(in crate::server) fn admit(
         &self,
         server: &Server,

@@ -175,7 +175,7 @@ impl Session {
         );
     }
 
-    #[inline]
+    #[inline(always)]
     fn run_admitted(&mut self, server: &Server, request: &Request<'_>, out: &mut Reply) {
         let Request { spec, args, .. } = *request;
         match self.is_stored_as_sent(server, spec, args) {

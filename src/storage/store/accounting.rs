@@ -152,7 +152,7 @@ impl BlockStats {
         BlockStats::with_digest(entry.digest(seed, hash), key, entry, (len, block.footprint()))
     }
 
-    /// The same for a packed entry, without digest, footprint and last writes.
+    /// The same for an entry with one version, without digest, footprint and last writes.
     #[inline]
     pub(super) fn of_packed(key: &[u8], len: usize, expire_at: Option<UnixMs>) -> BlockStats {
         let (live, stored) =
@@ -194,7 +194,18 @@ impl BlockStats {
         overhead: BlockOverhead,
     ) -> BlockStats {
         let sizes = entry.sizes();
-        BlockStats::with_digest(digest, key, entry, (sizes.0, overhead.with(sizes)))
+        let (len, size) = (sizes.0, overhead.with(sizes));
+        let Some((expire_at, last)) = entry.single_version() else {
+            return BlockStats::with_digest(digest, key, entry, (len, size));
+        };
+        let stats = BlockStats {
+            digest,
+            size,
+            last_writes: LastWrites::One(last),
+            ..BlockStats::of_packed(key, len, expire_at)
+        };
+        debug_assert_eq!(stats, BlockStats::with_digest(digest, key, entry, (len, size)));
+        stats
     }
 
     fn of_cold_entry(key: &[u8], entry: &ColdEntry, block: &Block) -> BlockStats {

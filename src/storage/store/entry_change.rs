@@ -20,6 +20,7 @@ use crate::value::editor::Editor;
 use crate::value::entry::Entry;
 use crate::value::packed_entry::PackedEntry;
 use crate::value::record::{encode_entry, encode_plain, encoded_size, is_dependent};
+use crate::value::string_patch::PATCHED_SIZE_MIN;
 
 use super::accounting::{BlockStats, decoded};
 use super::block::{Block, Encoding};
@@ -285,8 +286,14 @@ impl ChangedKey<'_> {
             if is_dependent(record) {
                 vnode.record_dependent_change(hash, entry);
             }
-            let size = state.map_or_else(|| encoded_size(key.len(), entry.size()), <[u8]>::len);
-            if let Some(base) = base.filter(|_| record.len() < size) {
+            let is_shorter = match state {
+                Some(state) => record.len() < state.len(),
+                None => {
+                    record.len() < PATCHED_SIZE_MIN
+                        || record.len() < encoded_size(key.len(), entry.size())
+                }
+            };
+            if let Some(base) = base.filter(|_| is_shorter) {
                 journal.append_bytes(FrameKind::Join, record);
                 return (base, false);
             }

@@ -210,6 +210,11 @@ impl VnodeGc {
         hashes
     }
 
+    /// Whether expired keys wait for the GC watermark.
+    pub(super) fn has_expired_keys(&self) -> bool {
+        !self.expired.is_empty()
+    }
+
     /// Since when the oldest key has been waiting for the watermark.
     fn waits_since(&self) -> Option<UnixMs> {
         let firsts =
@@ -473,6 +478,7 @@ impl Store {
 
     /// How many of the [live keys](Store::live_in) of `database` have expired and wait for the
     /// watermark, as far as `budget` lookups show. It does not wait for a script that has the vnode.
+    #[inline]
     pub fn expired_in(
         &self,
         vnode: VnodeId,
@@ -480,6 +486,9 @@ impl Store {
         now: UnixMs,
         budget: &mut usize,
     ) -> usize {
+        if self.published[vnode.index()].live().is_some() {
+            return 0;
+        }
         let hashes = self.state(vnode).gc.expired_hashes(now, budget);
         if hashes.is_empty() || self.is_script_running() && self.is_write_locked(vnode) {
             return 0;

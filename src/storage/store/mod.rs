@@ -153,8 +153,8 @@ pub struct Store {
     has_all_members: AtomicBool,
     /// Whether this node is the only one in the cluster: see [`single_node`].
     is_single_node: AtomicBool,
-    /// Each vnode's `hlc` after its last change, for callers that must not take a lock.
-    max_hlcs: Box<[AtomicU64]>,
+    /// What each vnode had after its last change, for callers that must not take a lock.
+    published: Box<[PublishedState]>,
     seed: HashSeed,
     token_signer: TokenSigner,
     log: Option<Arc<Log>>,
@@ -409,6 +409,29 @@ impl VnodeState {
     }
 }
 
+/// The part of a [`VnodeState`] that is read without its lock.
+#[derive(Debug, Default)]
+struct PublishedState {
+    hlc: AtomicU64,
+    live: AtomicUsize,
+}
+
+impl PublishedState {
+    #[inline]
+    fn update(&self, state: &VnodeState) {
+        let is_exact = state.other_databases.is_empty() && !state.gc.has_expired_keys();
+        self.hlc.store(state.hlc.0, Ordering::Relaxed);
+        self.live.store(if is_exact { state.live } else { usize::MAX }, Ordering::Relaxed);
+    }
+
+    /// The number of keys with a value, if all are in the first database and none waits for its
+    /// removal after expiry.
+    #[inline]
+    fn live(&self) -> Option<usize> {
+        Some(self.live.load(Ordering::Relaxed)).filter(|&live| live != usize::MAX)
+    }
+}
+
 /// Counters of one vnode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct VnodeCounts {
@@ -455,7 +478,7 @@ impl Store {
             promised_ms: AtomicU64::new(0),
             has_all_members: AtomicBool::new(false),
             is_single_node: AtomicBool::new(false),
-            max_hlcs: (0..vnodes).map(|_| AtomicU64::new(0)).collect(),
+            published: (0..vnodes).map(|_| PublishedState::default()).collect(),
             seed,
             token_signer: TokenSigner::new(seed),
             pages: log
@@ -639,13 +662,13 @@ impl Store {
             missing: &missing,
             now,
         });
-        self.max_hlcs[vnode.index()].store(state.hlc.0, Ordering::Relaxed);
+        self.published[vnode.index()].update(&state);
         done
     }
 
     /// The highest timestamp that any completed change has issued or seen. Takes no lock.
     pub fn ceiling(&self) -> Hlc {
-        let all = self.max_hlcs.iter().map(|hlc| Hlc(hlc.load(Ordering::Relaxed)));
+        let all = self.published.iter().map(|state| Hlc(state.hlc.load(Ordering::Relaxed)));
         all.max().unwrap_or_default()
     }
 
@@ -763,8 +786,13 @@ impl Store {
     }
 
     /// Number of keys with a value that a vnode has in `database`.
+    #[inline]
     pub fn live_in(&self, vnode: VnodeId, database: Database) -> usize {
-        self.state(vnode).live_in(database)
+        match self.published[vnode.index()].live() {
+            Some(live) if database == Database::FIRST => live,
+            Some(_) => 0,
+            None => self.state(vnode).live_in(database),
+        }
     }
 
     /// The highest timestamp that this vnode has issued or seen.

@@ -26,7 +26,7 @@ use std::iter::Chain;
 use std::ops::{Deref, DerefMut, Range};
 
 use dashmap::{DashMap, RwLock, RwLockReadGuard, RwLockWriteGuard, SharedValue};
-use hashbrown::raw::{RawIntoIter, RawTable};
+use hashbrown::raw::{Bucket, RawIntoIter, RawTable};
 use smallvec::SmallVec;
 
 use crate::base::hash::HashSeed;
@@ -147,6 +147,16 @@ impl TableMut<'_> {
 /// tag. With other bits there, hardly any block of another key passes both filters.
 const fn shard_hash(hash: u64) -> u64 {
     hash & 0xFFFF_FFFF | hash >> 48 << 56
+}
+
+/// One copy for reads and writes, because most commands do both.
+#[inline(never)]
+fn find_bucket<V>(
+    shard: &RawTable<(Block, V)>,
+    hash: u64,
+    key: &[u8],
+) -> Option<Bucket<(Block, V)>> {
+    shard.find(shard_hash(hash), |(block, _)| block.has_key(hash, key))
 }
 
 /// A shard's bucket count. An unallocated shard reports one bucket, which this turns into zero.
@@ -342,19 +352,19 @@ impl<'a> TableRef<'a> {
     /// The block of `key`, whose hash is `hash`.
     #[inline]
     pub(in crate::storage) fn find(self, hash: u64, key: &[u8]) -> Option<&'a Block> {
-        let found = self.0[self.shard_of(hash)]
-            .get(shard_hash(hash), |(block, _)| block.has_key(hash, key));
-        found.map(|(block, _)| block)
+        // SAFETY: the bucket is a full one of a shard that is borrowed for `'a`.
+        find_bucket(self.0[self.shard_of(hash)], hash, key)
+            .map(|found| unsafe { &found.as_ref().0 })
     }
 }
 
 impl TableMut<'_> {
     /// The block of `key`, whose hash is `hash`.
-    #[inline(never)]
+    #[inline]
     pub(in crate::storage) fn find_mut(&mut self, hash: u64, key: &[u8]) -> Option<&mut Block> {
-        let found = self.0[self.shard_of(hash)]
-            .get_mut(shard_hash(hash), |(block, _)| block.has_key(hash, key));
-        found.map(|(block, _)| block)
+        // SAFETY: the bucket is a full one of a shard that is borrowed mutably with `self`.
+        find_bucket(self.0[self.shard_of(hash)], hash, key)
+            .map(|found| unsafe { &mut found.as_mut().0 })
     }
 
     /// Removes and returns the block of `key`.

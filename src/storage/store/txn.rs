@@ -12,12 +12,12 @@
 use std::cell::RefCell;
 use std::io;
 use std::iter::once;
-use std::sync::atomic::Ordering;
 
 use bytes::BytesMut;
 use parking_lot::MutexGuard;
 use smallvec::SmallVec;
 
+use crate::base::branch_hint::unlikely;
 use crate::base::id::Actor;
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
@@ -119,6 +119,7 @@ impl<'a> LockedVnode<'a> {
         LockedVnode { vnode, table, now: store.clamp_now(now), state: None }
     }
 
+    #[inline(never)]
     fn state(&mut self, store: &'a Store) -> &mut VnodeState {
         self.state.get_or_insert_with(|| store.state(self.vnode))
     }
@@ -245,7 +246,7 @@ impl TxnGuard<'_> {
         let locked = self.locked.iter().find(|locked| locked.vnode == vnode);
         match locked.and_then(|locked| locked.state.as_ref()) {
             Some(state) => state.live_in(database),
-            None => self.store.live_in(vnode, database),
+            None => self.store.state(vnode).live_in(database),
         }
     }
 
@@ -275,8 +276,10 @@ impl TxnGuard<'_> {
     /// Takes the list of vnodes whose keys were read without being locked.
     pub fn unlocked_reads(&self) -> Vec<VnodeId> {
         let mut vnodes = self.unlocked_reads.take();
-        vnodes.sort_unstable();
-        vnodes.dedup();
+        if unlikely(!vnodes.is_empty()) {
+            vnodes.sort_unstable();
+            vnodes.dedup();
+        }
         vnodes
     }
 
@@ -349,7 +352,7 @@ impl TxnGuard<'_> {
             let (locked, payload) =
                 (locked.expect("a changed vnode is locked"), &frame[HEADER_SIZE..]);
             let state = locked.state(self.store);
-            if state.cleared_at.segment == STAGED_SEGMENT {
+            if unlikely(state.cleared_at.segment == STAGED_SEGMENT) {
                 state.cleared_at = positions.resolve(state.cleared_at.offset);
             }
             // No block points to a fragment.
@@ -365,7 +368,7 @@ impl TxnGuard<'_> {
 
     /// Appends frames that may span lanes, after the prewritten one. A power cut may lose more of
     /// one lane than of another: see [`Store::is_one_lane`].
-    #[inline(never)]
+    #[cold]
     fn append_by_lane(&mut self, log: &Log, frames: &[u8]) -> PositionMap {
         let StagedFrames { prewritten, prewritten_key, .. } =
             self.staged.take().unwrap_or_default();
@@ -506,8 +509,7 @@ impl Drop for TxnGuard<'_> {
     fn drop(&mut self) {
         self.commit();
         for locked in &mut self.locked {
-            let hlc = locked.state(self.store).hlc;
-            self.store.max_hlcs[locked.vnode.index()].store(hlc.0, Ordering::Relaxed);
+            self.store.published[locked.vnode.index()].update(locked.state(self.store));
         }
     }
 }

@@ -19,6 +19,7 @@ use std::cell::Cell;
 use bytes::BytesMut;
 use smallvec::SmallVec;
 
+use crate::base::branch_hint::unlikely;
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::id::Actor;
 use crate::base::limits::WHOLE_COLLECTION_SIZE_MAX;
@@ -103,7 +104,7 @@ impl LocalWrite<'_> {
             return Ok(RecordCoverage::Delta);
         }
         let added = if let Mutation::Edit(edits) = change { edits.size() } else { 0 };
-        if store.peer_formats() >= PeerFormats::Basic
+        if unlikely(store.peer_formats() >= PeerFormats::Basic)
             && entry.is_large()
             && store.outgrows_peers(entry.size(), added)
         {
@@ -252,7 +253,7 @@ impl VnodeWrite<'_> {
         (!self.tracks_access).then_some(self.vnode.generation)
     }
 
-    #[inline(never)]
+    #[inline]
     pub(in crate::storage) fn find(&self, hash: u64, key: &[u8]) -> Option<&Block> {
         self.table.read().find(hash, key)
     }
@@ -721,7 +722,7 @@ impl VnodeWrite<'_> {
         if old.size != new.size {
             self.resize_blocks(old.size, new.size);
         }
-        if old.is_tombstone() != new.is_tombstone() {
+        if unlikely(old.is_tombstone() != new.is_tombstone()) {
             self.store.eviction.count_tombstone(new.is_tombstone());
         }
     }

@@ -26,7 +26,11 @@ impl Collection {
                     if context.kind.is_ordered_by_name() { position_in_steps(name) } else { 0 };
                 (leaf.hlc, leaf.lower) = (new.hlc().unwrap_or_default().0, lower);
             }
-            leaf.push(context, name, new);
+            if context.kind != ValueKind::List
+                || leaf.push_in_place(context.actors, (false, usize::MAX), name, new).is_none()
+            {
+                leaf.push(context, name, new);
+            }
             leaf.bytes.len()
         });
     }

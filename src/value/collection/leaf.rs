@@ -218,7 +218,7 @@ fn long_varint(bytes: &[u8], mut at: usize) -> (u64, usize) {
 
 /// Skips a varint, examining eight bytes at once, because timestamps are long.
 #[inline]
-fn skip_varint(bytes: &[u8], at: &mut usize) {
+pub(in crate::value) fn skip_varint(bytes: &[u8], at: &mut usize) {
     if let Some(eight) = bytes[*at..].first_chunk::<8>() {
         let ends = !u64::from_le_bytes(*eight) & 0x8080_8080_8080_8080;
         if ends != 0 {
@@ -620,14 +620,6 @@ impl Leaf {
         }
         let (before, after) = fields.bytes().split_at(name_at);
         match step {
-            Some(_)
-                if start == self.bytes.len()
-                    && start + fields.bytes().len() + value.bytes.len()
-                        <= self.bytes.capacity() =>
-            {
-                self.bytes.extend_from_slice(fields.bytes());
-                self.bytes.extend_from_slice(value.bytes);
-            }
             Some(_) => splice(&mut self.bytes, start..end, &[fields.bytes(), value.bytes]),
             None => splice(&mut self.bytes, start..end, &[before, name, after, value.bytes]),
         }
@@ -661,6 +653,52 @@ impl Leaf {
     /// Appends a new element.
     pub(super) fn push(&mut self, context: LeafContext<'_>, name: &[u8], new: &CellUpdate<'_>) {
         self.write(context, self.bytes.len(), self.bytes.len(), name, new);
+    }
+
+    /// Adds an ordinary list element at an end, if the leaf has the capacity and stays within
+    /// `size_max`. Returns its size.
+    #[inline(never)]
+    pub(super) fn push_in_place(
+        &mut self,
+        actors: &[Actor],
+        (is_first, size_max): (bool, usize),
+        name: &[u8],
+        new: &CellUpdate<'_>,
+    ) -> Option<usize> {
+        let CellUpdate::Single {
+            dot,
+            value: PackedBytes { lz4: false, bytes: value @ [_, ..], .. },
+            expire_at: None,
+        } = *new
+        else {
+            return None;
+        };
+        let (step, _) = split_list_name(name).filter(|(_, name_dot)| *name_dot == dot)?;
+        let author = actors.iter().position(|actor| *actor == dot.actor)?;
+        let (mut fields, mut len) = ([0; 32], 1);
+        fields[0] = RAW | (author as u8) << ACTOR_SHIFT;
+        for mut number in
+            [zigzag(step, self.lower), zigzag(dot.hlc.0, self.hlc), value.len() as u64]
+        {
+            while number >= 0x80 {
+                (fields[len], len, number) = (number as u8 | 0x80, len + 1, number >> 7);
+            }
+            (fields[len], len) = (number as u8, len + 1);
+        }
+        let (start, size) = (self.bytes.len(), len + value.len());
+        if start + size > size_max.min(self.bytes.capacity()) {
+            return None;
+        }
+        if is_first {
+            splice(&mut self.bytes, 0..0, &[&fields[..len], value]);
+            self.offset_hint = OffsetHint::default();
+        } else {
+            self.bytes.extend_from_slice(&fields[..len]);
+            self.bytes.extend_from_slice(value);
+            self.offset_hint = OffsetHint::at(self.count as usize, start);
+        }
+        self.count += 1;
+        Some(size)
     }
 
     /// Frees spare capacity after a removal. The leaf of a list will be emptied or refilled.

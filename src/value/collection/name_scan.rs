@@ -16,7 +16,9 @@ impl Collection {
         from: &[u8],
         mut visit: impl FnMut(&[u8], &Cell<'_>) -> bool,
     ) {
-        let (context, (position, found)) = (self.leaf_context(), self.find(from));
+        let context = self.leaf_context();
+        let (position, found) =
+            if from.is_empty() { (self.chunks.first(), Err(0)) } else { self.find(from) };
         let (mut first, mut at) = (position.run(), found.unwrap_or_else(|at| at));
         for leaves in self.chunks.peek_from(position.chunk()) {
             for leaf in &leaves[std::mem::take(&mut first)..] {

@@ -7,6 +7,7 @@ use crate::base::time::Dot;
 use crate::value::element::{
     FIRST_STEP, NameTooLong, OwnedName, list_name, name_between, position_in_steps,
 };
+use crate::value::view::ValueKind;
 
 use super::cell::{
     decode_score, digest_of, digest_of_register, expiry_of, for_each_cell_dot, score_of,
@@ -182,6 +183,21 @@ impl Collection {
     #[inline(never)]
     pub(in crate::value) fn push(&mut self, first: bool, name: &[u8], new: &CellUpdate<'_>) {
         let mut position = if first { self.chunks.first() } else { self.chunks.last() };
+        if self.kind == ValueKind::List
+            && self.is_large()
+            && let Some(size) = self.chunks.update(position, |leaf| {
+                leaf.push_in_place(&self.actors, (first, LEAF_SIZE_MAX), name, new)
+            })
+        {
+            if let (Some(cached), CellUpdate::Single { dot, .. }) = (&mut self.cached_digest, new) {
+                cached.sum = cached.sum.plus(cached.hasher.element(self.kind, name, *dot));
+            }
+            self.used_bytes += size;
+            if position == self.chunks.last() {
+                self.tail_offsets.clear();
+            }
+            return;
+        }
         let mut size = self.chunks.run(position).bytes.len();
         // Start a new leaf instead of splitting the full one: more pushes are likely.
         if self.is_large() && size + new.size() > LEAF_SIZE_MAX {

@@ -116,7 +116,11 @@ const MULTI_KEY_REQUESTS: [&str; 16] = [
     "RPUSH @ a",
     "DEL @",
     "MSET @ 3 @ y @ 4",
-    "MGET @ @", "SINTERCARD 2 @ @", "ZUNION 2 @ other", "COPY @ other REPLACE", "RENAME other @",
+    "MGET @ @",
+    "SINTERCARD 2 @ @",
+    "ZUNION 2 @ other",
+    "COPY @ other REPLACE",
+    "RENAME other @",
     "PING",
     "PING hello",
 ];

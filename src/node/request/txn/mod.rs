@@ -256,7 +256,9 @@ impl LocalExecutor {
         if self.cluster.routes.members() > 1 {
             batch.records.combine();
         }
-        self.blocked.signal_changed_keys(batch, changed.iter().map(Vec::as_slice));
+        if unlikely(!changed.is_empty()) {
+            self.blocked.signal_changed_keys(batch, changed.iter().map(Vec::as_slice));
+        }
         vnodes.iter().for_each(|&vnode| self.engine.require_commit(batch, vnode));
     }
 }
@@ -386,11 +388,13 @@ impl LocalTxn<'_> {
                 TxnBody::Script { source, parts } => running.eval_source(what, source, parts, out),
                 TxnBody::Request => running.run_request(request, out),
             }
-            running.txn.vnodes().skip(vnodes.len()).for_each(|vnode| undeclared.push(vnode));
+            if unlikely(running.txn.vnodes().count() > vnodes.len()) {
+                undeclared.extend(running.txn.vnodes().skip(vnodes.len()));
+            }
             (changed, may_be_long) = (running.write.changed_keys, running.may_be_long);
             Ok(())
         })?;
-        if may_be_long {
+        if unlikely(may_be_long) {
             executor.refresh_clocks(batch);
         }
         undeclared.iter().for_each(|&vnode| engine.require_commit(batch, vnode));
