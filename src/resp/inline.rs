@@ -6,7 +6,7 @@
 //!
 //! Redis reads the line as a C string and stops at a zero byte; here a zero byte is ordinary data.
 
-/// Byte ranges of the words in a buffer. Most requests have few.
+/// Byte ranges of the words in a buffer.
 pub type ArgRanges = Vec<(u32, u32)>;
 
 /// A quote is not closed, or a closing quote does not end the word. The whole line is invalid.

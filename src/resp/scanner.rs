@@ -1,4 +1,5 @@
-//! The request scanner: an incremental parser from client bytes to argument ranges, without copying.
+//! The request scanner: an incremental parser from client bytes to argument ranges, without
+//! copying.
 //!
 //! Each call receives the whole unfinished request and resumes where the last one stopped, so the
 //! work is linear however the bytes are split. The scanner stores only offsets (and the unescaped

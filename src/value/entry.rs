@@ -722,13 +722,8 @@ impl Entry {
     // ---- digests ------------------------------------------------------------------------------
 
     /// The digest of all live data; [`Digest::NONE`] for a tombstone.
-    pub fn digest(&self, seed: HashSeed, key_hash: u64) -> Digest {
-        self.head_digest(seed, key_hash).plus(self.elements_digest(seed, key_hash))
-    }
-
-    /// The part of [`Entry::digest`] that covers the metadata and the string.
     #[inline(never)]
-    pub fn head_digest(&self, seed: HashSeed, key_hash: u64) -> Digest {
+    pub fn digest(&self, seed: HashSeed, key_hash: u64) -> Digest {
         let terms = TermHasher { seed, key_hash };
         let mut sum = Digest::NONE;
         for meta in &self.meta {
@@ -740,15 +735,7 @@ impl Entry {
                 sum = sum.plus(terms.increment(sibling.dot, inc.dot()));
             }
         }
-        sum
-    }
-
-    /// The part of [`Entry::digest`] that covers collection elements.
-    pub fn elements_digest(&self, seed: HashSeed, key_hash: u64) -> Digest {
-        let terms = TermHasher { seed, key_hash };
-        self.collections
-            .iter()
-            .fold(Digest::NONE, |sum, collection| sum.plus(collection.digest(terms)))
+        self.collections.iter().fold(sum, |sum, collection| sum.plus(collection.digest(terms)))
     }
 
     /// The digest of all live data and of the causal context, which records removals.

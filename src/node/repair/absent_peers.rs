@@ -175,7 +175,8 @@ impl RepairService {
             Ok((gone, grace_ms)) => {
                 let seconds = grace_ms.div_ceil(1_000);
                 let why = format!(
-                    "ERR {gone} may still be starting: wait for another {seconds} s, nothing was done"
+                    "ERR {gone} may still be starting: wait for another {seconds} s, nothing was \
+                     done"
                 );
                 return reply_error(out, why);
             }

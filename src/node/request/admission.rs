@@ -1,8 +1,8 @@
 //! The executor's admission check: whether a request that this node coordinates may run, and with
 //! which quorum.
 //!
-//! Invariant: no request runs on its coordinator without [`QuorumCoordinator::admit`], its own or that of a
-//! [permit](super::permit) that covers it.
+//! Invariant: no request runs on its coordinator without [`QuorumCoordinator::admit`], its own or
+//! that of a [permit](super::permit) that covers it.
 
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;

@@ -1,5 +1,6 @@
-//! The local executor: runs commands, transactions and scripts on one store. It leaves their records
-//! in the batch and sends nothing; its caller replicates them, or holds them for a group's commit.
+//! The local executor: runs commands, transactions and scripts on one store. It leaves their
+//! records in the batch and sends nothing; its caller replicates them, or holds them for a group's
+//! commit.
 
 use std::sync::Arc;
 

@@ -45,9 +45,14 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 
 use crate::metrics::counters::Metrics;
-use crate::node::request::local::LocalExecutor;
 use crate::resp::reply::{Protocol, Reply};
 
+use self::forward::Forwarder;
+use self::group::LinearGroups;
+use self::local::LocalExecutor;
+use self::quorum::QuorumCoordinator;
+use self::replica::ReplicaReceiver;
+use self::router::Router;
 use super::access::AccessControl;
 use super::cluster::Cluster;
 use super::common::RequestOutcome;
@@ -57,11 +62,6 @@ use super::common::reply_queue::{ReplyBytes, ReplyQueue};
 use super::engine::Engine;
 use super::pubsub::PubSub;
 use super::replication::Replication;
-use super::request::forward::Forwarder;
-use super::request::group::LinearGroups;
-use super::request::quorum::QuorumCoordinator;
-use super::request::replica::ReplicaReceiver;
-use super::request::router::Router;
 
 use handover_queue::HandoverQueue;
 use inflight::Inflight;

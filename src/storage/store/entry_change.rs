@@ -243,8 +243,8 @@ impl VnodeWrite<'_> {
 }
 
 impl ChangedKey<'_> {
-    /// Changes the entry of a large block and logs that. If the entry needs another form now, it
-    /// returns the record instead.
+    /// Changes the entry of a large block, and returns what [`Self::log`] does. `Err` has the
+    /// record instead, if the entry needs another form now.
     #[inline]
     fn change_large<'r>(
         &self,

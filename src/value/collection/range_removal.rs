@@ -100,7 +100,8 @@ impl Collection {
         }
     }
 
-    /// Removes the elements in an index range of a list or sorted set, and visits each in any order.
+    /// Removes the elements in an index range of a list or sorted set, and visits each in any
+    /// order.
     #[inline(never)]
     pub(in crate::value) fn remove_ranked(
         &mut self,

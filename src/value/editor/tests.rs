@@ -203,7 +203,8 @@ proptest! {
 
     #[test]
     fn editor_and_general_merge_agree(seed: u64) {
-        let shapes = ValueKind::ALL[..5].iter().flat_map(|&kind| [2, 12, 900].map(|names| (kind, names)));
+        let shapes =
+            ValueKind::ALL[..5].iter().flat_map(|&kind| [2, 12, 900].map(|names| (kind, names)));
         let (mut rng, mut accepted) = (Rng::with_seed(seed), [0; 4]);
         shapes.for_each(|shape| compare(shape, rng.fork(), &mut accepted));
         prop_assert!(accepted[0] > 300 && !accepted.contains(&0), "of 1,500 writes: {accepted:?}");
