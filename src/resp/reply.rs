@@ -116,7 +116,7 @@ impl Reply {
     }
 
     /// A bulk string.
-    #[inline]
+    #[inline(never)]
     pub fn bulk(&mut self, bytes: &[u8]) {
         self.bytes.reserve(bytes.len() + HEADER_SIZE_MAX + 2);
         self.header(b'$', bytes.len() as i64);

@@ -4,6 +4,7 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use crate::base::branch_hint::unlikely;
 use crate::config::secret::Secret;
 
 use super::client_registry::ClientInfo;
@@ -36,7 +37,7 @@ impl ImportGate {
 
     #[inline]
     pub(super) fn rejects(&self, client: &ClientInfo) -> bool {
-        self.is_closed()
+        unlikely(self.is_closed())
             && self.importer.get().map(|(name, _)| name) != Some(&client.attributes.lock().name)
     }
 

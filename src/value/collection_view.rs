@@ -225,6 +225,7 @@ impl<'a> CollectionView<'a> {
     }
 
     /// Number of visible elements.
+    #[inline(never)]
     pub fn len(&self) -> usize {
         match self.elements() {
             Elements::Listed(listed) => listed.len(),

@@ -23,7 +23,7 @@ use super::collection::leaf::CellUpdate;
 use super::compressed::pack;
 use super::edit::BULK_REMOVAL_MIN;
 use super::element::{NameTooLong, list_name, split_list_name};
-use super::entry::{Entry, KeyMeta};
+use super::entry::{Entry, KeyMeta, SMALL_LEN_MAX};
 use super::mutation::{Amount, Edit, EditBatch, Mutation};
 use super::record_writer::{FragmentParts, RecordWriter};
 use super::register::{Register, Sibling};
@@ -40,6 +40,9 @@ pub struct Editor {
 /// Buffers that a write of more bytes has grown are freed.
 const RETAINED_SIZE_MAX: usize = 64 << 10;
 
+/// Up to this size, a collection is far from its limit.
+const SIMPLE_SIZE_MAX: usize = COLLECTION_SIZE_MAX / 16 * 15;
+
 impl Editor {
     /// Whether the editor can apply `mutation` to `entry` at `now`.
     #[inline]
@@ -55,6 +58,32 @@ impl Editor {
             (Mutation::Increment(_), None) => !entry.is_live() || is_one_string(entry, now),
             _ => false,
         }
+    }
+
+    /// Whether it accepts `edits`, and they leave a large collection as it is but for one element
+    /// that does not expire.
+    #[inline]
+    pub fn changes_one_of_many(entry: &Entry, edits: &EditBatch<'_>, now: UnixMs) -> bool {
+        let is_one = matches!(
+            edits.single(),
+            Some(
+                Edit::Set { expire_at: None, .. }
+                    | Edit::Remove { .. }
+                    | Edit::Add { .. }
+                    | Edit::PushLeft(_)
+                    | Edit::PushRight(_)
+                    | Edit::RemoveRange { count: 1, .. }
+            )
+        );
+        is_one
+            && entry.only_collection().is_some_and(|(meta, all)| {
+                meta.kind == edits.kind
+                    && meta.expire_at.is_none_or(|at| at > now)
+                    && all.first_expiry().is_none()
+                    && all.len() > SMALL_LEN_MAX + 1
+                    && all.size() + edits.size() <= SIMPLE_SIZE_MAX
+                    && all.has_cached_digest()
+            })
     }
 
     /// Applies a mutation that it [accepts](Self::accepts), as the writes from `dot` on. With a key
@@ -118,7 +147,7 @@ fn are_simple(edits: &EditBatch<'_>, size: usize, has_expired: bool, now: UnixMs
         }
         Edit::Insert { .. } => false,
     };
-    size + edits.size() <= COLLECTION_SIZE_MAX / 16 * 15 && edits.iter().all(is_simple)
+    size + edits.size() <= SIMPLE_SIZE_MAX && edits.iter().all(is_simple)
 }
 
 #[inline(never)]

@@ -450,7 +450,7 @@ impl Executor {
 }
 
 impl Router {
-    /// The receiving end of [`Self::forward_vnode_part`].
+    /// The receiving end of [`Forwarder::forward_vnode_part`].
     fn run_forwarded_vnode_part(
         &self,
         batch: &mut Batch,

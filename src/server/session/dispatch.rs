@@ -182,7 +182,7 @@ impl Session {
             true => self.run_stored(server, request, out),
             false => self.run_renamed(server, request, out),
         }
-        if spec.flags.has(Flag::Blocking) && self.blocked.is_some() {
+        if unlikely(self.blocked.is_some()) && spec.flags.has(Flag::Blocking) {
             self.login.record_blocking(args);
         }
     }

@@ -8,6 +8,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 
+use crate::base::branch_hint::unlikely;
 use crate::command::acl::denial::Denial;
 use crate::command::acl::user::User;
 use crate::command::spec::Spec;
@@ -71,7 +72,7 @@ impl Login {
     /// The user, unless it may do everything.
     #[inline]
     pub(in crate::server) fn restricted_user(&self) -> Option<&Arc<User>> {
-        self.is_restricted.then_some(&self.user)
+        unlikely(self.is_restricted).then_some(&self.user)
     }
 
     #[inline]

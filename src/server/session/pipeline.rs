@@ -85,16 +85,10 @@ impl Session {
             ahead.prefetch(&server.node.executor.router, self.database);
             for (request, next) in ahead.requests() {
                 if let Some(reason) =
-                    self.stop_reason(server, &request, next, &input[consumed..], out)
+                    self.run_or_stop(server, &request, next, &input[consumed..], out)
                 {
                     break 'batch reason;
                 }
-                self.dispatch(server, &request, out);
-                if self.pending > 0 {
-                    self.window.account(request.length);
-                }
-                self.measure(server, request.args, next);
-                self.prechecked.advance();
                 (consumed, requests) = (consumed + request.length, requests + 1);
             }
             self.run.expire_permits();
@@ -132,6 +126,29 @@ impl Session {
         self.client.input.store(input.len() as u64, Ordering::Relaxed);
         self.client.input_free.store((input.capacity() - input.len()) as u64, Ordering::Relaxed);
         reason
+    }
+
+    /// Runs a request unless there is a [reason to stop](Self::stop_reason). Within the caller's
+    /// loop, the compiler would leave the rare branches between the common ones.
+    #[inline(never)]
+    fn run_or_stop(
+        &mut self,
+        server: &Server,
+        request: &ScannedRequest<'_>,
+        next: Option<&Spec>,
+        input: &[u8],
+        out: &mut Reply,
+    ) -> Option<StopReason> {
+        if let Some(reason) = self.stop_reason(server, request, next, input, out) {
+            return Some(reason);
+        }
+        self.dispatch(server, request, out);
+        if self.pending > 0 {
+            self.window.account(request.length);
+        }
+        self.measure(server, request.args, next);
+        self.prechecked.advance();
+        None
     }
 
     /// Whether `input` exceeds `client-query-buffer-limit`. Logs a warning if so.

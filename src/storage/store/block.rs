@@ -550,8 +550,15 @@ impl Block {
 
     /// The entry of a large block.
     pub(super) fn large_mut(&mut self) -> Option<&mut Entry> {
+        Some(self.large_with_overhead()?.0)
+    }
+
+    /// The same, with the block's [overhead](Self::overhead).
+    #[inline]
+    pub(super) fn large_with_overhead(&mut self) -> Option<(&mut Entry, BlockOverhead)> {
+        let header = self.header();
         // SAFETY: the block owns the box, which is borrowed mutably with `self`.
-        self.large_at(self.header()).map(|entry| unsafe { &mut *entry })
+        self.large_at(header).map(|entry| (unsafe { &mut *entry }, header.overhead()))
     }
 
     /// The memory that a large block takes in addition to its entry.

@@ -11,13 +11,18 @@
 
 use std::cell::RefCell;
 
+use bytes::BytesMut;
+
 use crate::anti_entropy::merkle::bucket_of;
 use crate::base::branch_hint::unlikely;
 use crate::base::hash::{Digest, HashSeed};
-use crate::storage::log::frame::FrameKind;
+use crate::base::time::{Dot, UnixMs};
+use crate::storage::log::frame::{FrameKind, HEADER_SIZE};
 use crate::storage::log::position::LogPosition;
+use crate::value::apply::ApplyError;
 use crate::value::editor::Editor;
 use crate::value::entry::Entry;
+use crate::value::mutation::Mutation;
 use crate::value::packed_entry::PackedEntry;
 use crate::value::record::{encode_entry, encode_plain, encoded_size, is_dependent};
 use crate::value::string_patch::PATCHED_SIZE_MIN;
@@ -25,6 +30,8 @@ use crate::value::string_patch::PATCHED_SIZE_MIN;
 use super::accounting::{BlockStats, decoded};
 use super::block::{Block, Encoding};
 use super::concurrent_rewrite::capture_change;
+use super::dependent_write::PeerFormats;
+use super::gc_watermark::SLICE_MS;
 use super::vnode_write::{LoggableRecord, VnodeWrite};
 use super::{VnodeLog, VnodeState};
 
@@ -91,6 +98,58 @@ impl VnodeWrite<'_> {
         BUFFERS.with_borrow_mut(|buffers| self.change_with(hash, key, buffers, change));
     }
 
+    /// Applies a replica's own write of one element of a large collection, and appends its record.
+    /// The entry keeps its form, so little is accounted for. `None` if nothing was done.
+    #[inline(never)]
+    pub(super) fn edit_large(
+        &mut self,
+        (hash, key): (u64, &[u8]),
+        change: &Mutation<'_>,
+        dot: Dot,
+        out: &mut BytesMut,
+    ) -> Option<Result<(), ApplyError>> {
+        let (Mutation::Edit(edits), PeerFormats::All, None) =
+            (change, self.store.peer_formats(), &self.vnode.concurrent_rewrite)
+        else {
+            return None;
+        };
+        let (seed, hashes, start) = (self.seed(), !self.store.is_single_node(), out.len());
+        // The first change after a State frame has to be noted in the block.
+        let block = self.table.find_mut(hash, key).filter(|block| !block.has_no_deltas())?;
+        let (entry, overhead) = block.large_with_overhead()?;
+        // A key that is about to expire has to be indexed again.
+        if !Editor::changes_one_of_many(entry, edits, UnixMs(self.now.0 + SLICE_MS)) {
+            return None;
+        }
+        let stats_of = |entry: &Entry| {
+            let sizes = entry.sizes();
+            let digest = if hashes { entry.digest(seed, hash) } else { Digest::NONE };
+            (digest, HEADER_SIZE + encoded_size(key.len(), sizes.0), overhead.with(sizes))
+        };
+        let (old_digest, old_stored, old_size) = stats_of(entry);
+        entry.set_seed(seed);
+        let apply = |buffers: &mut ChangeBuffers| {
+            buffers.editor.apply(entry, change, dot, Some((key, &mut *out)))
+        };
+        let applied = BUFFERS.with_borrow_mut(apply);
+        let (digest, stored, size) = stats_of(entry);
+        if applied.is_ok() {
+            self.journal.append_bytes(FrameKind::Join, &out[start..]);
+        }
+        if self.vnode.is_only_replica {
+            out.truncate(start);
+        }
+        match hashes {
+            true => self.vnode.tree.replace(hash, old_digest, digest),
+            false => self.vnode.stale.insert(bucket_of(hash)),
+        }
+        self.vnode.record_element_write((hash, key), dot, (old_stored, stored));
+        if old_size != size {
+            self.resize_blocks(old_size, size);
+        }
+        Some(applied)
+    }
+
     #[inline(never)]
     fn change_with<'r>(
         &mut self,
@@ -105,7 +164,7 @@ impl VnodeWrite<'_> {
         let changed = ChangedKey { hash, key, journal: self.journal, base };
 
         if let Some(block) = block.as_mut().filter(|block| block.is_large()) {
-            let overhead = block.overhead();
+            let (large, overhead) = block.large_with_overhead().expect("a large block");
             let stats_of = |vnode: &mut VnodeState, large: &Entry| {
                 let digest = if defers_digest {
                     vnode.defer_digest(hash, large.hlc_max())
@@ -114,7 +173,6 @@ impl VnodeWrite<'_> {
                 };
                 BlockStats::of_large(digest, key, large, overhead)
             };
-            let large = block.large_mut().expect("a large block");
             let old = stats_of(self.vnode, large);
             let logged =
                 changed.change_large(large, self.vnode, &mut |large| change(large, editor));

@@ -90,7 +90,7 @@ use crate::base::hash::{Digest, HashSeed, PrehashedMap};
 use crate::base::id::Actor;
 use crate::base::id::VnodeId;
 use crate::base::prefetch::prefetch;
-use crate::base::time::{Hlc, UnixMs};
+use crate::base::time::{Dot, Hlc, UnixMs};
 use crate::ring::database::Database;
 use crate::ring::slot::vnode_capacity;
 use crate::storage::log::frame;
@@ -354,6 +354,23 @@ impl VnodeState {
             && old.is_none_or(|old| at < old || old.0 <= now.0 + SLICE_MS)
         {
             self.expiry_index.add(hash, at, self.hlc.ms());
+        }
+    }
+
+    /// The part of [`Self::reaccount`], besides the Merkle tree, for a write that changes only the
+    /// elements of a visible key. `stored` is the size of its State frame before and after.
+    #[inline]
+    fn record_element_write(
+        &mut self,
+        (hash, key): (u64, &[u8]),
+        dot: Dot,
+        stored: (usize, usize),
+    ) {
+        (self.hlc, self.idle_buckets) = (dot.hlc, 0);
+        self.resize_stored(stored.0, stored.1);
+        self.long_values.on_resized(hash, stored.0, stored.1);
+        if Database::of(key) != Database::INTERNAL {
+            self.flush_summary.record_dot(dot);
         }
     }
 
@@ -654,6 +671,7 @@ impl Store {
         let mut state = self.state(vnode);
         let done = act(&mut VnodeWrite {
             last_accessed: Default::default(),
+            has_viewed_large: Default::default(),
             table: locked.table_mut(),
             vnode: &mut state,
             store: self,

@@ -211,6 +211,7 @@ impl TxnGuard<'_> {
         let locked = self.locked.iter_mut().find(|locked| locked.vnode == vnode)?;
         Some(VnodeWrite {
             last_accessed: Default::default(),
+            has_viewed_large: Default::default(),
             table: locked.table.table_mut(),
             vnode: locked.state.get_or_insert_with(|| self.store.state(vnode)),
             store: self.store,
@@ -398,6 +399,7 @@ impl VnodeWrite<'_> {
         let staged = StagedFrames::default();
         let done = act(&mut VnodeWrite {
             last_accessed: Default::default(),
+            has_viewed_large: Default::default(),
             table: self.table.reborrow(),
             vnode: self.vnode,
             journal: VnodeLog { staged: Some(&staged), ..self.journal },

@@ -60,6 +60,8 @@ pub struct VnodeWrite<'a> {
     pub(super) tracks_access: bool,
     /// The hash of the key whose access was last recorded.
     pub(super) last_accessed: Cell<u64>,
+    /// Whether the last key that was read has a large entry: a hint that saves its change a lookup.
+    pub(super) has_viewed_large: Cell<bool>,
     pub(super) missing: &'a ColdMisses,
     pub(super) now: UnixMs,
 }
@@ -177,6 +179,7 @@ impl KeyReader for VnodeWrite<'_> {
             block.visit();
             self.record_access(hash);
         }
+        self.has_viewed_large.set(block.is_large());
         self.read().checked_view_of(block)
     }
 
@@ -328,11 +331,14 @@ impl VnodeWrite<'_> {
         let dot = Dot::new(after.next(self.now), actor);
         let (hash, now) = (self.seed().hash_key(key), self.now);
         self.record_access(hash);
-        if matches!((role, change), (LocalRole::Replica, Mutation::Edit(_) | Mutation::Expire(_)))
-            && !change.writes_stream()
-            && self.apply_packed((hash, key), change, dot, out)
-        {
-            return Ok(dot);
+        if matches!((role, change), (LocalRole::Replica, Mutation::Edit(_) | Mutation::Expire(_))) {
+            let may_be_packed = !self.has_viewed_large.get() && !change.writes_stream();
+            if may_be_packed && self.apply_packed((hash, key), change, dot, out) {
+                return Ok(dot);
+            }
+            if let Some(applied) = self.edit_large((hash, key), change, dot, out) {
+                return applied.map(|()| dot);
+            }
         }
         let applied = match change {
             Mutation::Increment(Amount::Int(by)) => {

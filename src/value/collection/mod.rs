@@ -52,6 +52,7 @@ use std::ops::Range;
 
 use smallvec::SmallVec;
 
+use crate::base::branch_hint::unlikely;
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::id::Actor;
 use crate::base::time::UnixMs;
@@ -392,7 +393,7 @@ impl Collection {
                     return Some(element);
                 }
                 let (position, skip) = next?;
-                if !self.chunks.is_loaded(position) {
+                if unlikely(!self.chunks.is_loaded(position)) {
                     copied = self.copy_elements(position).into_iter();
                     next = self.chunks.next_chunk(position).map(|position| (position, 0));
                     continue;
@@ -409,7 +410,7 @@ impl Collection {
         let (context, mut left) = (self.leaf_context(), count);
         let mut next = self.chunks.locate(index);
         while let Some((position, skip)) = next.filter(|_| left > 0) {
-            if !self.chunks.is_loaded(position) {
+            if unlikely(!self.chunks.is_loaded(position)) {
                 for element in self.copy_elements(position).iter().take(left) {
                     visit(&element.value);
                     left -= 1;
@@ -451,7 +452,7 @@ impl Collection {
                     return Some(element);
                 }
                 let (position, last) = next?;
-                if !self.chunks.is_loaded(position) {
+                if unlikely(!self.chunks.is_loaded(position)) {
                     copied = self.copy_elements(position);
                     next = self.chunks.previous_chunk(position).map(|at| (at, usize::MAX - 1));
                     continue;
