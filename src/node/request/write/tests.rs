@@ -22,6 +22,7 @@ use crate::storage::log::tests::sim_disk::SimDisk;
 use crate::storage::log::{CommitPoint, Log, LogLayout, Options};
 use crate::storage::store::Store;
 use crate::storage::store::vnode_write::VnodeWrite;
+use crate::value::mutation::Mutation;
 use crate::value::record::decode_with_seed;
 
 const SEED: HashSeed = HashSeed(7);
@@ -175,6 +176,12 @@ fn compare(family: &[&str], is_sole: bool, protocol: Protocol, mut random: Rng) 
     let entry = |store: &Store| store.read(VNODE, UnixMs(0), |keys| keys.entry(KEY));
     assert!(entry(&fast) == entry(&general), "stored entries must match");
     assert!(wal_bytes(&fast) == wal_bytes(&general), "WAL contents must match");
+    fast.set_only_replica(VNODE, true);
+    let delete = |keys: &mut VnodeWrite<'_>| {
+        keys.apply(KEY, &Mutation::Delete, Actor(1), &mut BytesMut::new())
+    };
+    fast.write(VNODE, UnixMs(2_000), delete).unwrap();
+    assert_eq!((fast.memory(), fast.stored(|_| true)), (0, 0), "every change was accounted for");
     [fast, general].iter().for_each(|store| store.log().unwrap().close().unwrap());
     taken
 }
