@@ -44,6 +44,7 @@ use crate::base::limits::DELTA_RANGES_MAX;
 use crate::base::time::{Dot, Hlc};
 use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::causality::context::CausalContext;
+use crate::causality::watermark::Watermark;
 
 use super::collection::Collection;
 use super::collection::cell::register_of;
@@ -107,6 +108,17 @@ impl RangeDelta {
             names.sort_unstable();
         }
         RangeDelta { ranges: Vec::new(), names, ..self.clone() }
+    }
+
+    /// Whether `entry`, in a vnode with this GC watermark, has all that the delta builds on.
+    pub fn has_base_in(&self, entry: &Entry, watermark: &Watermark) -> bool {
+        let mut context = entry.context.clone();
+        context.set_gc_watermark(watermark);
+        context.descends(&self.base)
+    }
+
+    pub(super) fn forget_base(&mut self) {
+        self.base = CausalContext::new();
     }
 
     /// Widens the context or weakens the base, for mutation tests.

@@ -172,6 +172,15 @@ impl Record<'_> {
         Some((Record::RangeDelta(Box::new(part)), bytes))
     }
 
+    /// Makes a record from a complete log merge as it did when it was logged. A range delta's base
+    /// was checked then. Now that check could fail, because the log does not show which gaps of a
+    /// context the GC watermark had closed.
+    pub fn assume_base(&mut self) {
+        if let Record::RangeDelta(part) = self {
+            part.forget_base();
+        }
+    }
+
     /// Merges the record into `entry`. Returns true only if the record equals the resulting state;
     /// false does not prove that they differ.
     pub fn merge_into(&self, entry: &mut Entry) -> bool {

@@ -96,10 +96,11 @@ impl Entry {
     pub fn merge_changes(&mut self, changes: &[u8], cap: &mut MemoryCap) -> Result<(), WireError> {
         let mut cursor = Cursor::new(changes);
         while !cursor.is_empty() {
-            let (_, change) = record::decode_with_seed(cursor.bytes()?, self.seed)?;
+            let (_, mut change) = record::decode_with_seed(cursor.bytes()?, self.seed)?;
             if !change.verify() {
                 return Err(WireError::Malformed("change in a part"));
             }
+            change.assume_base();
             change.merge_into(self);
             cap.enforce(self);
         }

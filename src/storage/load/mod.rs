@@ -199,15 +199,7 @@ pub struct RecoveryReport {
 impl RecoveryReport {
     fn record(&mut self, layout: LogLayout, damage: CorruptRange) {
         tracing::error!("damaged log: {damage}");
-        match damage.suspect {
-            AffectedVnodes::Nothing => {}
-            AffectedVnodes::Vnode(vnode) => drop(self.damaged.insert(vnode)),
-            AffectedVnodes::Lane => {
-                let lane =
-                    (damage.lane..vnode_capacity(layout.vnodes)).step_by(layout.lanes.into());
-                self.damaged.extend(lane.map(VnodeId));
-            }
-        }
+        self.damaged.extend(damage.suspect.in_lane(layout, damage.lane));
         if self.corruptions.len() < LISTED_MAX {
             self.corruptions.push(damage);
         }
@@ -279,9 +271,7 @@ pub(super) fn recover_with_threads(
         report.add(part);
         plans.push(plan);
     }
-    if !report.corruptions.is_empty() {
-        store.record_missing_frames();
-    }
+    store.record_missing_frames(report.damaged.iter().copied());
     progress.bytes_total.store(report.bytes, Ordering::Relaxed);
     let count = threads.div_ceil(layout.lanes.into()) as u16;
     let shares: Vec<VnodeShare> = (0..count)

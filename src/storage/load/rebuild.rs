@@ -273,9 +273,9 @@ impl ReplayWorker<'_> {
         suspect: AffectedVnodes,
         corruption: Corruption,
     ) {
-        self.store.record_missing_frames();
+        let LaneIdentity { layout, lane } = self.share.home;
+        self.store.record_missing_frames(suspect.in_lane(layout, lane));
         if self.share.should_report(suspect) {
-            let LaneIdentity { layout, lane } = self.share.home;
             self.report.record(layout, CorruptRange { lane, segment, range, suspect, corruption });
         }
     }

@@ -114,15 +114,18 @@ impl VnodeWrite<'_> {
     }
 
     fn replay_join(&mut self, payload: &[u8]) -> Result<(), WireError> {
-        let (key, record) = record::decode_with_seed(payload, self.seed())?;
+        let (key, mut record) = record::decode_with_seed(payload, self.seed())?;
         if matches!(&record, Record::RangeDelta(part) if !part.is_resolved()) {
             return Err(WireError::Malformed("part"));
         }
         let hash = self.seed().hash_key(key);
         let found = self.find(hash, key);
-        if found.is_none() && !self.vnode.may_lack_base && !self.store.lacks_frames() {
+        if found.is_none() && !self.vnode.may_lack_base && !self.vnode.lacks_frames {
             self.vnode.hlc = self.vnode.hlc.max(record.hlc_max());
             return Ok(());
+        }
+        if found.is_some() && !self.vnode.lacks_frames {
+            record.assume_base();
         }
         let base = found.and_then(Block::position).unwrap_or_default();
         let mut entry = match found.and_then(ColdRecord::of) {

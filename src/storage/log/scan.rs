@@ -50,6 +50,20 @@ pub enum AffectedVnodes {
     Lane,
 }
 
+impl AffectedVnodes {
+    /// Lists them, for a range in this lane.
+    pub(in crate::storage) fn in_lane(self, layout: LogLayout, lane: u16) -> Vec<VnodeId> {
+        match self {
+            AffectedVnodes::Nothing => Vec::new(),
+            AffectedVnodes::Vnode(vnode) => vec![vnode],
+            AffectedVnodes::Lane => (lane..vnode_capacity(layout.vnodes))
+                .step_by(layout.lanes.into())
+                .map(VnodeId)
+                .collect(),
+        }
+    }
+}
+
 /// The next item in a segment.
 #[derive(PartialEq, Eq, Debug)]
 pub(in crate::storage) enum ScanItem<'a> {

@@ -127,8 +127,12 @@ impl VnodeWrite<'_> {
             let is_new = |dot| !watermark.covers(dot) && !entry.context().contains(dot);
             let is_change = cleared.is_none() && record.delta_dot().is_some_and(is_new);
             let before = (!is_change).then(|| entry.merge_digest(seed, hash));
-            // The log may be replayed with another cluster secret, and so other hash ranges.
-            if matches!(record, Record::RangeDelta(_)) {
+            if let Record::RangeDelta(part) = record {
+                // Replay merges every range delta that it finds in the log.
+                if !part.has_base_in(entry, &watermark) {
+                    return None;
+                }
+                // The log may be replayed with another cluster secret, and so other hash ranges.
                 named = record.resolve_ranges(key, entry).map(Box::new);
             }
             let (record, bytes) =

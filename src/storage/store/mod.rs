@@ -167,8 +167,7 @@ pub struct Store {
     actor: AtomicU32,
     /// Whether the log is being replayed, so that nothing can be appended yet.
     replaying: AtomicBool,
-    /// Whether the replayed log has missing frames.
-    lacks_frames: AtomicBool,
+
     pub(super) sweep: SpillState,
     eviction: EvictionState,
     blocks: CacheAligned<BlockTotals>,
@@ -208,6 +207,8 @@ pub(super) struct VnodeState {
     pub(super) is_only_replica: bool,
     /// Whether replay may have dropped keys that existed when the log was written.
     pub(super) may_lack_base: bool,
+    /// Whether frames are missing from its replayed log.
+    pub(super) lacks_frames: bool,
     /// Keys that expire or have expiring fields, by time.
     expiry_index: ExpiryIndex,
     /// The GC watermark and the keys waiting for it.
@@ -507,7 +508,7 @@ impl Store {
             peer_formats: AtomicU8::new(dependent_write::PeerFormats::All as u8),
             log,
             replaying: AtomicBool::new(false),
-            lacks_frames: AtomicBool::new(false),
+
             sweep: SpillState::default(),
             eviction: EvictionState::default(),
             blocks: CacheAligned::default(),
@@ -840,13 +841,14 @@ impl Store {
         self.replaying.load(Ordering::Relaxed)
     }
 
-    /// Records that the log being replayed has missing frames.
-    pub(in crate::storage) fn record_missing_frames(&self) {
-        self.lacks_frames.store(true, Ordering::Relaxed);
-    }
-
-    pub(super) fn lacks_frames(&self) -> bool {
-        self.lacks_frames.load(Ordering::Relaxed)
+    /// Records that the log being replayed may lack frames of these vnodes.
+    pub(in crate::storage) fn record_missing_frames(
+        &self,
+        vnodes: impl IntoIterator<Item = VnodeId>,
+    ) {
+        for state in vnodes.into_iter().filter_map(|vnode| self.vnodes.get(vnode.index())) {
+            state.lock().lacks_frames = true;
+        }
     }
 
     /// Bytes that blocks and tables would take if all values were cold.

@@ -14,7 +14,7 @@ use crate::anti_entropy::merkle::MerkleTree;
 use crate::base::fsync::FsyncPolicy;
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::id::{Actor, Boot, NodeId, VnodeId};
-use crate::base::time::{Hlc, UnixMs};
+use crate::base::time::{Dot, Hlc, UnixMs};
 use crate::storage::compaction::fsync_recovery::FrameReader;
 use crate::storage::load::replay::KeyFrame;
 use crate::storage::log::disk::RealDisk;
@@ -723,4 +723,46 @@ proptest! {
     ) {
         play(&steps, is_only_replica);
     }
+}
+
+#[test]
+fn replay_keeps_a_range_delta_whose_base_needed_the_watermark() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::with_log(2, SEED, open(&dir));
+    let push =
+        |count| Mutation::edit(ValueKind::List, vec![Edit::PushRight(b"element".into()); count]);
+    let dot = |ms, node| Dot::new(Hlc::at(UnixMs(ms)), actor(node));
+    let merge = |encode: &dyn Fn(&mut Vec<u8>)| {
+        let mut bytes = Vec::new();
+        encode(&mut bytes);
+        let record = record::decode_with_seed(&bytes, SEED).unwrap().1;
+        _ = store.write(VNODE, UnixMs(0), |keys| keys.merge(b"k", &record, &bytes));
+    };
+    let entry = |store: &Store| read(store, 0, |keys| keys.entry(b"k")).unwrap();
+
+    // A fallback replica's write is a single dot, until a merge finds it below the watermark.
+    let mut theirs = Entry::new();
+    theirs.apply(&push(2_000), dot(10, 2), UnixMs(10)).unwrap();
+    theirs.apply_as_fallback(&push(1), dot(20, 4), UnixMs(20), Some(Hlc::at(UnixMs(15)))).unwrap();
+    merge(&|out| record::encode_full_state(out, b"k", &theirs));
+    store.write(VNODE, UnixMs(30), |keys| keys.raise_watermark(Hlc::at(UnixMs(30))));
+    let delta = theirs.apply(&push(1), dot(40, 2), UnixMs(40)).unwrap();
+    merge(&|out| record::encode_write(out, b"k", &delta, &theirs));
+
+    theirs.apply(&push(1), dot(50, 2), UnixMs(50)).unwrap();
+    let (tail, base) = (vec![(1 << 63) + 2_000..=u64::MAX], entry(&store).context().clone());
+    let part = theirs.range_delta(ValueKind::List, tail, theirs.context(), base);
+    merge(&|out| record::encode_range_delta(out, b"k", &part));
+
+    let frames = frames(store.log().unwrap());
+    assert_eq!(entry(&store).live_dots(), theirs.live_dots());
+    assert_eq!(entry(&replay(&frames, false, false)).live_dots(), theirs.live_dots());
+
+    // With frames missing, the delta could claim writes that are lost here.
+    let damaged = Store::new(2, SEED);
+    damaged.record_missing_frames([VNODE]);
+    for Frame { kind, place, payload } in &frames {
+        damaged.write(VNODE, UnixMs(0), |keys| keys.replay(*kind, *place, payload)).unwrap();
+    }
+    assert!(!entry(&damaged).context().contains(dot(50, 2)));
 }

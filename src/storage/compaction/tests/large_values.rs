@@ -137,6 +137,6 @@ fn replay_skips_delta_for_missing_key() {
         rig.store.counts(vnode).key_count
     };
     assert_eq!(replay(), 0);
-    rig.store.record_missing_frames();
+    rig.store.record_missing_frames([vnode]);
     assert_eq!(replay(), 1, "it may be all that is left");
 }
