@@ -69,7 +69,7 @@ enum ElementSource<'a> {
     Owned(Box<Collection>),
 }
 
-/// An [`ElementSource`], whoever owns it.
+/// A borrowed form of any [`ElementSource`].
 enum Elements<'v> {
     Listed(&'v [Element<'v>]),
     Packed(PackedElements<'v>),

@@ -328,6 +328,7 @@ impl ChangedKey<'_> {
     /// position of its State frame, and whether that is its newest frame.
     ///
     /// A Join frame makes replay slower, so it is only used if it is shorter than a State frame.
+    /// A short record of a large entry is taken to be, which saves measuring the entry.
     #[inline(never)]
     fn log(
         &self,
