@@ -80,7 +80,8 @@ fn replica_is_trusted_only_once_it_has_the_last_write_of_its_primary() {
     importer.await_failure("is down");
     fail(&cluster, &["import", &replica.url(), "--verify"], &["is a replica", "is down"]);
 
-    primary.run("ACL SETUSER default +psync +sync");
+    // SYNC stays denied: a replica that falls back to it has no offset.
+    primary.run("ACL SETUSER default +psync");
     replica.await_reply("INFO replication", "link_status:up");
     importer.resume();
     importer.await_output("in sync");
