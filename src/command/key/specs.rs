@@ -11,7 +11,7 @@ use crate::command::spec::{CommandFn, ExecKind, ReplyMerge, Spec};
 use super::{dump, expiry, object};
 
 use Access::{Delete, Exposed, Insert, Ow, Rm, Ro, Rw, Update};
-use Flag::{BuildsCollection, Denyoom, Fast, Loading, Readonly, Stale, Write};
+use Flag::{BuildsCollection, Denyoom, Fast, Loading, NoTouch, Readonly, Stale, Write};
 
 const KEYSPACE: &[AclCategory] = &[AclCategory::Keyspace];
 
@@ -38,7 +38,7 @@ const fn expire_spec(name: &'static str, run: CommandFn, args: &'static [Arg]) -
 
 /// A command that reads one key's state.
 const fn key_state_spec(name: &'static str, run: CommandFn, specs: &'static [KeySpec]) -> Spec {
-    key_spec(name, 2, &[Readonly, Fast], ExecKind::Slot(run)).keys(specs).args(ONLY_KEY)
+    key_spec(name, 2, &[Readonly, Fast, NoTouch], ExecKind::Slot(run)).keys(specs).args(ONLY_KEY)
 }
 
 /// A subcommand of OBJECT that reads one key's state.
@@ -48,7 +48,7 @@ const fn object_spec(
     run: CommandFn,
     summary: &'static str,
 ) -> Spec {
-    key_spec(name, 3, &[Readonly], ExecKind::Slot(run))
+    key_spec(name, 3, &[Readonly, NoTouch], ExecKind::Slot(run))
         .keys(INSPECT_SECOND_ARG)
         .tips(&["nondeterministic_output"])
         .docs(CommandGroup::Generic, since, CONSTANT, summary)
@@ -116,7 +116,7 @@ pub const SPECS: &[Spec] = &[
     counting_spec("unlink", &[Write, Fast], key::del_part, DELETE_KEYS)
         .docs(CommandGroup::Generic, "4.0.0", PER_KEY, "Deletes keys; the same as DEL here")
         .args(&[KEYS]),
-    counting_spec("exists", &[Readonly, Fast], key::exists_part, INSPECT_KEYS)
+    counting_spec("exists", &[Readonly, Fast, NoTouch], key::exists_part, INSPECT_KEYS)
         .docs(CommandGroup::Generic, "1.0.0", PER_KEY, "Counts which of the keys exist")
         .args(&[KEYS]),
     counting_spec("touch", &[Readonly, Fast], key::exists_part, INSPECT_KEYS)

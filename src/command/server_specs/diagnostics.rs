@@ -9,7 +9,7 @@ use crate::command::spec::keyspec::KeySpec;
 use crate::command::spec::{ExecKind, Spec};
 
 use Access::Ro;
-use Flag::{Admin, Loading, Noscript, Readonly, Stale};
+use Flag::{Admin, Loading, NoTouch, Noscript, Readonly, Stale};
 
 const ADMIN_FLAGS: &[Flag] = &[Admin, Noscript, Loading, Stale];
 const SLOWLOG_FLAGS: &[Flag] = &[Admin, Loading, Stale];
@@ -74,7 +74,7 @@ const MEMORY: &[Spec] = &[
     .tips(&["request_policy:all_shards", "response_policy:all_succeeded"]),
     memory_spec("memory|stats", Memory::Stats, "Breaks down this node's memory use"),
     Spec::new("memory|usage", -3, ExecKind::Slot(object::memory_usage))
-        .flags(&[Readonly], &[])
+        .flags(&[Readonly, NoTouch], &[])
         .keys(&[KeySpec::at(2, &[Ro])])
         .docs(
             CommandGroup::Server,

@@ -50,6 +50,9 @@ pub enum Flag {
     /// It builds a whole collection from another key or an argument, so it may be slow.
     /// Kvorum-specific and not reported by `COMMAND INFO`.
     BuildsCollection,
+    /// It only describes a key, which does not count as an access for eviction. Kvorum-specific and
+    /// not reported by `COMMAND INFO`.
+    NoTouch,
 }
 
 impl Flag {

@@ -345,9 +345,13 @@ impl Spec {
         self.flags.has(Flag::BuildsCollection) && matches!(self.name, "move" | "copy")
     }
 
-    /// Whether this is TOUCH, which counts as an access even under CLIENT NO-TOUCH.
-    pub(crate) fn is_touch(&self) -> bool {
-        self.name == "touch"
+    /// Whether the command counts as an access, if CLIENT NO-TOUCH does not decide that.
+    pub(crate) fn touch_override(&self) -> Option<bool> {
+        if self.flags.has(Flag::NoTouch) {
+            Some(false)
+        } else {
+            (self.name == "touch").then_some(true)
+        }
     }
 
     /// Whether the command may read keys that no argument names.

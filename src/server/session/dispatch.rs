@@ -128,7 +128,7 @@ impl Session {
             protocol: self.protocol,
             quorum_override: self.quorum_override,
             readonly: self.readonly,
-            touches: self.touches || spec.is_touch(),
+            touches: spec.touch_override().unwrap_or(self.touches),
         }
     }
 

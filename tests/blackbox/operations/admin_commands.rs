@@ -40,6 +40,17 @@ fn no_touch_access_does_not_count_as_use() {
                     assert!(!is_used(&mut client), "{line} with R={r}");
                 }
             }
+            // These only describe a key.
+            let mut other = cluster.client(node);
+            for command in
+                ["EXISTS", "TYPE", "TTL", "PEXPIRETIME", "OBJECT ENCODING", "MEMORY USAGE"]
+            {
+                let line = format!("{command} {key}");
+                for line in [&line, "MULTI", &line, "EXEC"] {
+                    assert!(run(&mut other, line).error_code().is_none(), "{line}");
+                }
+                assert!(!is_used(&mut other), "{line} with R={r}");
+            }
             assert_eq!(run(&mut client, &format!("TOUCH {key}")), Value::Integer(1));
             assert!(is_used(&mut client), "TOUCH with R={r}");
         }

@@ -642,7 +642,7 @@ impl TxnExecutor<'_, '_> {
         if spec.flags.has(Flag::Write) && self.txn.size() > size_max {
             return out.error("ERR the transaction has changed too much: this command was not run");
         }
-        let _touch = spec.is_touch().then(|| TouchGuard::set(true));
+        let _touch = spec.touch_override().map(TouchGuard::set);
         if spec.has_one_key(args)
             && !self.write.events.classes.contains(EventClass::Miss)
             && let Some(mut keys) =
