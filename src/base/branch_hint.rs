@@ -1,14 +1,21 @@
 //! Branch hints. Moving rare code out of the request path keeps that in the instruction cache.
 
-/// Returns `condition`, and tells the compiler that it rarely holds.
+/// Tells the compiler that the branch which calls this is rarely taken.
+#[cold]
 #[inline(always)]
-pub(crate) fn unlikely(condition: bool) -> bool {
-    #[cold]
-    #[inline(always)]
-    const fn cold() {}
-    if condition {
-        cold();
-        return true;
-    }
-    false
+pub(crate) const fn cold_path() {}
+
+/// Evaluates to the condition, and tells the compiler that it rarely holds. As a function, it would
+/// be simplified before it is inlined into a long caller, and lose the hint.
+macro_rules! unlikely {
+    ($condition:expr $(,)?) => {
+        if $condition {
+            $crate::base::branch_hint::cold_path();
+            true
+        } else {
+            false
+        }
+    };
 }
+
+pub(crate) use unlikely;

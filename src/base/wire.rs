@@ -209,12 +209,23 @@ impl WireWrite for bytes::BytesMut {
 
     #[inline]
     fn put(&mut self, bytes: &[u8]) {
-        self.extend_from_slice(bytes);
+        // Unlike `Vec`, it does not mark its growth as rare.
+        if bytes.len() <= self.capacity() - self.len() {
+            self.extend_from_slice(bytes);
+        } else {
+            put_growing(self, bytes);
+        }
     }
 
     fn reserve_hint(&mut self, more: usize) {
         self.reserve(more);
     }
+}
+
+#[cold]
+#[inline(never)]
+fn put_growing(out: &mut bytes::BytesMut, bytes: &[u8]) {
+    out.extend_from_slice(bytes);
 }
 
 /// A writer that only counts the bytes.

@@ -35,6 +35,7 @@ use std::fmt;
 
 use smallvec::SmallVec;
 
+use crate::base::branch_hint::cold_path;
 use crate::base::id::Actor;
 use crate::base::time::{Dot, Hlc};
 use crate::base::wire::{Cursor, WireError, WireWrite};
@@ -259,7 +260,10 @@ impl CausalContext {
     pub fn hlc_max(&self) -> Hlc {
         let held = match &self.vector[..] {
             [only] => only.dot.hlc,
-            all => all.iter().map(|mark| mark.dot.hlc).max().unwrap_or(Hlc::ZERO),
+            all => {
+                cold_path();
+                all.iter().map(|mark| mark.dot.hlc).max().unwrap_or(Hlc::ZERO)
+            }
         };
         self.cloud.last().map_or(held, |mark| held.max(mark.dot.hlc))
     }
@@ -325,6 +329,7 @@ impl CausalContext {
             *last = CountedDot { dot, n };
             return (n, prev);
         }
+        cold_path();
         if self.is_empty() {
             self.push_component(CountedDot { dot, n: 1 });
             return (1, covered);

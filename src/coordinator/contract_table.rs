@@ -14,6 +14,7 @@
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
+use crate::base::branch_hint::cold_path;
 use crate::base::id::VnodeId;
 use crate::ring::contract::Contract;
 use crate::ring::database::{Database, name_of};
@@ -143,7 +144,10 @@ impl ContractTable {
     fn table(&self) -> &ContractSnapshot {
         match self.table.load(Ordering::Acquire) {
             NONE => &self.empty,
-            number => self.tables.get(number),
+            number => {
+                cold_path();
+                self.tables.get(number)
+            }
         }
     }
 

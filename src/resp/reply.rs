@@ -9,6 +9,7 @@
 
 use bytes::BytesMut;
 
+use crate::base::branch_hint::unlikely;
 use crate::base::wire::WireWrite;
 use crate::resp::double;
 
@@ -45,7 +46,7 @@ impl Reply {
     }
 
     /// A tag, a number and a line end.
-    #[inline]
+    #[inline(never)]
     fn header(&mut self, tag: u8, number: i64) {
         // Most lengths and counts are small, and are written with a single store.
         match number {
@@ -58,11 +59,17 @@ impl Reply {
                 self.bytes.put(&[tag, hundreds, tens, digit(number % 10), b'\r', b'\n']);
             }
             1_000..=9_999_999_999_999 => self.long_header(tag, number),
-            _ => self.line(tag, itoa::Buffer::new().format(number).as_bytes()),
+            _ => self.any_header(tag, number),
         }
     }
 
+    #[cold]
+    fn any_header(&mut self, tag: u8, number: i64) {
+        self.line(tag, itoa::Buffer::new().format(number).as_bytes());
+    }
+
     /// Writes the header for a number of up to 13 digits, assembling the line in a register.
+    #[inline(never)]
     fn long_header(&mut self, tag: u8, mut number: i64) {
         let (mut line, mut end) = (u128::from(u16::from_le_bytes(*b"\r\n")), self.bytes.len() + 3);
         while number > 0 {
@@ -79,6 +86,12 @@ impl Reply {
         self.bytes.put(b"+OK\r\n");
     }
 
+    /// `+QUEUED`.
+    #[inline]
+    pub(crate) fn queued(&mut self) {
+        self.bytes.put(b"+QUEUED\r\n");
+    }
+
     /// A status line; `text` has no line ends.
     pub fn simple(&mut self, text: &str) {
         debug_assert!(!text.contains(['\r', '\n']));
@@ -87,6 +100,7 @@ impl Reply {
 
     /// An error line: code and text, without the leading `-`. Leading and trailing line ends are
     /// dropped, and others become spaces.
+    #[cold]
     pub fn error(&mut self, text: impl AsRef<[u8]>) {
         self.sanitized_line(b'-', trim_line_ends(text.as_ref()));
     }
@@ -118,7 +132,10 @@ impl Reply {
     /// A bulk string.
     #[inline(never)]
     pub fn bulk(&mut self, bytes: &[u8]) {
-        self.bytes.reserve(bytes.len() + HEADER_SIZE_MAX + 2);
+        let size = bytes.len() + HEADER_SIZE_MAX + 2;
+        if unlikely!(size > self.bytes.capacity() - self.bytes.len()) {
+            self.bytes.reserve(size);
+        }
         self.header(b'$', bytes.len() as i64);
         self.bytes.put(bytes);
         self.bytes.put(b"\r\n");

@@ -26,6 +26,7 @@ use std::fmt;
 
 use smallvec::SmallVec;
 
+use crate::base::branch_hint::{cold_path, unlikely};
 use crate::base::id::{Slot, VnodeId};
 use crate::base::limits::{SLOTS, VNODES_MAX};
 
@@ -64,8 +65,8 @@ impl Database {
     /// 0 are. May return false negatives.
     pub fn is_stored_verbatim(self, name: &[u8]) -> bool {
         self == Database::FIRST
-            && !name.starts_with(&HEADER_MAGIC)
-            && !name.starts_with(&RING_HEADER_MAGIC)
+            && !(unlikely!(may_have_header(name))
+                && (name.starts_with(&HEADER_MAGIC) || name.starts_with(&RING_HEADER_MAGIC)))
     }
 
     /// The stored name of a key in the main ring.
@@ -127,7 +128,18 @@ pub fn strip_headers(name: &[u8]) -> &[u8] {
 }
 
 /// Splits a stored key into database and name, if it has a header.
+#[inline]
 fn split(stored: &[u8]) -> Option<(Database, &[u8])> {
+    if unlikely!(may_have_header(stored)) { split_header(stored) } else { None }
+}
+
+#[inline]
+const fn may_have_header(stored: &[u8]) -> bool {
+    matches!(stored, [0xFE | 0xFF, ..])
+}
+
+#[inline(never)]
+fn split_header(stored: &[u8]) -> Option<(Database, &[u8])> {
     let [mark, b'{', first, second, b'}', database, rest @ ..] = stored else { return None };
     let name = match (mark, rest) {
         (0xFF, name) => name,
@@ -141,7 +153,8 @@ fn split(stored: &[u8]) -> Option<(Database, &[u8])> {
 #[inline]
 pub fn keyspace_vnode(stored: &[u8]) -> Option<VnodeId> {
     let [0xFE, _, _, _, _, _, low, high, ..] = *stored else { return None };
-    split(stored).map(|_| VnodeId(u16::from_le_bytes([low, high])))
+    cold_path();
+    split_header(stored).map(|_| VnodeId(u16::from_le_bytes([low, high])))
 }
 
 /// The vnode of a stored key with this slot, given `main` vnodes in the main ring. It is within the

@@ -4,6 +4,7 @@
 //! name](super::database) determines the vnode, so a record that arrives late or is replayed from
 //! the log finds its vnode whatever keyspaces exist by then.
 
+use crate::base::branch_hint::cold_path;
 use crate::base::id::VnodeId;
 
 use super::database::{Database, StoredKey, keyspace_vnode, name_of};
@@ -67,6 +68,10 @@ impl KeyPlacement {
 
     #[inline]
     fn placement_of(&self, name: &[u8]) -> Option<&PrefixPlacement> {
+        if self.prefixes.is_empty() {
+            return None;
+        }
+        cold_path();
         self.prefixes.iter().rev().find(|placement| name.starts_with(&placement.prefix))
     }
 
@@ -78,6 +83,10 @@ impl KeyPlacement {
 
     /// The ring of a vnode.
     pub fn ring_at(&self, vnode: VnodeId) -> Ring {
+        if self.is_main_ring_only() {
+            return None;
+        }
+        cold_path();
         self.rings
             .iter()
             .map(|(keyspace_ring, _)| *keyspace_ring)

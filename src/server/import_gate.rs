@@ -37,7 +37,7 @@ impl ImportGate {
 
     #[inline]
     pub(super) fn rejects(&self, client: &ClientInfo) -> bool {
-        unlikely(self.is_closed())
+        unlikely!(self.is_closed())
             && self.importer.get().map(|(name, _)| name) != Some(&client.attributes.lock().name)
     }
 

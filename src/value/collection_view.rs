@@ -10,14 +10,17 @@
 //! sorted only on demand, and expired fields that are still stored slow down only index lookups and
 //! counts.
 
+use std::borrow::Cow;
 use std::cell::OnceCell;
 use std::cmp::Ordering;
 use std::ops::Range;
 
+use crate::base::branch_hint::{cold_path, unlikely};
 use crate::base::time::UnixMs;
 
 use super::collection::cell::is_cell_visible;
 use super::collection::score_index::compare_members;
+use super::collection::value_scan::ValueVisitor;
 use super::collection::{Collection, SCAN_SHIFT, ScoreOrder};
 use super::element::Element;
 use super::packed_entry::PackedElements;
@@ -41,6 +44,9 @@ struct OrderCache {
     /// The stored indexes of the expired elements.
     expired: OnceCell<Vec<usize>>,
 }
+
+/// So many scans of a small collection cost less than decoding it.
+const SCANS_MAX: usize = 8;
 
 /// Tag bit of a scan cursor whose lower bits are the upper bits of a hash. Cursors stay below 2^53,
 /// because some clients store them as doubles.
@@ -118,7 +124,7 @@ impl<'a> CollectionView<'a> {
 
     /// A view of the elements of `collection` that are visible at `now`.
     pub(super) fn borrowed(collection: &'a Collection, now: UnixMs) -> CollectionView<'a> {
-        if collection.has_expired(now) && !collection.is_large() {
+        if unlikely!(collection.has_expired(now)) && !collection.is_large() {
             return CollectionView::from_elements(
                 collection.kind(),
                 collection.visible_elements(now),
@@ -242,6 +248,7 @@ impl<'a> CollectionView<'a> {
     }
 
     /// The field or member of that name; not for lists.
+    #[inline(never)]
     pub fn get(&self, name: &[u8]) -> Option<Element<'_>> {
         match self.elements() {
             Elements::Packed(packed) => packed.get(name),
@@ -249,19 +256,21 @@ impl<'a> CollectionView<'a> {
                 collection.element(name).filter(self.unexpired_filter())
             }
             Elements::Listed(listed) => {
+                cold_path();
                 listed.iter().find(|element| *element.name == *name).cloned()
             }
         }
     }
 
     /// Whether there is a field or member of that name.
+    #[inline(never)]
     pub fn contains(&self, name: &[u8]) -> bool {
         match self.elements() {
             Elements::Packed(packed) => packed.contains(name),
             Elements::Stored(collection) => {
                 collection.cell(name).is_some_and(|cell| is_cell_visible(&cell, self.now))
             }
-            Elements::Listed(listed) => listed.iter().any(|element| *element.name == *name),
+            Elements::Listed(_) => self.get(name).is_some(),
         }
     }
 
@@ -273,15 +282,15 @@ impl<'a> CollectionView<'a> {
     /// The rank of a sorted set member, counted from the lowest score.
     pub fn rank(&self, member: &[u8]) -> Option<usize> {
         let score = self.score(member)?;
-        Some(match self.order() {
-            ElementOrder::Indexed(ranks) => ranks.rank(score, member),
-            _ => self.partition_point(|held, name| {
-                compare_members((held, name), (score, member)).is_lt()
-            }),
+        let is_below = |held, name: &[u8]| compare_members((held, name), (score, member)).is_lt();
+        Some(match self.collection().and_then(Collection::score_index) {
+            Some(ranks) => ranks.rank(score, member),
+            None => self.count_members(is_below),
         })
     }
 
     /// The element at an index.
+    #[inline(never)]
     pub fn at(&self, index: usize) -> Option<Element<'_>> {
         match self.order() {
             ElementOrder::Listed(all) => all.get(index).cloned(),
@@ -296,6 +305,28 @@ impl<'a> CollectionView<'a> {
         }
     }
 
+    /// The value of the list element at an index.
+    #[inline(never)]
+    pub fn value_at(&self, index: usize) -> Option<Cow<'_, [u8]>> {
+        match self.elements() {
+            Elements::Packed(packed) => packed.value_at(index),
+            Elements::Stored(all) if !all.has_expired(self.now) => all.value_at(index),
+            _ => {
+                cold_path();
+                self.at(index).map(|element| element.value)
+            }
+        }
+    }
+
+    /// The elements at these indexes. A small collection is decoded once, not scanned for each.
+    pub fn at_each(&self, indexes: Vec<usize>) -> impl Iterator<Item = Element<'_>> {
+        let is_scanned = self.kind != ValueKind::Zset
+            && indexes.len() > SCANS_MAX
+            && !self.collection().is_some_and(Collection::is_large);
+        let all: Vec<_> = if is_scanned { self.iter().collect() } else { Vec::new() };
+        indexes.into_iter().filter_map(move |at| all.get(at).cloned().or_else(|| self.at(at)))
+    }
+
     /// The part of an index range that has elements.
     fn clamp(&self, indexes: Range<usize>) -> Range<usize> {
         let end = indexes.end.min(self.len());
@@ -305,6 +336,9 @@ impl<'a> CollectionView<'a> {
     /// The elements in an index range, in order. Out-of-range indexes are ignored.
     pub fn range(&self, indexes: Range<usize>) -> ElementIter<'_> {
         let indexes = self.clamp(indexes);
+        if indexes.is_empty() {
+            return ElementIter(Box::new(std::iter::empty()));
+        }
         ElementIter(match self.order() {
             ElementOrder::Listed(all) => Box::new(all[indexes].iter().cloned()),
             ElementOrder::Packed(packed) => {
@@ -327,14 +361,47 @@ impl<'a> CollectionView<'a> {
     /// Visits the values of the list elements in an index range, in order. Out-of-range indexes are
     /// ignored.
     pub fn for_each_value(&self, indexes: Range<usize>, mut visit: impl FnMut(&[u8])) {
-        let indexes = self.clamp(indexes);
-        match self.elements() {
-            Elements::Packed(packed) => packed.for_each_value(indexes, visit),
-            Elements::Stored(collection) if !collection.has_expired(self.now) => {
-                collection.for_each_value(indexes.start, indexes.len(), visit)
-            }
-            _ => self.range(indexes).for_each(|element| visit(&element.value)),
-        }
+        self.scan_values(indexes, false, |value| {
+            visit(value);
+            true
+        });
+    }
+
+    /// The same in either direction, until `visit` returns `false`.
+    #[inline]
+    pub fn scan_values(
+        &self,
+        indexes: Range<usize>,
+        is_reversed: bool,
+        mut visit: impl FnMut(&[u8]) -> bool,
+    ) {
+        let Range { start, end } = self.clamp(indexes);
+        let mut left = end - start;
+        let visit = &mut |value: &[u8]| {
+            left -= 1;
+            visit(value) && left > 0
+        };
+        match (self.elements(), is_reversed) {
+            _ if start == end => None,
+            (Elements::Packed(packed), false) => packed.scan_values(start, visit),
+            (Elements::Packed(packed), true) => packed.scan_values_back(end - 1, visit),
+            (Elements::Stored(all), _) if !all.has_expired(self.now) => match is_reversed {
+                false => all.scan_values(start, visit),
+                true => all.scan_values_back(end - 1, visit),
+            },
+            _ => self.scan_decoded(start..end, is_reversed, visit),
+        };
+    }
+
+    #[cold]
+    fn scan_decoded(
+        &self,
+        indexes: Range<usize>,
+        is_reversed: bool,
+        visit: ValueVisitor<'_>,
+    ) -> Option<()> {
+        let mut all = if is_reversed { self.range_rev(indexes) } else { self.range(indexes) };
+        all.try_for_each(|element| visit(&element.value).then_some(()))
     }
 
     /// Like `CollectionView::range`, in reverse order.
@@ -375,10 +442,20 @@ impl<'a> CollectionView<'a> {
         }
     }
 
+    /// The same for a predicate that agrees with the order, so that nothing has to be sorted.
+    fn count_members(&self, is_below: impl Fn(f64, &[u8]) -> bool) -> usize {
+        let Elements::Packed(packed) = self.elements() else {
+            return self.partition_point(is_below);
+        };
+        let is_below =
+            |(score, name): &(f64, Range<usize>)| is_below(*score, &packed.bytes[name.clone()]);
+        packed.members().filter(is_below).count()
+    }
+
     /// Number of sorted set members with a score below `score` (or equal, if `inclusive`), which is
     /// the index of the first member beyond it.
     pub fn count_below(&self, score: f64, inclusive: bool) -> usize {
-        self.partition_point(|held, _| held < score || (inclusive && held == score))
+        self.count_members(|held, _| held < score || (inclusive && held == score))
     }
 
     /// Number of members that sort before `name` (or equal, if `inclusive`), in a sorted set whose

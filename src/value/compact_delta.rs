@@ -27,6 +27,7 @@ use std::ops::Deref;
 use bytes::BytesMut;
 use smallvec::SmallVec;
 
+use crate::base::branch_hint::{cold_path, unlikely};
 use crate::base::id::Actor;
 use crate::base::time::{Dot, Hlc, UnixMs};
 use crate::base::wire::{Cursor, StackBuffer, WireError, WireWrite};
@@ -117,19 +118,23 @@ impl<Marks: Deref<Target = [CountedDot]>, Name: Deref<Target = [u8]>>
         fields.put_varint(u64::from(self.n));
         fields.put_varint(self.dot.hlc.0 - self.prev.0);
         fields.put_varint(self.replaced.len() as u64);
-        for mark in self.replaced.iter() {
+        for (nth, mark) in self.replaced.iter().enumerate() {
+            // The buffer has space for one of them.
+            if unlikely!(nth > 0) {
+                fields.flush_before(&[], out);
+            }
             fields.put_varint(self.dot.hlc.0 - mark.dot.hlc.0);
             if !is_own {
                 fields.put_u32(mark.dot.actor.0);
             }
             fields.put_varint(u64::from(mark.n));
-            fields.flush_before(&[], out);
         }
         fields.put_varint(step.map_or(self.name.len() as u64, |step| zigzag(step, FIRST_STEP)));
         if step.is_none() {
             fields.flush_before(&self.name, out);
         }
         if let Some(at) = expire_at {
+            cold_path();
             fields.put_varint(at.0);
         }
         let value = self.value.map_or(PackedBytes::raw(&[]), |(value, _)| value);

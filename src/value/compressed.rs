@@ -37,7 +37,7 @@ impl<'a> PackedBytes<'a> {
         if self.lz4 { self.decompress().map(Cow::Owned) } else { Some(Cow::Borrowed(self.bytes)) }
     }
 
-    #[inline(never)]
+    #[cold]
     fn decompress(&self) -> Option<Vec<u8>> {
         let mut out = vec![0; self.len()];
         let written = lz4_flex::block::decompress_into(self.bytes, &mut out).ok()?;

@@ -14,6 +14,7 @@
 
 use smallvec::SmallVec;
 
+use crate::base::branch_hint::cold_path;
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::time::Dot;
 use crate::base::wire::WireWrite;
@@ -108,6 +109,7 @@ impl TermHasher {
     ) -> Digest {
         let (mut short, mut long) = ([0; 96], Vec::new());
         let term = short.get_mut(..HEAD + name.len()).unwrap_or_else(|| {
+            cold_path();
             long.resize(HEAD + name.len(), 0);
             &mut long
         });

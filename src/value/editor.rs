@@ -12,6 +12,7 @@ pub(crate) mod tests;
 
 use bytes::BytesMut;
 
+use crate::base::branch_hint::{cold_path, unlikely};
 use crate::base::limits::COLLECTION_SIZE_MAX;
 use crate::base::time::{Dot, UnixMs};
 use crate::causality::context::CausalContext;
@@ -19,10 +20,10 @@ use crate::causality::context::CausalContext;
 use super::apply::ApplyError;
 use super::collection::Collection;
 use super::collection::cell::{for_each_cell_dot, register_of};
-use super::collection::leaf::CellUpdate;
-use super::compressed::pack;
+use super::collection::leaf::{CellUpdate, PlainItem};
+use super::compressed::{PACK_SIZE_MIN, pack};
 use super::edit::BULK_REMOVAL_MIN;
-use super::element::{NameTooLong, list_name, split_list_name};
+use super::element::{NameTooLong, split_list_name};
 use super::entry::{Entry, KeyMeta, SMALL_LEN_MAX};
 use super::mutation::{Amount, Edit, EditBatch, Mutation};
 use super::record_writer::{FragmentParts, RecordWriter};
@@ -39,6 +40,9 @@ pub struct Editor {
 
 /// Buffers that a write of more bytes has grown are freed.
 const RETAINED_SIZE_MAX: usize = 64 << 10;
+
+/// Bounds the buffer of a long push.
+const PUSHED_TOGETHER_MAX: usize = if cfg!(test) { 3 } else { 255 };
 
 /// Up to this size, a collection is far from its limit.
 const SIMPLE_SIZE_MAX: usize = COLLECTION_SIZE_MAX / 16 * 15;
@@ -182,6 +186,7 @@ fn edit(
     let kind = edits.kind;
     let changes_one = match (entry.collections.first(), edits.single()) {
         (None, _) => {
+            cold_path();
             entry.start_empty_collection(KeyMeta { dot: record.next_dot(), kind, expire_at: None });
             false
         }
@@ -194,29 +199,33 @@ fn edit(
     let meta = entry.meta[0].dot;
     record.begin_elements(kind, changes_one.then_some(meta));
     let (collection, context) = (&mut entry.collections[0], &mut entry.context);
-    let mut run = ElementEditor { collection, context, record, compressed, last_push: None };
-    for edit in edits.iter() {
-        let last_push = run.last_push.take();
+    let mut run = ElementEditor { collection, context, record, compressed };
+    let (mut edit, mut rest) = edits.split_first();
+    loop {
         match edit {
             Edit::Set { name, value, expire_at } => run.set(name, value, *expire_at),
             Edit::Remove { name } => run.remove(name),
             Edit::Add { name, amount } => run.add(name, *amount),
-            Edit::PushLeft(value) => run.push(true, value, last_push)?,
-            Edit::PushRight(value) => run.push(false, value, last_push)?,
+            Edit::PushLeft(value) => run.push(true, value, &mut rest)?,
+            Edit::PushRight(value) => run.push(false, value, &mut rest)?,
             Edit::SetAt { index, value } => run.set_at(*index, value),
             Edit::RemoveRange { index, count } => run.remove_range(*index, *count),
             Edit::Insert { .. } => unreachable!("the editor has accepted the edits"),
         }
+        let Some(next) = rest.split_off_first() else { break };
+        edit = next;
     }
-    if run.collection.is_empty() {
+    if unlikely!(run.collection.is_empty()) {
         record.referenced().push(meta);
         entry.clear();
     }
     Ok(())
 }
 
-/// Whether a push was at the front of its list, and its position in steps.
-type PushPosition = (bool, u64);
+/// Whether a list element with this value is a [`PlainItem`].
+fn is_stored_raw(value: &[u8]) -> bool {
+    (1..PACK_SIZE_MIN).contains(&value.len())
+}
 
 /// Edits the elements of one collection. No method is inlined: a command uses few of them, and the
 /// instruction cache is what a mix of commands lacks most.
@@ -225,8 +234,6 @@ struct ElementEditor<'e, 'r> {
     context: &'e mut CausalContext,
     record: &'e mut RecordWriter<'r>,
     compressed: &'e mut Vec<u8>,
-    /// Set if the last edit was a push.
-    last_push: Option<PushPosition>,
 }
 
 impl ElementEditor<'_, '_> {
@@ -264,26 +271,48 @@ impl ElementEditor<'_, '_> {
         });
     }
 
+    /// Also takes those of the `following` edits that it can push together with this one.
     #[inline(never)]
     fn push(
         &mut self,
         is_first: bool,
         value: &[u8],
-        last_push: Option<PushPosition>,
+        following: &mut &[Edit<'_>],
     ) -> Result<(), NameTooLong> {
         let dot = self.record.next_dot();
-        let next_step = last_push
-            .filter(|(was_first, _)| *was_first == is_first)
-            .and_then(|(_, step)| step.checked_add_signed(if is_first { -1 } else { 1 }));
-        let name: &[u8] = match next_step {
-            Some(step) => &list_name(step, dot),
-            None => &self.collection.name_for_push(is_first, dot)?,
-        };
-        self.last_push = split_list_name(name).map(|(step, _)| (is_first, step));
+        let name = &self.collection.name_for_push(is_first, dot)?;
+        if !following.is_empty()
+            && is_stored_raw(value)
+            && let Some((step, _)) = split_list_name(name)
+        {
+            self.push_many(is_first, PlainItem { step, dot, value }, following);
+            return Ok(());
+        }
         let new = CellUpdate::Single { dot, value: pack(value, self.compressed), expire_at: None };
         self.collection.push(is_first, name, &new);
-        self.record.element(self.context, name, &new, next_step.is_some() && !is_first);
+        self.record.element(self.context, name, &new, !is_first);
         Ok(())
+    }
+
+    #[inline(never)]
+    fn push_many(&mut self, is_first: bool, first: PlainItem<'_>, following: &mut &[Edit<'_>]) {
+        let mut items = Vec::with_capacity(1 + following.len().min(PUSHED_TOGETHER_MAX));
+        items.push(first);
+        for (edit, nth) in following.iter().take(PUSHED_TOGETHER_MAX).zip(1..) {
+            let (step, value) = match edit {
+                Edit::PushLeft(value) if is_first => (first.step.checked_sub(nth), value),
+                Edit::PushRight(value) if !is_first => (first.step.checked_add(nth), value),
+                _ => break,
+            };
+            let Some(step) = step.filter(|_| is_stored_raw(value)) else { break };
+            items.push(PlainItem { step, dot: self.record.next_dot(), value });
+        }
+        *following = &following[items.len() - 1..];
+        self.collection.push_plain(is_first, &items);
+        if is_first {
+            items.reverse();
+        }
+        self.record.pushed(&items, !is_first);
     }
 
     #[inline(never)]

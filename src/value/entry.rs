@@ -384,8 +384,9 @@ impl Entry {
     #[inline(never)]
     pub fn sizes(&self) -> (usize, usize) {
         let (vector, cloud) = (self.context.vector(), self.context.cloud());
-        let string = self.string.memory();
-        let size = 18 * (vector.len() + cloud.len()) + 22 * self.meta.len() + self.string.size();
+        let (string_size, string) =
+            if self.string.is_empty() { (0, 0) } else { self.string.sizes() };
+        let size = 18 * (vector.len() + cloud.len()) + 22 * self.meta.len() + string_size;
         let context = size_of_val(vector) + size_of_val(cloud);
         let memory = size_of::<Entry>() + context + size_of_val(&self.meta[..]) + string;
         self.collections.iter().fold((size, memory), |(size, memory), collection| {

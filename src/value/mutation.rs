@@ -85,6 +85,16 @@ impl<'a> EditBatch<'a> {
         std::iter::from_fn(move || first.take().or_else(|| rest.next()))
     }
 
+    #[inline(never)]
+    fn extend(&mut self, edits: impl Iterator<Item = Edit<'a>>) {
+        self.rest.extend(edits.inspect(|edit| self.size += edit.size()));
+    }
+
+    /// The first edit, and the others.
+    pub(super) fn split_first(&self) -> (&Edit<'a>, &[Edit<'a>]) {
+        (&self.first, &self.rest)
+    }
+
     /// Approximate number of bytes the edits may add; 0 if they only remove.
     pub const fn size(&self) -> usize {
         self.size
@@ -295,9 +305,18 @@ impl<'a> Mutation<'a> {
         let mut list = list.into_iter();
         let mut mutation = Mutation::edit_one(kind, list.next().expect("at least one edit"));
         if let (Mutation::Edit(batch), None | Some(1..)) = (&mut mutation, list.size_hint().1) {
-            batch.rest.extend(list.inspect(|edit| batch.size += edit.size()));
+            batch.extend(list);
         }
         mutation
+    }
+
+    /// Adds an edit to the edits in `mutation`, or makes it the first.
+    #[inline]
+    pub fn add_edit(mutation: &mut Option<Mutation<'a>>, kind: ValueKind, edit: Edit<'a>) {
+        match mutation {
+            Some(Mutation::Edit(batch)) => batch.extend(std::iter::once(edit)),
+            _ => *mutation = Some(Mutation::edit_one(kind, edit)),
+        }
     }
 
     /// One edit of a collection.

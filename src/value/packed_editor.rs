@@ -11,10 +11,10 @@ use std::ops::Range;
 
 use bytes::BytesMut;
 
+use crate::base::branch_hint::unlikely;
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::id::Actor;
 use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::base::wire::{StackBuffer, WireWrite, append_pieces};
 use crate::causality::context::CountedDot;
 
 use super::collection::leaf::{Cell, CellUpdate, ElementName, Leaf, LeafContext};
@@ -25,7 +25,7 @@ use super::element::{BASIC_NAME_SIZE, FIRST_STEP, list_name};
 use super::entry::{KeyMeta, SMALL_LEN_MAX, SMALL_SIZE_MAX};
 use super::mutation::{Edit, Mutation};
 use super::packed_entry::PackedEntry;
-use super::record::{FULL_STATE, Record};
+use super::record::Record;
 use super::view::ValueKind;
 
 /// The buffers of a [`PackedEditor`], which are reused.
@@ -34,7 +34,7 @@ pub struct PackedBuffers {
     leaf: Leaf,
     actors: Vec<Actor>,
     compressed: Vec<u8>,
-    state: Vec<u8>,
+    entry: Vec<u8>,
 }
 
 /// One write to a packed entry. Its methods return `None` to decline the write.
@@ -53,9 +53,7 @@ pub struct PackedEditor<'a, 'b> {
 /// A packed entry after a write.
 #[derive(Debug)]
 pub struct PackedChange<'b> {
-    /// Its record as a full state.
-    pub state: &'b [u8],
-    /// The part of that record which is the entry.
+    /// The encoded entry.
     pub entry: &'b [u8],
     /// The write's last dot.
     pub dot: Dot,
@@ -111,7 +109,7 @@ impl<'a, 'b> PackedEditor<'a, 'b> {
         let is_due = |at: Option<UnixMs>| at.is_some_and(|at| at <= now);
         let (n, mut next) = (self.last.0.n.saturating_add(1), dot);
         match mutation {
-            _ if is_due(self.meta.expire_at) => return None,
+            _ if unlikely!(is_due(self.meta.expire_at)) => return None,
             &Mutation::Expire(expire_at)
                 if record.is_none() && self.hasher.is_none() && !is_due(expire_at) =>
             {
@@ -214,20 +212,11 @@ impl<'a, 'b> PackedEditor<'a, 'b> {
     /// Encodes the changed entry.
     #[inline]
     pub fn finish(self) -> PackedChange<'b> {
-        let (PackedBuffers { leaf, state, .. }, mut head) = (self.buffers, StackBuffer::new());
-        head.put_u8(FULL_STATE);
-        head.put_varint(self.key.len() as u64);
-        state.clear();
-        append_pieces(state, &[head.bytes(), self.key]);
-        let (start, expire_at) = (state.len(), self.meta.specified_expiry());
-        self.entry.encode_changed(&self.last, &self.meta, leaf, state);
-        PackedChange {
-            state,
-            entry: &state[start..],
-            dot: self.last.0.dot,
-            digest: self.digest,
-            expire_at,
-        }
+        let PackedBuffers { leaf, entry, .. } = self.buffers;
+        entry.clear();
+        self.entry.encode_changed(&self.last, &self.meta, leaf, entry);
+        let (dot, expire_at) = (self.last.0.dot, self.meta.specified_expiry());
+        PackedChange { entry, dot, digest: self.digest, expire_at }
     }
 
     #[inline(never)]

@@ -4,6 +4,8 @@
 //! dots and no expiring elements. The store remembers that, so nothing here validates the bytes:
 //! this process has encoded them. For the layout, see [`Entry`] and `Collection`.
 
+use std::borrow::Cow;
+use std::cmp::Ordering;
 use std::ops::Range;
 
 use crate::base::branch_hint::unlikely;
@@ -19,6 +21,7 @@ use super::collection::leaf::{
     ACTORS_MAX, Leaf, LeafContext, LeafItem, LeafView, skip_varint, varint,
 };
 use super::collection::score_index::compare_members;
+use super::collection::value_scan::ValueVisitor;
 use super::collection_view::CollectionView;
 use super::element::{Element, FIRST_STEP, tag};
 use super::entry::{Entry, KeyMeta, encode_meta};
@@ -143,7 +146,7 @@ impl<'a> PackedEntry<'a> {
         let meta_at = fields.bytes().len();
         let layout_end = self.layout.as_ptr_range().end.addr() - self.bytes.as_ptr().addr();
         let is_same = meta.dot == self.meta.dot;
-        if unlikely(!is_same) {
+        if unlikely!(!is_same) {
             encode_meta(&mut fields, meta);
         }
         let sizes_at = fields.bytes().len();
@@ -151,7 +154,7 @@ impl<'a> PackedEntry<'a> {
         fields.put_varint(leaf.bytes.len() as u64);
         let (old, new) = (self.bytes, fields.bytes());
         let (before, last, sizes) = (&old[..at.start], &new[..meta_at], &new[sizes_at..]);
-        if unlikely(!is_same) {
+        if unlikely!(!is_same) {
             let (others, meta) = (&old[at.end..self.vector_end + 2], &new[meta_at..sizes_at]);
             return append_pieces(
                 out,
@@ -240,8 +243,12 @@ impl<'a> PackedElements<'a> {
         LeafView { bytes: self.bytes, hlc: 0, lower: 0 }
     }
 
+    const fn context(self) -> LeafContext<'static> {
+        LeafContext { kind: self.kind, actors: &[Actor(0); ACTORS_MAX] }
+    }
+
     fn item(self, at: usize) -> LeafItem<'a> {
-        self.leaf().item(LeafContext { kind: self.kind, actors: &[Actor(0); ACTORS_MAX] }, at)
+        self.leaf().item(self.context(), at)
     }
 
     fn offset(self, index: usize) -> usize {
@@ -266,35 +273,49 @@ impl<'a> PackedElements<'a> {
         })
     }
 
-    /// Visits the values in an index range, which must be within the elements.
-    pub(super) fn for_each_value(self, indexes: Range<usize>, mut visit: impl FnMut(&[u8])) {
-        let mut at = self.offset(indexes.start);
-        for _ in indexes {
-            at = match self.leaf().value(self.kind, at) {
-                Some((value, end)) if !value.lz4 => {
-                    visit(value.bytes);
-                    end
-                }
-                _ => {
-                    let item = self.item(at);
-                    visit(&to_element(self.kind, &item).value);
-                    item.end
-                }
-            };
-        }
+    /// The value at an index.
+    #[inline]
+    pub(super) fn value_at(self, index: usize) -> Option<Cow<'a, [u8]>> {
+        (index < self.len()).then(|| self.leaf().text(self.context(), self.offset(index)).0)
     }
 
-    /// The scores of a sorted set's members, in order, and where each name is in the bytes.
-    pub(super) fn sorted_members(self) -> Vec<(f64, Range<usize>)> {
-        let (mut members, mut at) = (Vec::with_capacity(self.len()), 0);
-        while at < self.bytes.len() {
-            let LeafItem { name, cell, end } = self.item(at);
-            let start = name.bytes().as_ptr().addr() - self.bytes.as_ptr().addr();
-            members.push((score_of(&cell), start..start + name.bytes().len()));
+    /// Scans the values from an index to the end.
+    pub(super) fn scan_values(self, index: usize, visit: ValueVisitor<'_>) -> Option<()> {
+        self.leaf().scan_values(self.context(), self.offset(index), visit)
+    }
+
+    /// Scans the values from an index back to the start.
+    pub(super) fn scan_values_back(self, index: usize, visit: ValueVisitor<'_>) -> Option<()> {
+        self.leaf().scan_values_back(self.context(), index + 1, visit)
+    }
+
+    /// The scores of a sorted set's members, and where each name is in the bytes.
+    pub(super) fn members(self) -> impl Iterator<Item = (f64, Range<usize>)> {
+        let mut at = 0;
+        (0..self.count).map(move |_| {
+            let (name, score, end) = self.leaf().member(at);
+            let score = score.unwrap_or_else(|| score_of(&self.item(at).cell));
             at = end;
-        }
-        let member = |(score, name): &(f64, Range<usize>)| (*score, &self.bytes[name.clone()]);
-        members.sort_unstable_by(|a, b| compare_members(member(a), member(b)));
+            (score, name)
+        })
+    }
+
+    /// The same in order.
+    pub(super) fn sorted_members(self) -> Vec<(f64, Range<usize>)> {
+        let mut members: Vec<_> = self.members().collect();
+        members.sort_unstable_by(|a, b| self.compare(a, b));
         members
+    }
+
+    /// The score and name of the member with this rank.
+    pub(super) fn member_at(self, rank: usize) -> (f64, &'a [u8]) {
+        let mut members: Vec<_> = self.members().collect();
+        let (_, (score, name), _) = members.select_nth_unstable_by(rank, |a, b| self.compare(a, b));
+        (*score, &self.bytes[name.clone()])
+    }
+
+    #[inline]
+    fn compare(self, a: &(f64, Range<usize>), b: &(f64, Range<usize>)) -> Ordering {
+        compare_members((a.0, &self.bytes[a.1.clone()]), (b.0, &self.bytes[b.1.clone()]))
     }
 }

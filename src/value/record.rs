@@ -347,7 +347,7 @@ pub fn decode_txn(bytes: &[u8]) -> Option<Result<Vec<&[u8]>, WireError>> {
     let read = || {
         let mut cursor = Cursor::new(rest);
         read_key(&mut cursor)?;
-        let mut records = Vec::new();
+        let mut records = Vec::with_capacity(16);
         while !cursor.is_empty() {
             records.push(cursor.bytes()?);
         }

@@ -13,7 +13,7 @@ use crate::base::wire::{Cursor, WireWrite};
 use crate::causality::context::{CausalContext, CountedDot};
 
 use super::collection::Collection;
-use super::collection::leaf::{CellUpdate, LeafView};
+use super::collection::leaf::{CellUpdate, LeafView, PlainItem};
 use super::compact_delta::CompactDeltaRef;
 use super::element::tag;
 use super::entry::{Entry, HAS_STRING, encode_meta};
@@ -136,6 +136,14 @@ impl<'r> RecordWriter<'r> {
                 self.finish_compact(context, name, new);
             }
             _ => self.add_to_fragment(name, new, is_ascending),
+        }
+    }
+
+    /// Records that list elements were written, in ascending order, by a write of several edits.
+    pub(super) fn pushed(&mut self, items: &[PlainItem<'_>], is_ascending: bool) {
+        if let (Some(_), [first, rest @ ..]) = (&self.out, items) {
+            self.add_to_fragment(&first.name(), &first.update(), is_ascending);
+            self.parts.written.append_plain(rest);
         }
     }
 

@@ -433,6 +433,12 @@ impl Register {
         spilled + self.siblings.iter().map(Sibling::memory).sum::<usize>()
     }
 
+    /// [`Register::size`] and [`Register::memory`].
+    #[inline(never)]
+    pub(super) fn sizes(&self) -> (usize, usize) {
+        (self.size(), self.memory())
+    }
+
     /// Estimates the size of [`Register::encode`]'s output.
     pub(super) fn size(&self) -> usize {
         let size = |sibling: &Sibling| 18 + sibling.stored_len() + 16 * sibling.increments.len();

@@ -5,6 +5,7 @@ use std::cell::RefCell;
 
 use smallvec::SmallVec;
 
+use crate::base::branch_hint::unlikely;
 use crate::base::hash::HashSeed;
 use crate::base::id::Actor;
 use crate::base::time::UnixMs;
@@ -72,7 +73,7 @@ pub struct KeyView<'a> {
     pub kind: ValueKind,
     /// When it expires.
     pub expire_at: Option<UnixMs>,
-    /// Memory used by the key, its value and its history, in bytes. Zero for a large collection:
+    /// Memory used by the key, its value and its history, in bytes. May be zero for a collection:
     /// see [`KeyReader::memory`].
     pub memory: usize,
     /// The value.
@@ -204,6 +205,7 @@ impl ColdMisses {
     }
 
     /// Records that the value of `key` was needed.
+    #[cold]
     pub fn record(&self, key: &[u8]) {
         let mut keys = self.0.borrow_mut();
         if !keys.iter().any(|recorded| recorded == key) {
@@ -267,7 +269,7 @@ impl<'a> KeyView<'a> {
     /// The elements of a collection of that type. A cold one is recorded as a miss and reads as
     /// empty.
     pub fn collection(&self, kind: ValueKind) -> Result<Cow<'_, CollectionView<'a>>, WrongType> {
-        if self.kind != kind {
+        if unlikely!(self.kind != kind) {
             return Err(WrongType);
         }
         Ok(match &self.value {

@@ -279,7 +279,7 @@ fn reply_random_fields<'a>(
     let in_pairs = with_values && call.reply.protocol == Protocol::Resp3;
     let flat = if with_values && !in_pairs { 2 } else { 1 };
     call.reply.array(indices.len() * flat);
-    for field in indices.into_iter().filter_map(|index| fields.at(index)) {
+    for field in fields.at_each(indices) {
         if in_pairs {
             call.reply.array(2);
         }

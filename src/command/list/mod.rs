@@ -12,10 +12,10 @@ mod tests;
 use std::borrow::Cow;
 use std::ops::Range;
 
+use crate::base::branch_hint::unlikely;
 use crate::base::events::EventClass;
 use crate::ring::database::name_of;
 use crate::value::collection_view::CollectionView;
-use crate::value::element::Element;
 use crate::value::mutation::{Edit, Mutation};
 use crate::value::view::{KeyView, ValueKind};
 
@@ -107,8 +107,10 @@ pub(super) fn elements<'v, 'b, 'a>(
 
 /// The length of a list, or 0 if the key does not exist.
 fn len_of<'a>(call: &CommandContext<'a, '_>, key: &[u8]) -> Result<usize, CommandError<'a>> {
-    let view = call.views.view(key);
-    Ok(elements(view.as_ref())?.map_or(0, |list| list.len()))
+    match &call.views.view(key) {
+        Some(view) => Ok(view.collection(ValueKind::List)?.len()),
+        None => Ok(0),
+    }
 }
 
 /// The mutation that removes the index range `indices` from a list of length `len`.
@@ -146,7 +148,7 @@ fn push<'a>(
 ) -> Result<(), CommandError<'a>> {
     let (key, values) = (call.args[1], &call.args[2..]);
     let len = len_of(call, key)?;
-    if only_if_exists && len == 0 {
+    if unlikely!(only_if_exists) && len == 0 {
         call.reply.integer(0);
         return Ok(());
     }
@@ -197,22 +199,28 @@ pub(super) fn pop_many<'a>(
     write_prefix(call);
     let indices = end.index_range(list.len(), count);
     call.reply.array(indices.len());
-    let taken = match end {
-        ListEnd::Left => list.range(indices.clone()),
-        ListEnd::Right => list.range_rev(indices.clone()),
-    };
-    taken.for_each(|element| call.reply.bulk(&element.value));
+    list.scan_values(indices.clone(), end == ListEnd::Right, |value| {
+        call.reply.bulk(value);
+        true
+    });
     if !indices.is_empty() {
         call.mutations.push((key, remove_range(list.len(), indices), end.pop_events()));
     }
     Ok(true)
 }
 
-/// The element at an end of a list, and its index range.
-fn peek_end<'a>(list: &CollectionView<'_>, end: ListEnd) -> (Cow<'a, [u8]>, Range<usize>) {
-    let indices = end.index_range(list.len(), 1);
-    let element = list.at(indices.start).expect("an existing list is not empty");
-    (Cow::Owned(element.value.into_owned()), indices)
+/// Replies with the element at an end of the list at `key`, and removes it.
+#[inline(never)]
+fn pop_one<'a>(
+    call: &mut CommandContext<'a, '_>,
+    key: &'a [u8],
+    list: &CollectionView<'_>,
+    end: ListEnd,
+) {
+    let len = list.len();
+    let indices = end.index_range(len, 1);
+    call.reply.bulk(&list.value_at(indices.start).expect("an existing list is not empty"));
+    call.mutations.push((key, remove_range(len, indices), end.pop_events()));
 }
 
 /// Pops one element from an end of the list at `key` and replies with the key and the element.
@@ -224,11 +232,9 @@ pub(super) fn pop_with_key<'a>(
 ) -> Result<bool, CommandError<'a>> {
     let view = call.views.view(key);
     let Some(list) = elements(view.as_ref())? else { return Ok(false) };
-    let (value, indices) = peek_end(&list, end);
     call.reply.array(2);
     call.reply.bulk(name_of(key));
-    call.reply.bulk(&value);
-    call.mutations.push((key, remove_range(list.len(), indices), end.pop_events()));
+    pop_one(call, key, &list, end);
     Ok(true)
 }
 
@@ -240,24 +246,26 @@ fn pop<'a>(
     let key = call.args[1];
     match call.args[2..] {
         [] => {}
-        [count] => {
-            let count = parse_i64(count).ok().and_then(|count| usize::try_from(count).ok());
-            let count = count.ok_or(CommandError::NotPositive)?;
-            if !pop_many(call, key, end, count, |_| ())? {
-                call.reply.null_array();
-            }
-            return Ok(());
-        }
+        [count] => return pop_counted(call, end, count),
         _ => return Err(CommandError::Arity(name)),
     }
     let view = call.views.view(key);
     match elements(view.as_ref())? {
-        Some(list) => {
-            let indices = end.index_range(list.len(), 1);
-            list.for_each_value(indices.clone(), |value| call.reply.bulk(value));
-            call.mutations.push((key, remove_range(list.len(), indices), end.pop_events()));
-        }
+        Some(list) => pop_one(call, key, &list, end),
         None => call.reply.null(),
+    }
+    Ok(())
+}
+
+#[inline(never)]
+fn pop_counted<'a>(
+    call: &mut CommandContext<'a, '_>,
+    end: ListEnd,
+    count: &[u8],
+) -> Result<(), CommandError<'a>> {
+    let count = parse_i64(count).ok().and_then(|count| usize::try_from(count).ok());
+    if !pop_many(call, call.args[1], end, count.ok_or(CommandError::NotPositive)?, |_| ())? {
+        call.reply.null_array();
     }
     Ok(())
 }
@@ -308,8 +316,8 @@ pub fn lindex(call: &mut CommandContext<'_, '_>) {
             return Ok(());
         };
         let place = resolve_index(parse_i64(call.args[2])?, list.len());
-        match place.and_then(|place| list.at(place)) {
-            Some(element) => call.reply.bulk(&element.value),
+        match place.and_then(|place| list.value_at(place)) {
+            Some(value) => call.reply.bulk(&value),
             None => call.reply.null(),
         }
         Ok(())
@@ -347,7 +355,7 @@ pub fn linsert(call: &mut CommandContext<'_, '_>) {
             call.reply.integer(0);
             return Ok(());
         };
-        match list.iter().position(|element| *element.value == *pivot) {
+        match matching_indices(&list, pivot, (ListEnd::Left, usize::MAX), 0..1).pop() {
             Some(at) => {
                 let edit = Edit::Insert { index: at + after, value: Cow::Borrowed(value) };
                 call.mutations.push((key, Mutation::edit(ValueKind::List, [edit]), LINSERT));
@@ -372,8 +380,7 @@ pub fn lrem(call: &mut CommandContext<'_, '_>) {
             return Ok(());
         };
         let end = if count < 0 { ListEnd::Right } else { ListEnd::Left };
-        let mut indices: Vec<usize> =
-            matching_indices(&list, value, end, usize::MAX).take(limit).collect();
+        let mut indices = matching_indices(&list, value, (end, usize::MAX), 0..limit);
         indices.sort_unstable();
         call.reply.integer(indices.len() as i64);
         if indices.len() == list.len() {
@@ -432,22 +439,24 @@ fn parse_negatable<'a>(text: &[u8]) -> Result<i64, CommandError<'a>> {
 }
 
 /// Indices of the elements equal to `value` among the `limit` elements at one end, outermost first.
-fn matching_indices<'l>(
-    list: &'l CollectionView<'_>,
-    value: &'l [u8],
-    end: ListEnd,
-    limit: usize,
-) -> impl Iterator<Item = usize> + 'l {
-    let indices = end.index_range(list.len(), limit);
-    let (start, stop) = (indices.start, indices.end);
-    let (elements, back) = match end {
-        ListEnd::Left => (list.range(indices), false),
-        ListEnd::Right => (list.range_rev(indices), true),
-    };
-    let place = move |nth: usize| if back { stop - 1 - nth } else { start + nth };
-    let index_if_match =
-        move |(nth, element): (usize, Element<'l>)| (*element.value == *value).then(|| place(nth));
-    elements.enumerate().filter_map(index_if_match)
+/// Of those matches, only the `wanted` ones are returned.
+fn matching_indices(
+    list: &CollectionView<'_>,
+    value: &[u8],
+    (end, limit): (ListEnd, usize),
+    wanted: Range<usize>,
+) -> Vec<usize> {
+    let (indices, is_reversed) = (end.index_range(list.len(), limit), end == ListEnd::Right);
+    let (mut left, mut found, mut matches) = (indices.clone(), Vec::new(), 0);
+    list.scan_values(indices, is_reversed, |element| {
+        let index = if is_reversed { left.next_back() } else { left.next() };
+        if element == value {
+            found.extend(index.filter(|_| matches >= wanted.start));
+            matches += 1;
+        }
+        matches < wanted.end
+    });
+    found
 }
 
 // LPOS
@@ -501,7 +510,7 @@ impl LposOptions {
             Some(0) => usize::MAX,
             count => count.unwrap_or(1),
         };
-        matching_indices(list, value, end, self.max_len).skip(skipped).take(limit).collect()
+        matching_indices(list, value, (end, self.max_len), skipped..skipped.saturating_add(limit))
     }
 }
 
@@ -542,7 +551,9 @@ pub(super) fn move_element<'a>(
     if target != source {
         elements(call.views.view(target).as_ref())?;
     }
-    let (value, indices) = peek_end(&list, from);
+    let indices = from.index_range(list.len(), 1);
+    let value = list.value_at(indices.start).expect("an existing list is not empty");
+    let value: Cow<'a, [u8]> = Cow::Owned(value.into_owned());
     call.reply.bulk(&value);
     if target == source {
         let removal = Edit::RemoveRange { index: indices.start, count: 1 };

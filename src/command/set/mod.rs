@@ -39,12 +39,20 @@ pub fn sadd(call: &mut CommandContext<'_, '_>) {
         // Another replica may concurrently remove an existing member, and the add must win.
         let events = if added > 0 { SADD } else { NO_EVENTS };
         if added > 0 || !call.views.is_only_replica() {
-            let edits = distinct(call.args[2..].iter().copied()).map(Edit::member);
-            call.mutations.push((key, Mutation::edit(ValueKind::Set, edits), events));
+            let change = match call.args[2..] {
+                [member] => Mutation::edit_one(ValueKind::Set, Edit::member(member)),
+                ref members => add_all(members),
+            };
+            call.mutations.push((key, change, events));
         }
         call.reply.integer(added as i64);
         Ok(())
     });
+}
+
+#[inline(never)]
+fn add_all<'a>(members: &[&'a [u8]]) -> Mutation<'a> {
+    Mutation::edit(ValueKind::Set, distinct(members.iter().copied()).map(Edit::member))
 }
 
 /// `SREM key member [member …]`.
@@ -153,7 +161,7 @@ fn pop_many<'a>(call: &mut CommandContext<'a, '_>, number: &[u8]) -> Result<(), 
     // Popping all members deletes the key, which is one small mutation whatever the set's size.
     let takes_all = indices.len() == members.len();
     let mut edits = Vec::with_capacity(if takes_all { 0 } else { indices.len() });
-    for member in indices.into_iter().filter_map(|index| members.at(index)) {
+    for member in members.at_each(indices) {
         call.reply.bulk(&member.name);
         if !takes_all {
             edits.push(Edit::remove(member.name.into_owned()));
@@ -186,7 +194,7 @@ pub fn srandmember(call: &mut CommandContext<'_, '_>) {
         };
         let indices = sample_indices(&members, count, false, call.random)?;
         call.reply.array(indices.len());
-        for member in indices.into_iter().filter_map(|index| members.at(index)) {
+        for member in members.at_each(indices) {
             call.reply.bulk(&member.name);
         }
         Ok(())

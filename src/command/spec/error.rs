@@ -4,6 +4,7 @@
 //! is the one place where such an error becomes a reply, and it asserts that the failed command
 //! wrote no reply and requested no mutation. The texts are Redis's, because clients match on them.
 
+use crate::base::branch_hint::cold_path;
 use crate::base::wire::WireWrite;
 use crate::value::context_token::TokenError;
 use crate::value::view::WrongType;
@@ -327,6 +328,7 @@ pub fn reply_or_error<'a, 'r>(
 ) {
     let before = (call.reply.bytes.len(), call.mutations.len());
     if let Err(error) = body(call) {
+        cold_path();
         assert_eq!(
             before,
             (call.reply.bytes.len(), call.mutations.len()),

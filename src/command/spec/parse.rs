@@ -9,7 +9,14 @@ use crate::value::number::parse_strict_integer;
 use super::error::CommandError;
 
 /// Whether an argument equals this keyword, ignoring case.
+#[inline]
 pub fn is_keyword(argument: &[u8], keyword: &str) -> bool {
+    argument.len() == keyword.len() && has_same_letters(argument, keyword)
+}
+
+/// Inlined, this would be unrolled for each keyword.
+#[inline(never)]
+fn has_same_letters(argument: &[u8], keyword: &str) -> bool {
     argument.eq_ignore_ascii_case(keyword.as_bytes())
 }
 

@@ -166,7 +166,7 @@ pub fn xsetid(call: &mut CommandContext<'_, '_>) {
         if last_id < header.max_deleted_id {
             return Err(BELOW_DELETED.into());
         }
-        if stream.last_entry().is_some_and(|(top, _)| last_id < top) {
+        if stream.last_entry_id().is_some_and(|top| last_id < top) {
             return Err(BELOW_TOP.into());
         }
         if let Some(added) = added {

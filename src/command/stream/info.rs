@@ -141,7 +141,7 @@ pub fn stream(call: &mut CommandContext<'_, '_>) {
 
 /// Writes the first entry in this order, or null.
 fn reply_end(stream: StreamView<'_>, order: ScanOrder, reply: &mut Reply) {
-    if stream.last_entry().is_none() {
+    if stream.last_entry_id().is_none() {
         reply.null();
     }
     stream.scan_entries(StreamId::MIN..=StreamId::MAX, order, |entry| {

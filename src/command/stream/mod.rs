@@ -19,6 +19,7 @@ mod tests;
 
 use std::borrow::Cow;
 
+use crate::base::branch_hint::cold_path;
 use crate::base::events::EventClass;
 use crate::command::spec::CommandContext;
 use crate::command::spec::error::CommandError;
@@ -66,6 +67,7 @@ fn run<'a, 'r>(
 ) {
     let mark = call.reply.bytes.len();
     if let Err(StreamError(line)) = body(call) {
+        cold_path();
         assert!(call.reply.bytes.len() == mark && call.mutations.is_empty(), "a partial effect");
         call.reply.error(line);
     }
@@ -89,7 +91,10 @@ impl<'r> StreamKey<'r> {
             Some(KeyView {
                 kind: ValueKind::Stream, value: ViewValue::Collection(all), ..
             }) => Some(all),
-            Some(other) => Some(other.collection(ValueKind::Stream)?.into_owned()),
+            Some(other) => {
+                cold_path();
+                Some(other.collection(ValueKind::Stream)?.into_owned())
+            }
             None => None,
         }))
     }

@@ -112,7 +112,7 @@ fn reply_streams(call: &mut CommandContext<'_, '_>, streams: Vec<(&[u8], ArrayBu
 
 /// The id after which XREAD reads, given the argument `text`.
 fn read_after(stream: StreamView<'_>, text: &[u8]) -> StreamResult<StreamId> {
-    let before_last = || stream.last_entry()?.0.predecessor();
+    let before_last = || stream.last_entry_id()?.predecessor();
     match text {
         b"$" => Ok(stream.header().last_id),
         b"+" => Ok(before_last().unwrap_or_else(|| stream.header().last_id)),
@@ -141,7 +141,7 @@ pub(crate) fn awaited_ids(layout: &StreamReadLayout, args: &[&[u8]]) -> Vec<Stre
 
 /// The id of the last entry at `key`, if that is a stream.
 pub(crate) fn last_entry_id(views: &dyn KeyReader, key: &[u8]) -> Option<StreamId> {
-    Some(StreamKey::open(views, key).ok()?.stream().last_entry()?.0)
+    StreamKey::open(views, key).ok()?.stream().last_entry_id()
 }
 
 /// Whether a blocked XREADGROUP must run: its group can advance, or is gone.

@@ -16,11 +16,10 @@ pub mod specs;
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashMap;
-
 use smallvec::SmallVec;
 
 use crate::base::events::EventClass;
+use crate::base::hash::NameMap;
 use crate::resp::reply::{Protocol, Reply};
 use crate::value::element::Element;
 use crate::value::mutation::{Amount, Edit, Mutation};
@@ -154,6 +153,7 @@ impl<'a> ScoreUpdate<'a> {
     /// The exact increment from the old score to the rounded new one. The stored sum therefore
     /// equals the reply, and a chain of increments gives the same digits as Redis. Infinite or huge
     /// values cannot be expressed as an increment and are assigned instead.
+    #[inline(never)]
     fn to_increment_edit(&self) -> Edit<'a> {
         let (old, new) = (self.old.unwrap_or(0.0), self.new);
         let (hi, lo) = difference(new, old);
@@ -162,6 +162,27 @@ impl<'a> ScoreUpdate<'a> {
         }
         let amount = Amount::Float(normalize_zero(hi), normalize_zero(lo));
         Edit::Add { name: self.name.into(), amount }
+    }
+}
+
+/// The scores that earlier pairs of a request have set. Most requests have one pair, so no method is
+/// inlined.
+struct PendingScores<'a>(NameMap<&'a [u8], f64>);
+
+impl<'a> PendingScores<'a> {
+    #[inline(never)]
+    fn new(pairs: usize) -> PendingScores<'a> {
+        PendingScores(NameMap::with_capacity_and_hasher(pairs, Default::default()))
+    }
+
+    #[inline(never)]
+    fn get(&self, name: &[u8]) -> Option<f64> {
+        self.0.get(name).copied()
+    }
+
+    #[inline(never)]
+    fn insert(&mut self, name: &'a [u8], score: f64) {
+        self.0.insert(name, score);
     }
 }
 
@@ -197,19 +218,19 @@ pub(super) fn update_scores<'a>(
     let key = call.args[1];
     let view = call.views.view(key);
     let fields = elements(view.as_ref(), ValueKind::Zset)?;
-    // Scores set by earlier pairs of this request.
-    let mut pending = (scores.len() > 1).then(|| HashMap::with_capacity(scores.len()));
-    let mut edits: SmallVec<[Edit<'a>; 1]> = SmallVec::new();
+    let mut pending = (scores.len() > 1).then(|| PendingScores::new(scores.len()));
+    let mut edits = None;
     let (mut added, mut updated, mut result) = (0, 0, None);
     for &(requested, name) in scores {
-        let earlier = pending.as_ref().and_then(|pending| pending.get(name).copied());
+        let earlier = pending.as_ref().and_then(|pending| pending.get(name));
         let old = earlier.or_else(|| fields.score(name));
         let Some(new) = options.new_score(old, requested)? else { continue };
         let pair = ScoreUpdate { name, old, new };
         // Another replica may concurrently remove an existing member, and the add must win.
         if old != Some(new) || !call.views.is_only_replica() {
             let is_increment = options.incr && !call.views.is_single_node();
-            edits.push(if is_increment { pair.to_increment_edit() } else { pair.to_set_edit() });
+            let edit = if is_increment { pair.to_increment_edit() } else { pair.to_set_edit() };
+            Mutation::add_edit(&mut edits, ValueKind::Zset, edit);
         }
         added += i64::from(old.is_none());
         updated += i64::from(old.is_some_and(|old| old != new));
@@ -223,13 +244,13 @@ pub(super) fn update_scores<'a>(
         None if options.incr => call.reply.null(),
         _ => call.reply.integer(if options.changed { added + updated } else { added }),
     }
-    if !edits.is_empty() {
+    if let Some(edits) = edits {
         let events = match () {
             () if added + updated == 0 => NO_EVENTS,
             () if options.incr => ZINCR,
             () => ZADD,
         };
-        call.mutations.push((key, Mutation::edit(ValueKind::Zset, edits), events));
+        call.mutations.push((key, edits, events));
     }
     Ok(())
 }

@@ -220,6 +220,14 @@ pub fn zrangestore(call: &mut CommandContext<'_, '_>) {
     });
 }
 
+/// Approximate bytes that a ZRANGESTORE with these arguments copies from its source.
+pub fn copied_size(args: &[&[u8]], source: &CollectionView<'_>) -> usize {
+    let query = RangeQuery::parse(&args[3..], ZRANGESTORE_VARIANT).ok();
+    let query = query.filter(|_| source.kind() == ValueKind::Zset);
+    let count = query.map_or(0, |query| query.rank_range(source).len());
+    count * source.stored_size().div_ceil(source.len().max(1))
+}
+
 /// Replaces `target` with the members and replies with their number.
 pub(in crate::command) fn store<'a>(
     call: &mut CommandContext<'a, '_>,

@@ -41,6 +41,20 @@ const EXACT_DIGITS: usize = 15;
 
 /// Parses the whole of `text`.
 fn strtod(text: &[u8]) -> Option<ParsedDouble> {
+    // Fast path: most scores are integers that a double holds exactly.
+    let add_digit = |number: u64, digit: &u8| {
+        digit.is_ascii_digit().then(|| number * 10 + u64::from(digit - b'0'))
+    };
+    if (1..=EXACT_DIGITS).contains(&text.len())
+        && let Some(number) = text.iter().try_fold(0, add_digit)
+    {
+        return Some(ParsedDouble { value: number as f64, in_range: true });
+    }
+    parse_signed(text)
+}
+
+#[inline(never)]
+fn parse_signed(text: &[u8]) -> Option<ParsedDouble> {
     let (negative, magnitude) = match text.first()? {
         b'-' => (true, &text[1..]),
         b'+' => (false, &text[1..]),
@@ -62,12 +76,6 @@ fn strtod(text: &[u8]) -> Option<ParsedDouble> {
 }
 
 fn parse_decimal(magnitude: &[u8]) -> Option<ParsedDouble> {
-    // Fast path: most scores are integers that a double holds exactly.
-    if (1..=EXACT_DIGITS).contains(&magnitude.len()) && magnitude.iter().all(u8::is_ascii_digit) {
-        let number =
-            magnitude.iter().fold(0, |number, digit| number * 10 + u64::from(digit - b'0'));
-        return Some(ParsedDouble { value: number as f64, in_range: true });
-    }
     let mantissa_end = magnitude.iter().position(|byte| matches!(byte, b'e' | b'E'));
     let mantissa = &magnitude[..mantissa_end.unwrap_or(magnitude.len())];
     // Rust's parser accepts what C's does, but also `nan` and a further sign. Exclude those.

@@ -178,6 +178,8 @@ pub(in crate::node) struct CommandRecords {
     pub(in crate::node) has_dependent: bool,
     /// Whether the records come from a transaction, and so may belong to different vnodes.
     pub(in crate::node) is_txn: bool,
+    /// The changed keys on which clients may be blocked, until those are signalled.
+    pub(in crate::node) changed_keys: Vec<Vec<u8>>,
 }
 
 impl CommandRecords {

@@ -76,6 +76,7 @@ impl BlockedClients {
         self.count.load(Ordering::Relaxed) > 0
     }
 
+    #[inline(never)]
     pub(in crate::node) fn any_at(&self, keys: &[&[u8]]) -> bool {
         self.any() && {
             let table = self.table.lock();

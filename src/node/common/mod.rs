@@ -180,7 +180,7 @@ impl Request<'_> {
 
     /// Applies NO-TOUCH to this thread's reads until the guard is dropped.
     pub(super) fn touch_guard(&self) -> Option<TouchGuard> {
-        unlikely(!self.touches).then(|| TouchGuard::set(false))
+        if unlikely!(!self.touches) { Some(TouchGuard::set(false)) } else { None }
     }
 
     pub(super) fn writes(&self) -> bool {

@@ -164,7 +164,7 @@ impl Replication {
 
     /// Whether a client request of `size` must wait for a link to drain.
     pub fn has_backpressure(&self, size: usize) -> bool {
-        unlikely(size >= LARGE) && self.congested_peer(size).is_some()
+        unlikely!(size >= LARGE) && self.congested_peer(size).is_some()
     }
 
     /// Waits until a client request of `size` can proceed.

@@ -25,6 +25,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::local::LocalExecutor;
+use crate::base::branch_hint::unlikely;
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::time::MonotonicMs;
 use crate::command::args::blocking::{awaited_keys, awaited_kind, is_null_reply};
@@ -152,7 +153,9 @@ impl Router {
     /// next command sees their effects.
     #[inline]
     pub(in crate::node) fn serve_blocked_clients(&self, batch: &mut Batch) {
-        if !batch.ready_keys.is_empty() || self.local.blocked.is_due.load(Ordering::Relaxed) {
+        if unlikely!(
+            !batch.ready_keys.is_empty() || self.local.blocked.is_due.load(Ordering::Relaxed)
+        ) {
             self.serve_ready_keys(batch);
         }
     }

@@ -96,7 +96,7 @@ impl HandoverQueue {
     /// Whether earlier requests for `vnode` are queued, which later ones must not overtake.
     pub(super) fn has_queued_requests(&self, vnode: VnodeId) -> bool {
         self.is_paused()
-            || unlikely(self.has_waiting_vnodes.load(Ordering::Relaxed))
+            || unlikely!(self.has_waiting_vnodes.load(Ordering::Relaxed))
                 && self.waiting_vnodes.lock().contains(&vnode)
     }
 

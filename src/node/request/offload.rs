@@ -21,10 +21,13 @@ use crate::command::spec::handler::AtomicCommand;
 use crate::command::spec::{ExecKind, Spec};
 use crate::command::table::lookup_spec;
 use crate::command::txn::{TxnRequest, TxnStep};
+use crate::command::zset::range::copied_size;
 use crate::node::common::batch::Batch;
 use crate::node::common::hit_stats::{CountingViews, HitStats};
 use crate::node::common::{ColdKeys, Request, VnodeRequest, keys_of};
 use crate::resp::reply::Reply;
+use crate::storage::store::vnode_read::VnodeRead;
+use crate::value::view::{KeyReader, KeyView, ViewValue};
 
 use super::invoke::Invocation;
 
@@ -77,20 +80,28 @@ impl<'a> OffloadCommand<'a> {
 impl LocalExecutor {
     /// Whether a request should run off-lock: it reads or builds a large collection.
     pub(super) fn should_offload(&self, request: &Request<'_>, vnode: VnodeId) -> bool {
-        OffloadCommand::of(request).is_some()
-            && self.has_large_input(request, self.engine.keys_with_vnodes(request, vnode))
+        OffloadCommand::of(request).is_some_and(|OffloadCommand { spec, args, .. }| {
+            self.has_large_input((spec, args), self.engine.keys_with_vnodes(request, vnode))
+        })
     }
 
-    /// Whether a request is large, or one of its `keys` is a large collection.
+    /// Whether a command is large, or works on much of a large collection at one of its `keys`.
     pub(super) fn has_large_input<'k>(
         &self,
-        request: &Request<'_>,
+        (spec, args): (&Spec, &[&[u8]]),
         mut keys: impl Iterator<Item = (VnodeId, &'k [u8])>,
     ) -> bool {
         let (store, now) = (&self.engine.store, crate::node::common::clock::now());
-        request.size() > LARGE
+        let copies_little = |keys: &VnodeRead<'_>, key| {
+            let source = (spec.name == "zrangestore" && key != args[1]).then(|| keys.view(key));
+            matches!(source.flatten(), Some(KeyView { value: ViewValue::Collection(all), .. })
+                if copied_size(args, &all) <= LARGE)
+        };
+        args.iter().map(|arg| arg.len()).sum::<usize>() > LARGE
             || keys.any(|(vnode, key)| {
-                store.read(vnode, now, |keys| keys.has_collection_larger_than(key, LARGE))
+                store.read(vnode, now, |keys| {
+                    keys.has_collection_larger_than(key, LARGE) && !copies_little(keys, key)
+                })
             })
     }
 
@@ -172,9 +183,8 @@ impl LocalExecutor {
         }
         write.events.emit_misses(&counted.missing());
         write.events.emit_all(&call.events);
-        let changed = write.changed_keys;
         self.refresh_clocks(batch);
-        self.finish_txn(batch, &vnodes, &changed);
+        self.finish_txn(batch, &vnodes);
         OffLockAttempt::Done
     }
 }

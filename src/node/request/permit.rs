@@ -50,7 +50,7 @@ impl Permits {
         now: UnixMs,
     ) -> Option<&Permit> {
         let permit = &mut self.last[usize::from(request.writes())];
-        if unlikely(
+        if unlikely!(
             !permit.as_ref().is_some_and(|permit| permit.covers(router, request, keys, now)),
         ) {
             self.is_new = true;
@@ -118,24 +118,31 @@ impl Permit {
     ) -> bool {
         let Router { cluster, engine, .. } = router;
         let grows = request.spec.flags.has(Flag::Denyoom);
-        // Under a memory limit, each write may be the one that does not fit.
-        let may_not_fit = grows && engine.store.may_lack_memory();
         let has_vnode = |&LocatedKey { vnode, .. }: &LocatedKey<'_>| {
             (self.vnodes.0..=self.vnodes.1).contains(&vnode)
                 && !router.handover.has_queued_requests(vnode)
                 && !cluster.unsettled.contains(vnode)
         };
-        let has_contract = |&LocatedKey { key, .. }: &LocatedKey<'_>| {
-            cluster.key_placement().serves(key) && cluster.quorum_of(key) == self.quorum
-        };
-        let fits = |one: &LocatedKey<'_>| engine.store.can_hold(one.vnode, one.key, now);
         self.routes_version == cluster.routes.version()
             && self.quorum_override == request.quorum_override
             && (self.allows_growth || !grows)
             && router.local.parked.is_idle()
             && keys.iter().all(has_vnode)
-            && (!unlikely(cluster.has_keyspaces()) || keys.iter().all(has_contract))
-            && (!unlikely(may_not_fit)
-                || engine.capacity_error(now).is_none() && keys.iter().all(fits))
+            && (!cluster.has_keyspaces() || self.has_contracts(router, keys))
+            // Under a memory limit, each write may be the one that does not fit.
+            && (!(grows && engine.store.may_lack_memory()) || has_room(router, keys, now))
     }
+
+    #[cold]
+    fn has_contracts(&self, Router { cluster, .. }: &Router, keys: &[LocatedKey<'_>]) -> bool {
+        keys.iter().all(|&LocatedKey { key, .. }| {
+            cluster.key_placement().serves(key) && cluster.quorum_of(key) == self.quorum
+        })
+    }
+}
+
+#[cold]
+fn has_room(Router { engine, .. }: &Router, keys: &[LocatedKey<'_>], now: UnixMs) -> bool {
+    engine.capacity_error(now).is_none()
+        && keys.iter().all(|one| engine.store.can_hold(one.vnode, one.key, now))
 }

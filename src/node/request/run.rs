@@ -146,7 +146,7 @@ impl Run {
             true => &[router.cluster.locate(args[1], slot)],
             false => &offered.keys(router)?,
         };
-        if router.groups.contains(VnodeId(0)) {
+        if unlikely!(router.groups.contains(VnodeId(0))) {
             return self.execute_as_leader(router, batch, offered, keys, out);
         }
         let outcome = self.execute_on(router, batch, offered, keys, out);
@@ -188,8 +188,8 @@ impl Run {
     ) -> Option<ReplyState> {
         let (request, mark) = (offered.request, out.bytes.len());
         let permit = self.permits.admit(router, request, keys, batch.now)?;
-        if permit.needs_precheck && !offered.is_prechecked
-            || !permit.allows_large && offered.size() >= LARGE
+        if unlikely!(permit.needs_precheck) && !offered.is_prechecked
+            || unlikely!(!permit.allows_large) && offered.size() >= LARGE
         {
             return None;
         }
@@ -199,7 +199,7 @@ impl Run {
             false => offered.run_on_keys(router, batch, permit, keys, out)?,
         }
         let has_written = request.writes() && !batch.records.ends.is_empty();
-        if unlikely(permit.needs_precheck) {
+        if unlikely!(permit.needs_precheck) {
             if !has_written {
                 // Its reply reveals a state, which must be confirmed like that of a read.
                 out.bytes.truncate(mark);
@@ -371,8 +371,11 @@ impl<'r> RunRequest<'r> {
         let is_command = matches!(request.spec.run, ExecKind::Slot(_));
         let may_offload =
             request.spec.flags.has(Flag::BuildsCollection) || !is_one_slot && !request.writes();
-        if unlikely(may_offload)
-            && router.local.has_large_input(request, keys.iter().map(|one| (one.vnode, one.key)))
+        if unlikely!(may_offload)
+            && router.local.has_large_input(
+                (request.spec, request.args),
+                keys.iter().map(|one| (one.vnode, one.key)),
+            )
         {
             return None;
         }
@@ -391,7 +394,7 @@ impl<'r> RunRequest<'r> {
             let body = self.body.unwrap_or(&TxnBody::Request);
             let txn = LocalTxn { request, body, keys, vnodes: &vnodes, quorum: permit.quorum };
             txn.run(&router.local, batch, out).ok()?;
-            if !batch.slow.is_empty() {
+            if unlikely!(!batch.slow.is_empty()) {
                 router.local.report_slow(batch, &RequestOrigin::Session(self.replies.clone()));
             }
         }

@@ -32,8 +32,6 @@ pub(super) struct WriteContext<'b> {
     has_peers: bool,
     pub(super) records: &'b mut CommandRecords,
     pub(super) events: &'b mut KeyspaceEvents,
-    /// The changed keys on which clients may be blocked.
-    pub(in crate::node) changed_keys: Vec<Vec<u8>>,
 }
 
 impl WriteContext<'_> {
@@ -70,13 +68,13 @@ impl WriteContext<'_> {
         let (mark, mut call) = (out.bytes.len(), Invocation::new(spec, args, now, random.u64(..)));
         call.run(keys, out);
         let needs_load = |(key, change, _): &&KeyMutation<'_>| keys.needs_load(key, change);
-        if unlikely(keys.has_missing() || call.mutations.iter().any(|one| needs_load(&one))) {
+        if unlikely!(keys.has_missing() || call.mutations.iter().any(|one| needs_load(&one))) {
             out.bytes.truncate(mark);
             let mut cold = keys.missing();
             cold.extend(call.mutations.iter().filter(needs_load).map(|(key, ..)| key.to_vec()));
             return Err(cold);
         }
-        if unlikely(self.events.is_enabled()) {
+        if unlikely!(self.events.is_enabled()) {
             self.events.emit_all(&call.events);
         }
         let applied = match &call.mutations[..] {
@@ -119,14 +117,16 @@ impl WriteContext<'_> {
         (key, change, events): &KeyMutation<'_>,
         previous_key: Option<&[u8]>,
     ) -> Result<(), ApplyError> {
-        let before = unlikely(self.events.is_enabled())
-            .then(|| self.events.before_change(keys, key, self.expired_events));
-        match self.is_replica {
-            true => keys.apply(key, change, self.actor, &mut self.records.bytes)?,
-            false => keys.apply_blind(key, change, self.actor, &mut self.records.bytes)?,
-        };
+        let has_events = self.events.is_enabled();
+        let before =
+            unlikely!(has_events) && self.events.before_change(keys, key, self.expired_events);
+        if unlikely!(!self.is_replica) {
+            keys.apply_blind(key, change, self.actor, &mut self.records.bytes)?;
+        } else {
+            keys.apply(key, change, self.actor, &mut self.records.bytes)?;
+        }
         self.end_record(key);
-        if let Some(before) = before {
+        if unlikely!(has_events) {
             self.events.changed(keys, (key, events), before, previous_key, self.expired_events);
         }
         Ok(())
@@ -136,8 +136,8 @@ impl WriteContext<'_> {
     #[inline(always)]
     fn end_record(&mut self, key: &[u8]) {
         self.records.end_record();
-        if unlikely(self.blocked.any()) {
-            self.changed_keys.push(key.to_vec());
+        if unlikely!(self.blocked.any()) {
+            self.records.changed_keys.push(key.to_vec());
         }
     }
 
@@ -165,7 +165,7 @@ impl WriteContext<'_> {
                 && self.events.before_change(&keys, key, self.expired_events);
             before = keys.install_built(key, built, &self.records.bytes);
             self.end_record(key);
-            if unlikely(self.events.is_enabled()) {
+            if unlikely!(self.events.is_enabled()) {
                 self.events.changed(&keys, (key, events), existed, None, self.expired_events);
             }
             previous_key = Some(key);
@@ -229,12 +229,18 @@ impl LocalExecutor {
         self.engine.store.write(vnode, batch.now, |keys| {
             write.run(keys, (request.spec, request.args), (batch.now, &mut batch.random), out)
         })?;
-        let changed = write.changed_keys;
-        if unlikely(!changed.is_empty()) {
-            self.blocked.signal_changed_keys(batch, changed.iter().map(Vec::as_slice));
-        }
+        self.signal_changes(batch);
         self.engine.require_commit(batch, vnode);
         Ok(())
+    }
+
+    /// Wakes the clients that are blocked on keys which the last request has changed.
+    #[inline]
+    pub(super) fn signal_changes(&self, batch: &mut Batch) {
+        if unlikely!(!batch.records.changed_keys.is_empty()) {
+            let changed = std::mem::take(&mut batch.records.changed_keys);
+            self.blocked.signal_changed_keys(batch, changed.iter().map(Vec::as_slice));
+        }
     }
 
     /// Creates the context for write commands on `vnodes`.
@@ -254,7 +260,6 @@ impl LocalExecutor {
             has_peers: routes.members() > 1,
             records,
             events,
-            changed_keys: Vec::new(),
         }
     }
 

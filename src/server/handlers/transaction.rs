@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 
 use smallvec::SmallVec;
 
+use crate::base::branch_hint::unlikely;
 use crate::base::hash::Digest;
 use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::{AtomicCommand, Pubsub, SessionCommand, Transaction};
@@ -101,19 +102,21 @@ impl Session {
 
     fn exec(&mut self, server: &Server, exec_args: &[&[u8]], out: &mut Reply) {
         let is_monitored = server.node.pubsub.is_monitored();
-        if is_monitored && self.multi.queue.as_ref().is_none_or(|queue| queue.is_aborted) {
+        if unlikely!(is_monitored) && self.multi.queue.as_ref().is_none_or(|queue| queue.is_aborted)
+        {
             self.feed_monitors(server, exec_args);
         }
         let Some(queue) = self.multi.queue.take() else {
             return out.error("ERR EXEC without MULTI");
         };
-        let watched = if self.is_watching() { self.multi.watched.snapshot() } else { Vec::new() };
+        let watched =
+            if unlikely!(self.is_watching()) { self.multi.watched.snapshot() } else { Vec::new() };
         self.end_multi();
         if queue.is_aborted {
             return out.error("EXECABORT Transaction discarded because of previous errors.");
         }
         let is_observed = is_monitored || self.tracking.is_some();
-        if is_observed
+        if unlikely!(is_observed)
             || !queue.with_commands(|commands| self.exec_here(server, &watched, commands, out))
         {
             self.exec_encoded(server, &watched, &queue, is_monitored.then_some(exec_args), out);
@@ -170,7 +173,7 @@ impl Session {
     }
 
     /// Turns the queue into one request. `monitored` has the arguments of a monitored EXEC.
-    #[inline(never)]
+    #[cold]
     fn exec_encoded(
         &mut self,
         server: &Server,

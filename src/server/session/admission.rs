@@ -85,10 +85,10 @@ impl Session {
         spec: &Spec,
         args: &[&[u8]],
     ) -> Result<(), SessionRejection> {
-        if unlikely(self.is_monitor) && !is_allowed_for_monitor(spec) {
+        if unlikely!(self.is_monitor) && !is_allowed_for_monitor(spec) {
             return Err(SessionRejection::Monitor);
         }
-        if unlikely(self.is_subscriber_mode()) && !is_allowed_for_subscriber(spec) {
+        if unlikely!(self.is_subscriber_mode()) && !is_allowed_for_subscriber(spec) {
             return Err(SessionRejection::Subscriber);
         }
         self.authorize(server, spec)?;
@@ -108,7 +108,7 @@ impl Session {
         server: &Server,
         spec: &Spec,
     ) -> Result<(), SessionRejection> {
-        if unlikely(!self.is_authenticated()) {
+        if unlikely!(!self.is_authenticated()) {
             if self.role == ListenerRole::Sentinel && !is_allowed_on_sentinel_port(spec) {
                 return Err(SessionRejection::SentinelPort);
             }
@@ -123,7 +123,7 @@ impl Session {
         }
         let is_loading =
             server.node.engine.is_loading() || server.import_gate.rejects(&self.client);
-        if unlikely(is_loading) && !spec.flags.has(Flag::Loading) {
+        if unlikely!(is_loading) && !spec.flags.has(Flag::Loading) {
             return Err(SessionRejection::Loading);
         }
         Ok(())

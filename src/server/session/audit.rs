@@ -1,5 +1,6 @@
 //! Chooses the commands of a connection that go to the audit log.
 
+use crate::base::branch_hint::unlikely;
 use crate::command::spec::Spec;
 use crate::command::spec::flags::Flag;
 use crate::command::spec::parse::is_keyword;
@@ -26,7 +27,7 @@ impl Session {
     #[inline]
     pub(super) fn audit(&self, server: &Server, spec: &Spec, args: &[&[u8]], reply: &[u8]) {
         let log = &server.node.access.audit;
-        if spec.flags.has(Flag::Admin) && log.is_open() && is_audited(spec, args) {
+        if unlikely!(spec.flags.has(Flag::Admin)) && log.is_open() && is_audited(spec, args) {
             let result = match reply.first() {
                 None => "submitted",
                 Some(b'-') => "error",

@@ -117,7 +117,7 @@ impl Session {
         self.record_calls(server, (spec.name, calls, Some(took)));
         server.hot_keys.record(self.database, spec, args, calls);
         let is_own = !self.batch.take_deferred() && !spec.flags.has(Flag::SkipSlowlog);
-        if unlikely(is_own && slow.is_some_and(|slow| took >= slow)) {
+        if unlikely!(is_own && slow.is_some_and(|slow| took >= slow)) {
             let slow = SlowCommand::of(args, took);
             match self.blocked {
                 Some(_) => self.replies.hold_slow(slow),
@@ -125,7 +125,7 @@ impl Session {
             }
         }
         let threshold = self.settings.latency_monitor_threshold;
-        if unlikely(!threshold.is_zero()) && took >= threshold {
+        if unlikely!(!threshold.is_zero()) && took >= threshold {
             let is_fast = spec.flags.has(Flag::Fast);
             server.latency.record(if is_fast { "fast-command" } else { "command" }, took);
         }
@@ -143,7 +143,7 @@ impl Session {
     #[inline]
     fn record_calls(&mut self, server: &Server, calls: MeasuredCalls) {
         self.timer.unpublished.push(calls);
-        if unlikely(self.timer.unpublished.len() == UNPUBLISHED_MAX) {
+        if unlikely!(self.timer.unpublished.len() == UNPUBLISHED_MAX) {
             self.publish_calls(server);
         }
     }

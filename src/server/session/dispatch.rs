@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use tracing::warn;
 
-use crate::base::branch_hint::unlikely;
+use crate::base::branch_hint::{cold_path, unlikely};
 use crate::base::id::{NodeId, Slot};
 use crate::command::args::blocking::block_timeout;
 use crate::command::key::database::{KeyRewrite, is_stored_verbatim};
@@ -53,14 +53,14 @@ impl Session {
         let ScannedRequest { args, spec, slot, .. } = *request;
         out.protocol = self.protocol;
         let mark = out.bytes.len();
-        if unlikely(self.tracking.is_some()) {
+        if unlikely!(self.tracking.is_some()) {
             self.reset_caching_override();
         }
-        if unlikely(self.reply_mode == ReplyMode::SkipNext) {
+        if unlikely!(self.reply_mode == ReplyMode::SkipNext) {
             self.reply_mode = ReplyMode::Skip;
         }
         match spec {
-            _ if self.multi.is_open()
+            _ if unlikely!(self.multi.is_open())
                 && (spec.is_ok() || !is_http(args[0]))
                 && self.try_queue(server, request, out) =>
             {
@@ -74,41 +74,45 @@ impl Session {
                 }
                 self.timer.ran = Some(spec);
                 let is_monitored =
-                    unlikely(server.node.pubsub.is_monitored()) && self.is_authenticated();
+                    unlikely!(server.node.pubsub.is_monitored()) && self.is_authenticated();
                 let timing =
                     if is_monitored { MonitorTiming::of(spec) } else { MonitorTiming::Never };
-                if unlikely(timing == MonitorTiming::Before) {
+                if unlikely!(timing == MonitorTiming::Before) {
                     self.feed_monitors(server, args);
                 }
                 self.run_admitted(server, &self.request(spec, args, slot), out);
-                if unlikely(timing == MonitorTiming::After) {
+                if unlikely!(timing == MonitorTiming::After) {
                     self.feed_monitors(server, args);
                 }
             }
             // A web page can make a browser send HTTP to any address. The following lines, which
             // the page controls, must not run as commands.
             Err(_) if is_http(args[0]) => {
+                cold_path();
                 warn!(
                     client = self.client.id,
                     "client sent an HTTP request; closing its connection"
                 );
                 self.closing = true;
             }
-            Err(error) => error.write(args, out),
+            Err(error) => {
+                cold_path();
+                error.write(args, out);
+            }
         }
         if out.bytes.get(mark) == Some(&b'-') {
             self.record_error(server, spec, &out.bytes[mark..]);
         }
-        if unlikely(self.is_reply_suppressed()) && !spec.is_ok_and(has_push_reply) {
+        if unlikely!(self.is_reply_suppressed()) && !spec.is_ok_and(has_push_reply) {
             out.bytes.truncate(mark);
         }
-        if unlikely(self.reply_mode == ReplyMode::Skip) {
+        if unlikely!(self.reply_mode == ReplyMode::Skip) {
             self.reply_mode = ReplyMode::On;
         }
         if self.pending > 0 {
             self.queue_reply(out, mark);
         }
-        if unlikely(self.tracking.is_some()) {
+        if unlikely!(self.tracking.is_some()) {
             self.order_invalidations();
         }
     }
@@ -180,9 +184,12 @@ impl Session {
         let Request { spec, args, .. } = *request;
         match self.is_stored_as_sent(server, spec, args) {
             true => self.run_stored(server, request, out),
-            false => self.run_renamed(server, request, out),
+            false => {
+                cold_path();
+                self.run_renamed(server, request, out);
+            }
         }
-        if unlikely(self.blocked.is_some()) && spec.flags.has(Flag::Blocking) {
+        if unlikely!(self.blocked.is_some()) && spec.flags.has(Flag::Blocking) {
             self.login.record_blocking(args);
         }
     }
@@ -254,13 +261,13 @@ impl Session {
             return self.run_session_command(server, spec, command, args, out);
         }
         let mark = out.bytes.len();
-        if unlikely(self.tracking.is_some()) {
+        if unlikely!(self.tracking.is_some()) {
             self.track_reads(server, spec, args);
         }
         if !self.run_here(server, request, None, out) {
             self.submit(server, request, out, Node::submit);
         }
-        if unlikely(spec.flags.has(Flag::Admin)) {
+        if unlikely!(spec.flags.has(Flag::Admin)) {
             self.audit(server, spec, args, &out.bytes[mark..]);
         }
     }
@@ -275,10 +282,10 @@ impl Session {
         body: Option<&TxnBody<'_>>,
         out: &mut Reply,
     ) -> bool {
-        if !self.order.is_empty() || self.multi.unsettled.is_some() || !self.touches {
+        if unlikely!(!self.order.is_empty() || self.multi.unsettled.is_some() || !self.touches) {
             return false;
         }
-        if self.pending > 0 && !self.can_share_replies() {
+        if unlikely!(self.pending > 0 && !self.can_share_replies()) {
             self.run.close_replies();
         }
         let (mark, is_prechecked) = (out.bytes.len(), self.prechecked.has_passed(server));
@@ -289,7 +296,7 @@ impl Session {
             return false;
         };
         // The writes that one permit covers have the same contract.
-        if request.spec.flags.has(Flag::Write) && self.run.take_new_permit() {
+        if request.spec.flags.has(Flag::Write) && unlikely!(self.run.take_new_permit()) {
             self.record_w(server, request);
         }
         if outcome != ReplyState::Replied {
@@ -400,6 +407,7 @@ impl Session {
         out: &mut Reply,
     ) {
         if !matches!(command, SessionCommand::Transaction(_) | SessionCommand::Script(_)) {
+            cold_path();
             // It may change a setting that admission depends on, or read the statistics.
             self.run.expire_permits();
             self.publish_calls(server);
@@ -462,8 +470,7 @@ impl Session {
         server: &Server,
         request: &ScannedRequest<'_>,
     ) -> bool {
-        self.multi.unsettled.is_some()
-            || self.is_changing_users
+        unlikely!(self.multi.unsettled.is_some() || self.is_changing_users)
             || self.pending > 0
                 && request
                     .spec

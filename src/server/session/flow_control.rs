@@ -103,6 +103,7 @@ impl FlowWindow {
     }
 
     /// Charges `size` bytes to the last request.
+    #[inline(never)]
     pub(in crate::server) fn account(&mut self, size: usize) {
         if let Some(last) = self.groups.back_mut() {
             last.size += size;
@@ -148,6 +149,7 @@ impl FlowWindow {
     }
 
     /// Whether no further request may start.
+    #[inline(never)]
     pub(in crate::server) fn is_full(&self) -> bool {
         self.requests >= REQUESTS_MAX || self.requests > 0 && self.memory() >= SIZE_MAX
     }

@@ -72,7 +72,7 @@ impl Login {
     /// The user, unless it may do everything.
     #[inline]
     pub(in crate::server) fn restricted_user(&self) -> Option<&Arc<User>> {
-        unlikely(self.is_restricted).then_some(&self.user)
+        self.is_restricted.then_some(&self.user)
     }
 
     #[inline]
@@ -87,7 +87,7 @@ impl Login {
 
     #[inline]
     pub(in crate::server) fn check(&self, spec: &Spec, args: &[&[u8]]) -> Result<(), Denial> {
-        self.restricted_user().map_or(Ok(()), |user| user.check(spec, args))
+        if unlikely!(self.is_restricted) { self.user.check(spec, args) } else { Ok(()) }
     }
 
     /// Remembers a request that has blocked, to check it again when the user changes.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use crate::base::branch_hint::{cold_path, unlikely};
 use crate::base::id::Slot;
 use crate::command::spec::error::EXEC_ABORT_PREFIX;
 use crate::command::spec::flags::Flag;
@@ -170,7 +171,7 @@ impl Session {
 
     /// Forgets the watched keys.
     pub(in crate::server) fn unwatch(&mut self) {
-        if self.is_watching() {
+        if unlikely!(self.is_watching()) {
             self.client.watched.store(0, Ordering::Relaxed);
             // In-flight WATCH results go to the old set.
             self.multi.watched = Arc::default();
@@ -193,6 +194,7 @@ impl Session {
             && is_authenticated
             && let Err(denial) = self.login.check(spec, args)
         {
+            cold_path();
             queue.is_aborted = true;
             self.record_denial(server, denial, (spec, args), true);
             let mut line = denial.line(&self.login.user().name, spec);
@@ -205,15 +207,17 @@ impl Session {
         }
         let rejection = match resolved {
             Ok(spec) if runs_at_once(spec) => return false,
-            Ok(_) if !is_authenticated => Some("NOAUTH Authentication required.".to_owned()),
+            Ok(_) if unlikely!(!is_authenticated) => "NOAUTH Authentication required.".to_owned(),
             Ok(spec) => match multi_rejection(spec, || server.node.executor.local.is_together()) {
-                Some(why) => Some(why),
+                Some(why) => why,
                 None => {
                     queue.push(spec, args, slot);
                     self.client.queued.store(queue.commands.len() as _, Ordering::Relaxed);
-                    (queue.bytes.len() > limit).then(|| {
-                        "ERR the queued commands exceed client-query-buffer-limit".to_owned()
-                    })
+                    if queue.bytes.len() <= limit {
+                        out.queued();
+                        return true;
+                    }
+                    "ERR the queued commands exceed client-query-buffer-limit".to_owned()
                 }
             },
             Err(LookupError::Arity(spec)) if spec.name == "exec" => {
@@ -224,18 +228,14 @@ impl Session {
                 return true;
             }
             Err(error) => {
+                cold_path();
                 queue.is_aborted = true;
                 error.write(args, out);
                 return true;
             }
         };
-        match rejection {
-            Some(why) => {
-                queue.is_aborted = true;
-                out.error(why);
-            }
-            None => out.simple("QUEUED"),
-        }
+        queue.is_aborted = true;
+        out.error(rejection);
         true
     }
 

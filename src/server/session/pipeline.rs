@@ -14,8 +14,8 @@ use smallvec::SmallVec;
 use tracing::warn;
 
 use crate::base::branch_hint::unlikely;
-use crate::command::spec::Spec;
 use crate::command::spec::flags::Flag;
+use crate::command::spec::{ExecKind, Spec};
 use crate::node::request::run::Run;
 use crate::resp::reply::Reply;
 use crate::resp::scanner::RequestScanner;
@@ -190,18 +190,18 @@ impl Session {
         out: &Reply,
     ) -> Option<StopReason> {
         let ScannedRequest { args, spec, length: size, .. } = *request;
-        if unlikely(self.closing) {
+        if unlikely!(self.closing) {
             return Some(StopReason::Close);
         }
-        if unlikely(self.blocked.is_some()) {
+        if unlikely!(self.blocked.is_some()) {
             return Some(StopReason::Blocked);
         }
-        if unlikely(self.pause_mode == Some(PauseMode::All))
+        if unlikely!(self.pause_mode == Some(PauseMode::All))
             && self.is_paused(server, PauseMode::All, args)
         {
             return Some(StopReason::ClientPause);
         }
-        if unlikely(out.bytes.len() >= self.write_at) {
+        if unlikely!(out.bytes.len() >= self.write_at) {
             return Some(StopReason::FlushReplies);
         }
         if self.pending > 0 && self.window.is_full() {
@@ -214,17 +214,20 @@ impl Session {
         if self.conflicts(server, request) {
             return Some(StopReason::AwaitReplies);
         }
-        if spec.is_ok_and(|spec| self.must_fetch(server, spec, args)) {
+        if let Ok(spec @ Spec { run: ExecKind::Session(_), .. }) = spec
+            && self.must_fetch(server, spec, args)
+        {
             return Some(StopReason::AwaitReplies);
         }
         // After the fetch, because the flags of a script say whether it may write.
-        if self.pause_mode.is_some_and(|mode| self.is_paused(server, mode, args)) {
+        if unlikely!(self.pause_mode.is_some_and(|mode| self.is_paused(server, mode, args))) {
             return Some(StopReason::ClientPause);
         }
-        if unlikely(self.may_publish) && is_publish(args) {
+        if unlikely!(self.may_publish) && is_publish(args) {
             return Some(StopReason::AwaitReplies);
         }
-        if unlikely(self.publishes_remotely) && server.node.replication.has_backpressure(usize::MAX)
+        if unlikely!(self.publishes_remotely)
+            && server.node.replication.has_backpressure(usize::MAX)
         {
             // A publisher does not wait for replies, so nothing else would slow it down.
             return Some(StopReason::Backpressure(usize::MAX));

@@ -3,6 +3,7 @@
 
 use smallvec::SmallVec;
 
+use crate::base::branch_hint::unlikely;
 use crate::command::key::database::is_stored_verbatim;
 use crate::command::spec::Spec;
 use crate::command::spec::flags::Flag;
@@ -41,14 +42,14 @@ impl PrecheckedRun {
         let is_valid = |(result, version): &(PrecheckResult, u64)| {
             result.is_passed() && *version == server.node.cluster.version()
         };
-        self.requests > 0 && self.result.as_ref().is_some_and(is_valid)
+        unlikely!(self.requests > 0) && self.result.as_ref().is_some_and(is_valid)
     }
 }
 
 impl Session {
     /// Starts a precheck for the writes at the start of `input`, if `first` needs one. Returns
     /// whether the session must wait for it.
-    #[inline]
+    #[inline(never)]
     pub(super) fn begin_precheck(
         &mut self,
         server: &Server,

@@ -59,7 +59,7 @@ impl Default for ScriptFetch {
 
 impl Session {
     /// Whether a request must wait for a fetch, which this starts.
-    #[inline]
+    #[inline(never)]
     pub(in crate::server) fn must_fetch(
         &mut self,
         server: &Server,

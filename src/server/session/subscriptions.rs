@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
+use crate::base::branch_hint::unlikely;
 use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::{Connection, Pubsub, SessionCommand};
 use crate::command::spec::parse::is_keyword;
@@ -61,7 +62,9 @@ impl Session {
     /// Whether the client is in RESP2 subscriber mode, where it could not tell other replies from
     /// messages.
     pub(in crate::server) fn is_subscriber_mode(&self) -> bool {
-        self.accepts_pushes && self.protocol == Protocol::Resp2 && self.subscriptions.is_any()
+        unlikely!(self.accepts_pushes)
+            && self.protocol == Protocol::Resp2
+            && self.subscriptions.is_any()
     }
 
     /// Lets the connection receive pushes from now on.

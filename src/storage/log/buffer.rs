@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::BytesMut;
 
+use crate::base::branch_hint::{cold_path, unlikely};
 use crate::base::id::VnodeId;
 
 use super::frame::{self, FrameKind};
@@ -74,17 +75,14 @@ impl LaneBuffer {
         assert!(self.segment > 0, "the log has been started");
         self.bytes.truncate(self.complete_len);
         let is_first = self.is_segment_empty();
-        if self.previous_len.is_some() || self.durable_mark.is_some() {
+        if unlikely!(self.previous_len.is_some() || self.durable_mark.is_some()) {
             self.append_marks();
         }
         let start = self.complete_len;
         let size = write(&mut self.bytes);
         let offset = self.offset as usize + start;
         if offset + size > self.size as usize && !is_first {
-            let moved = BytesMut::from(&self.bytes[start..]);
-            self.roll(next_size);
-            self.append_marks();
-            self.bytes.extend_from_slice(&moved);
+            self.move_to_next_segment(start, next_size);
         }
         self.complete_len = self.bytes.len();
         self.total += size as u64;
@@ -92,10 +90,20 @@ impl LaneBuffer {
         LogPosition { segment: self.segment, offset: (end - size) as u32 }
     }
 
+    /// Starts the next segment with the bytes from `start` on.
+    #[cold]
+    fn move_to_next_segment(&mut self, start: usize, next_size: u32) {
+        let moved = BytesMut::from(&self.bytes[start..]);
+        self.roll(next_size);
+        self.append_marks();
+        self.bytes.extend_from_slice(&moved);
+    }
+
     /// Adds the last `size` bytes to the open entry, if the log has entries.
     #[inline]
     pub(super) fn record_change(&mut self, size: usize) {
         if let Some(open) = &mut self.open_entry {
+            cold_path();
             open.extend_from_slice(&self.bytes[self.complete_len - size..self.complete_len]);
         }
     }

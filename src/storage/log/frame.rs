@@ -22,6 +22,7 @@
 
 use crate::base::id::VnodeId;
 use crate::base::limits::{PEER_FRAME_SIZE_MAX, RECORD_SIZE_MAX, VNODES_MAX};
+use crate::base::wire::WireWrite;
 
 /// Bytes before the payload.
 pub const HEADER_SIZE: usize = 12;
@@ -149,7 +150,7 @@ pub fn append(
     write: impl FnOnce(&mut bytes::BytesMut),
 ) -> usize {
     let start = out.len();
-    out.extend_from_slice(&[0; HEADER_SIZE]);
+    out.put(&[0; HEADER_SIZE]);
     write(out);
     let frame = &mut out[start..];
     let head = header(kind, vnode, &frame[HEADER_SIZE..]);

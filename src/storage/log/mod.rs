@@ -41,6 +41,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
 
+use crate::base::branch_hint::unlikely;
 use crate::base::fsync::FsyncPolicy;
 use crate::base::id::VnodeId;
 use crate::base::time::Hlc;
@@ -95,7 +96,7 @@ impl CommitPoint {
         if position == 0 {
             return;
         }
-        if self.0.len() <= lane {
+        if unlikely!(self.0.len() <= lane) {
             self.0.resize(lane + 1, 0);
         }
         self.0[lane] = self.0[lane].max(position);

@@ -1,5 +1,6 @@
 //! Accounting: what one block contributes to its vnode's Merkle tree, counters and indexes.
 
+use crate::anti_entropy::merkle::bucket_of;
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::time::{Dot, UnixMs};
 use crate::ring::database::{Database, flush_marker_scope};
@@ -10,6 +11,8 @@ use crate::value::record::{encoded_size, plain_size};
 
 use super::block::{Block, ColdEntry, Encoding};
 use super::footprint::{BlockOverhead, Footprint};
+use super::gc_watermark::SLICE_MS;
+use super::vnode_write::VnodeWrite;
 
 /// A block's contribution to its vnode's Merkle tree, counters and indexes.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -34,6 +37,46 @@ pub(in crate::storage) struct BlockStats {
     pub(super) has_history: bool,
     /// The last write of each of its actors.
     pub(super) last_writes: LastWrites,
+}
+
+/// What a write of only the elements of a visible key has changed. The key must not expire before
+/// the [horizon](VnodeWrite::expiry_horizon).
+pub(super) struct ElementChange {
+    /// The write's last dot.
+    pub(super) dot: Dot,
+    /// What it has added to the digest; `None` on a single node, which computes none.
+    pub(super) digest: Option<Digest>,
+    /// The size of the encoded entry, before and after.
+    pub(super) len: (usize, usize),
+    pub(super) size: (Footprint, Footprint),
+}
+
+impl VnodeWrite<'_> {
+    /// The time until which a key that is written has to be indexed for expiry again.
+    #[inline]
+    pub(super) fn expiry_horizon(&self) -> UnixMs {
+        UnixMs(self.now.0 + SLICE_MS)
+    }
+
+    /// The part of [`Self::reaccount`] that such a write needs.
+    #[inline(never)]
+    pub(super) fn reaccount_elements(&mut self, (hash, key): (u64, &[u8]), change: &ElementChange) {
+        let (&ElementChange { dot, digest, len, size }, vnode) = (change, &mut *self.vnode);
+        match digest {
+            Some(added) => vnode.tree.replace(hash, Digest::NONE, added),
+            None => vnode.stale.insert(bucket_of(hash)),
+        }
+        (vnode.hlc, vnode.idle_buckets) = (vnode.hlc.max(dot.hlc), 0);
+        let head = HEADER_SIZE + encoded_size(key.len(), 0);
+        vnode.resize_stored(len.0, len.1);
+        vnode.long_values.on_resized(hash, head + len.0, head + len.1);
+        if Database::of(key) != Database::INTERNAL {
+            vnode.flush_summary.record_dot(dot);
+        }
+        if size.0 != size.1 {
+            self.resize_blocks(size.0, size.1);
+        }
+    }
 }
 
 /// The last known write to a key by each of its actors.

@@ -254,7 +254,7 @@ impl BlockLayout {
         // give.
         unsafe {
             let flags = at.read();
-            let (key_len, next) = if unlikely(flags & WIDE_KEY != 0) {
+            let (key_len, next) = if unlikely!(flags & WIDE_KEY != 0) {
                 (at.add(1).cast::<u32>().read_unaligned() as usize, 5)
             } else {
                 (at.add(1).read() as usize, 2)

@@ -66,7 +66,7 @@ impl Store {
     }
 
     pub(super) fn has_outdated_peer(&self) -> bool {
-        self.peer_formats() == PeerFormats::Outdated
+        self.peer_formats.load(Ordering::Relaxed) == PeerFormats::Outdated as u8
     }
 
     /// Whether adding `added` bytes to a collection of `size` would make it too large for a member

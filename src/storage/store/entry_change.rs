@@ -16,8 +16,8 @@ use bytes::BytesMut;
 use crate::anti_entropy::merkle::bucket_of;
 use crate::base::branch_hint::unlikely;
 use crate::base::hash::{Digest, HashSeed};
-use crate::base::time::{Dot, UnixMs};
-use crate::storage::log::frame::{FrameKind, HEADER_SIZE};
+use crate::base::time::Dot;
+use crate::storage::log::frame::FrameKind;
 use crate::storage::log::position::LogPosition;
 use crate::value::apply::ApplyError;
 use crate::value::editor::Editor;
@@ -27,11 +27,10 @@ use crate::value::packed_entry::PackedEntry;
 use crate::value::record::{encode_entry, encode_plain, encoded_size, is_dependent};
 use crate::value::string_patch::PATCHED_SIZE_MIN;
 
-use super::accounting::{BlockStats, decoded};
+use super::accounting::{BlockStats, ElementChange, decoded};
 use super::block::{Block, Encoding};
 use super::concurrent_rewrite::capture_change;
 use super::dependent_write::PeerFormats;
-use super::gc_watermark::SLICE_MS;
 use super::vnode_write::{LoggableRecord, VnodeWrite};
 use super::{VnodeLog, VnodeState};
 
@@ -114,39 +113,34 @@ impl VnodeWrite<'_> {
             return None;
         };
         let (seed, hashes, start) = (self.seed(), !self.store.is_single_node(), out.len());
+        let horizon = self.expiry_horizon();
         // The first change after a State frame has to be noted in the block.
         let block = self.table.find_mut(hash, key).filter(|block| !block.has_no_deltas())?;
         let (entry, overhead) = block.large_with_overhead()?;
-        // A key that is about to expire has to be indexed again.
-        if !Editor::changes_one_of_many(entry, edits, UnixMs(self.now.0 + SLICE_MS)) {
+        if !Editor::changes_one_of_many(entry, edits, horizon) {
             return None;
         }
         let stats_of = |entry: &Entry| {
             let sizes = entry.sizes();
             let digest = if hashes { entry.digest(seed, hash) } else { Digest::NONE };
-            (digest, HEADER_SIZE + encoded_size(key.len(), sizes.0), overhead.with(sizes))
+            (digest, sizes.0, overhead.with(sizes))
         };
-        let (old_digest, old_stored, old_size) = stats_of(entry);
+        let (old_digest, old_len, old_size) = stats_of(entry);
         entry.set_seed(seed);
         let apply = |buffers: &mut ChangeBuffers| {
             buffers.editor.apply(entry, change, dot, Some((key, &mut *out)))
         };
         let applied = BUFFERS.with_borrow_mut(apply);
-        let (digest, stored, size) = stats_of(entry);
+        let (digest, len, size) = stats_of(entry);
         if applied.is_ok() {
             self.journal.append_bytes(FrameKind::Join, &out[start..]);
         }
         if self.vnode.is_only_replica {
             out.truncate(start);
         }
-        match hashes {
-            true => self.vnode.tree.replace(hash, old_digest, digest),
-            false => self.vnode.stale.insert(bucket_of(hash)),
-        }
-        self.vnode.record_element_write((hash, key), dot, (old_stored, stored));
-        if old_size != size {
-            self.resize_blocks(old_size, size);
-        }
+        let digest = hashes.then(|| digest.minus(old_digest));
+        let change = ElementChange { dot, digest, len: (old_len, len), size: (old_size, size) };
+        self.reaccount_elements((hash, key), &change);
         Some(applied)
     }
 
@@ -313,7 +307,7 @@ impl ChangedKey<'_> {
         let seed = self.journal.store.seed();
         entry.set_seed(seed);
         let record = change(entry);
-        if unlikely(!entry.has_cached_digest()) {
+        if unlikely!(!entry.has_cached_digest()) {
             entry.cache_digest(seed, self.hash);
         }
         let record = record?;

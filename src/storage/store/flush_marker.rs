@@ -17,6 +17,7 @@ use bytes::BytesMut;
 use smallvec::SmallVec;
 use tracing::error;
 
+use crate::base::branch_hint::cold_path;
 use crate::base::id::{Actor, VnodeId};
 use crate::base::time::Dot;
 use crate::base::wire::Cursor;
@@ -122,6 +123,7 @@ impl FlushSummary {
             LastWrites::Empty => {}
             LastWrites::One(dot) => self.record_dot(dot),
             LastWrites::Two(one, other) => {
+                cold_path();
                 [one, other].into_iter().for_each(|dot| self.record_dot(dot))
             }
             LastWrites::Unknown => self.is_incomplete = true,
@@ -133,7 +135,10 @@ impl FlushSummary {
     pub(super) fn record_dot(&mut self, dot: Dot) {
         match self.last.iter_mut().find(|last| last.actor == dot.actor) {
             Some(last) => last.hlc = last.hlc.max(dot.hlc),
-            None => self.last.push(dot),
+            None => {
+                cold_path();
+                self.last.push(dot);
+            }
         }
     }
 

@@ -47,9 +47,8 @@ impl BlockOverhead {
 
 /// The bytes that the allocator uses for `size` bytes: jemalloc's size classes, four per doubling.
 pub(super) const fn size_class(size: usize) -> usize {
-    if size <= 128 {
-        return if size <= BLOCK_ALIGN { BLOCK_ALIGN } else { size.next_multiple_of(BLOCK_ALIGN) };
-    }
-    let step = 1 << ((size - 1).ilog2() - 2);
-    (size + step - 1) & !(step - 1)
+    // Up to 128 bytes, the step is the alignment.
+    let last = size.saturating_sub(1);
+    let step = 1 << ((last | (4 * BLOCK_ALIGN)).ilog2() - 2);
+    (last | (step - 1)) + 1
 }

@@ -85,12 +85,13 @@ use parking_lot::Mutex;
 use smallvec::{SmallVec, smallvec};
 
 use crate::anti_entropy::merkle::{BucketSet, MerkleTree, bucket_of};
-use crate::base::branch_hint::unlikely;
+use crate::base::branch_hint::{cold_path, unlikely};
 use crate::base::hash::{Digest, HashSeed, PrehashedMap};
 use crate::base::id::Actor;
 use crate::base::id::VnodeId;
 use crate::base::prefetch::prefetch;
-use crate::base::time::{Dot, Hlc, UnixMs};
+use crate::base::time::{Hlc, UnixMs};
+use crate::base::wire::WireWrite;
 use crate::ring::database::Database;
 use crate::ring::slot::vnode_capacity;
 use crate::storage::log::frame;
@@ -257,11 +258,14 @@ pub(super) struct VnodeState {
 impl VnodeState {
     /// Replaces `old` by `new` in the Merkle tree, counters and indexes.
     fn reaccount(&mut self, hash: u64, old: &BlockStats, new: &BlockStats, now: UnixMs) {
-        self.tree.replace(hash, old.digest, new.digest);
+        // A stale bucket will be summed again, so its cache line need not be touched.
+        if !self.stale.contains(bucket_of(hash)) {
+            self.tree.replace(hash, old.digest, new.digest);
+        }
         self.live = self.live + usize::from(new.live) - usize::from(old.live);
         self.expiring = self.expiring + usize::from(new.expire_at.is_some())
             - usize::from(old.expire_at.is_some());
-        if unlikely(old.database != Database::FIRST || new.database != Database::FIRST) {
+        if unlikely!(old.database != Database::FIRST || new.database != Database::FIRST) {
             self.count_in_database(hash, old, false);
             self.count_in_database(hash, new, true);
         }
@@ -270,13 +274,14 @@ impl VnodeState {
         self.stored = self.stored + new.stored - old.stored;
         self.long_values.on_resized(hash, old.stored, new.stored);
         self.track_expiry(hash, old.first_expiry(), new.first_expiry(), now);
-        if let Some(tickets) = &mut self.absence_tickets
+        if unlikely!(self.absence_tickets.is_some())
+            && let Some(tickets) = &mut self.absence_tickets
             && new.live
             && new.digest != old.digest
         {
             tickets.revoke(hash);
         }
-        if unlikely(new.has_history) {
+        if unlikely!(new.has_history) {
             self.gc.record_tombstone(hash, self.hlc);
         }
         self.idle_buckets = 0;
@@ -297,6 +302,7 @@ impl VnodeState {
             || self.absence_tickets.is_some()
             || Database::of(key) != Database::FIRST
         {
+            cold_path();
             let stats_of = |plain| BlockStats::of_value(seed, hash, key, plain, len);
             return self.reaccount(hash, &stats_of(old), &stats_of(new), now);
         }
@@ -355,23 +361,6 @@ impl VnodeState {
             && old.is_none_or(|old| at < old || old.0 <= now.0 + SLICE_MS)
         {
             self.expiry_index.add(hash, at, self.hlc.ms());
-        }
-    }
-
-    /// The part of [`Self::reaccount`], besides the Merkle tree, for a write that changes only the
-    /// elements of a visible key. `stored` is the size of its State frame before and after.
-    #[inline]
-    fn record_element_write(
-        &mut self,
-        (hash, key): (u64, &[u8]),
-        dot: Dot,
-        stored: (usize, usize),
-    ) {
-        (self.hlc, self.idle_buckets) = (dot.hlc, 0);
-        self.resize_stored(stored.0, stored.1);
-        self.long_values.on_resized(hash, stored.0, stored.1);
-        if Database::of(key) != Database::INTERNAL {
-            self.flush_summary.record_dot(dot);
         }
     }
 
@@ -832,7 +821,7 @@ impl Store {
     }
 
     pub(super) fn set_replaying(&self, replaying: bool) {
-        if self.is_replaying() != replaying {
+        if unlikely!(self.is_replaying() != replaying) {
             self.replaying.store(replaying, Ordering::Relaxed);
         }
     }
@@ -915,11 +904,12 @@ impl<'a> VnodeLog<'a> {
     /// Appends a frame with this payload.
     #[inline(never)]
     pub(super) fn append_bytes(self, kind: FrameKind, payload: &[u8]) -> LogPosition {
-        if let Some(position) =
-            self.staged.and_then(|staged| staged.take_prewritten(self.vnode, kind, payload))
+        if let Some(staged) = self.staged
+            && unlikely!(staged.has_prewritten())
+            && let Some(position) = staged.take_prewritten(self.vnode, kind, payload)
         {
             return position;
         }
-        self.append(kind, |out| out.extend_from_slice(payload))
+        self.append(kind, |out| out.put(payload))
     }
 }

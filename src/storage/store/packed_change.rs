@@ -5,16 +5,18 @@ use std::cell::RefCell;
 
 use bytes::BytesMut;
 
-use crate::base::time::Dot;
+use crate::base::branch_hint::{cold_path, unlikely};
+use crate::base::time::{Dot, UnixMs};
 use crate::storage::log::frame::FrameKind;
 use crate::storage::log::position::LogPosition;
 use crate::value::mutation::Mutation;
 use crate::value::packed_editor::{PackedBuffers, PackedChange, PackedEditor};
 use crate::value::packed_entry::PackedEntry;
-use crate::value::record::Record;
+use crate::value::record::{Record, encode_entry_bytes, encoded_size};
 use crate::value::view::ValueKind;
 
-use super::accounting::{BlockStats, LastWrites};
+use super::VnodeLog;
+use super::accounting::{BlockStats, ElementChange, LastWrites};
 use super::block::Block;
 use super::vnode_write::{FRAGMENT_OVERHEAD, VnodeWrite};
 
@@ -76,6 +78,7 @@ impl VnodeWrite<'_> {
     ) -> Option<()> {
         BUFFERS.with_borrow_mut(|buffers| {
             let hashing = (!self.store.is_single_node()).then_some((self.seed(), hash));
+            let horizon = self.expiry_horizon();
             let (block, empty) = (self.table.find_mut(hash, key), &mut None);
             let (bytes, base) = match &block {
                 _ if self.vnode.concurrent_rewrite.is_some() => return None,
@@ -86,35 +89,73 @@ impl VnodeWrite<'_> {
                 ),
             };
             let entry = PackedEntry::new(bytes);
-            let mut old = BlockStats::of_packed(key, entry.size(), entry.expire_at());
+            let (old_len, old_expiry) = (entry.size(), entry.expire_at());
             let mut editor = PackedEditor::open((key, &entry), dot, hashing, buffers)?;
             let record = change(&mut editor, entry.elements_size())?;
-            let PackedChange { state, entry, dot, digest, expire_at } = editor.finish();
+            let PackedChange { entry, dot, digest, expire_at } = editor.finish();
 
-            let is_state = record.is_empty() || record.len() >= state.len();
-            let (kind, payload) =
-                if is_state { (FrameKind::State, state) } else { (FrameKind::Join, record) };
-            let position = self.journal.append_bytes(kind, payload);
+            let is_state =
+                record.is_empty() || record.len() >= encoded_size(key.len(), entry.len());
+            let position = match is_state {
+                true => log_state(self.journal, key, entry),
+                false => self.journal.append_bytes(FrameKind::Join, record),
+            };
             let frame = (if is_state { position } else { base }, is_state);
 
-            let mut new = BlockStats::of_packed(key, entry.len(), expire_at);
-            (new.digest, new.last_writes) = (digest, LastWrites::One(dot));
-            if let Some(block) = block {
-                (old.size, new.size) = block.set_entry(key, entry, frame, true);
-                if self.tracks_access {
-                    block.visit();
-                }
+            let (digest, len) = (hashing.map(|_| digest), (old_len, entry.len()));
+            let mut change = ElementChange { dot, digest, len, size: Default::default() };
+            let Some(block) = block else {
+                self.create_packed((hash, key), entry, position, change);
+                return Some(());
+            };
+            change.size = block.set_entry(key, entry, frame, true);
+            if unlikely!(self.tracks_access) {
+                block.visit();
+            }
+            if expire_at == old_expiry && expire_at.is_none_or(|at| at > horizon) {
+                self.reaccount_elements((hash, key), &change);
             } else {
-                let fresh = Block::entry(hash, key, entry, position, true).with_packed(true);
-                (old, new.size) = (BlockStats::NONE, fresh.footprint());
-                self.insert(hash, fresh);
+                cold_path();
+                let old = BlockStats::of_packed(key, old_len, old_expiry);
+                self.reaccount_packed((hash, key), old, expire_at, &change);
             }
-            if hashing.is_none() {
-                new.digest = self.vnode.defer_digest(hash, dot.hlc);
-            }
-            self.vnode.hlc = self.vnode.hlc.max(dot.hlc);
-            self.reaccount(hash, &old, &new);
             Some(())
         })
     }
+
+    /// Stores a new key, whose State frame is at `position`.
+    #[inline(never)]
+    fn create_packed(
+        &mut self,
+        (hash, key): (u64, &[u8]),
+        entry: &[u8],
+        position: LogPosition,
+        mut change: ElementChange,
+    ) {
+        let fresh = Block::entry(hash, key, entry, position, true).with_packed(true);
+        change.size.1 = fresh.footprint();
+        self.insert(hash, fresh);
+        self.reaccount_packed((hash, key), BlockStats::NONE, None, &change);
+    }
+
+    /// Accounts for a write that has also created its key or concerns its expiry.
+    #[inline(never)]
+    fn reaccount_packed(
+        &mut self,
+        (hash, key): (u64, &[u8]),
+        mut old: BlockStats,
+        expire_at: Option<UnixMs>,
+        &ElementChange { dot, digest, len, size }: &ElementChange,
+    ) {
+        let mut new = BlockStats::of_packed(key, len.1, expire_at);
+        new.digest = digest.unwrap_or_else(|| self.vnode.defer_digest(hash, dot.hlc));
+        ((old.size, new.size), new.last_writes) = (size, LastWrites::One(dot));
+        self.vnode.hlc = self.vnode.hlc.max(dot.hlc);
+        self.reaccount(hash, &old, &new);
+    }
+}
+
+#[inline(never)]
+fn log_state(journal: VnodeLog<'_>, key: &[u8], entry: &[u8]) -> LogPosition {
+    journal.append(FrameKind::State, |out| encode_entry_bytes(out, key, entry))
 }

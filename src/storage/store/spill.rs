@@ -328,6 +328,11 @@ impl Store {
     /// Whether the store is over its memory budget, or has been.
     #[inline]
     pub fn may_lack_memory(&self) -> bool {
+        self.sweep.has_budget() && self.has_exceeded_spill_limit()
+    }
+
+    #[inline(never)]
+    fn has_exceeded_spill_limit(&self) -> bool {
         let limit = self.spill_limit();
         limit != 0 && (self.used() > limit || self.spilled_count() > 0)
     }

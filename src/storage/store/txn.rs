@@ -57,6 +57,10 @@ pub(super) struct StagedFrames {
 }
 
 impl StagedFrames {
+    pub(super) const fn has_prewritten(&self) -> bool {
+        self.prewritten.is_some()
+    }
+
     /// Appends the prewritten frame, if it has this payload. It can only be the first frame; after
     /// any other, the caller has to append a copy.
     pub(super) fn take_prewritten(
@@ -80,6 +84,7 @@ impl StagedFrames {
             .then_some(PREWRITTEN_POSITION)
     }
 
+    #[inline(never)]
     pub(super) fn append(
         &self,
         vnode: VnodeId,
@@ -277,7 +282,7 @@ impl TxnGuard<'_> {
     /// Takes the list of vnodes whose keys were read without being locked.
     pub fn unlocked_reads(&self) -> Vec<VnodeId> {
         let mut vnodes = self.unlocked_reads.take();
-        if unlikely(!vnodes.is_empty()) {
+        if unlikely!(!vnodes.is_empty()) {
             vnodes.sort_unstable();
             vnodes.dedup();
         }
@@ -353,7 +358,7 @@ impl TxnGuard<'_> {
             let (locked, payload) =
                 (locked.expect("a changed vnode is locked"), &frame[HEADER_SIZE..]);
             let state = locked.state(self.store);
-            if unlikely(state.cleared_at.segment == STAGED_SEGMENT) {
+            if unlikely!(state.cleared_at.segment == STAGED_SEGMENT) {
                 state.cleared_at = positions.resolve(state.cleared_at.offset);
             }
             // No block points to a fragment.

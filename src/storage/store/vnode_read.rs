@@ -9,6 +9,7 @@ use std::ops::Range;
 use bytes::BytesMut;
 use smallvec::SmallVec;
 
+use crate::base::branch_hint::unlikely;
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::limits::{CHECK_RECORD_SIZE_MAX, RECORD_SIZE_MAX};
 use crate::base::time::{Hlc, UnixMs};
@@ -53,9 +54,9 @@ impl KeyReader for VnodeRead<'_> {
     }
 
     fn memory(&self, key: &[u8]) -> Option<usize> {
-        let view = self.view(key)?;
+        self.view(key)?;
         let block = self.find(self.seed.hash_key(key), key)?;
-        Some(block.large_ref().map_or(view.memory, Entry::memory))
+        Some(block.large_ref().map_or(memory_of(block), Entry::memory))
     }
 
     fn access_info(&self, key: &[u8]) -> Option<AccessInfo> {
@@ -134,7 +135,7 @@ impl<'a> VnodeRead<'a> {
     /// A command's view of a block. For a cold hash with expired fields, only the value can tell
     /// whether anything is left.
     pub(super) fn checked_view_of(&self, block: &'a Block) -> Option<KeyView<'a>> {
-        if block.is_cold() && field_expiry_of(block).is_some_and(|at| at <= self.now) {
+        if unlikely!(block.is_cold()) && field_expiry_of(block).is_some_and(|at| at <= self.now) {
             self.missing.record(block.key());
             return None;
         }
@@ -145,17 +146,15 @@ impl<'a> VnodeRead<'a> {
         if let Some(entry) = block.large_ref() {
             return entry.view(self.now);
         }
-        let memory = block.size() + size_of::<Block>();
         match block.packed() {
-            Some((bytes, _)) => {
-                PackedEntry::new(bytes).view(self.now).map(|view| KeyView { memory, ..view })
-            }
-            None => self.view_of_unpacked(block, memory),
+            Some((bytes, _)) => PackedEntry::new(bytes).view(self.now),
+            None => self.view_of_unpacked(block),
         }
     }
 
     #[inline(never)]
-    fn view_of_unpacked(&self, block: &'a Block, memory: usize) -> Option<KeyView<'a>> {
+    fn view_of_unpacked(&self, block: &'a Block) -> Option<KeyView<'a>> {
+        let memory = memory_of(block);
         let cold = |raw_len: u32| ViewValue::Cold {
             raw_len: raw_len as usize,
             key: block.key(),
@@ -264,6 +263,13 @@ impl<'a> VnodeRead<'a> {
         }
     }
 
+    /// The key in a random bucket of the table, if there is a visible one.
+    pub fn key_in_random_bucket(&self, random: &mut fastrand::Rng) -> Option<&'a [u8]> {
+        let last = self.table.buckets().checked_sub(1)?;
+        let block = self.table.block_in(random.usize(..=last))?;
+        self.view_of(block).map(|_| block.key())
+    }
+
     /// Visits the records of all keys, including tombstones, in the `wanted` Merkle buckets. Cold
     /// records are returned instead of visited: see [`Store::fetch`].
     ///
@@ -316,6 +322,11 @@ impl<'a> VnodeRead<'a> {
     pub fn key_count(&self) -> usize {
         self.table.len()
     }
+}
+
+/// The memory of a block that is not large, with its table slot.
+fn memory_of(block: &Block) -> usize {
+    block.size() + size_of::<Block>()
 }
 
 /// The digest of a block's full state, including its causal history. `hash` is the key's hash.

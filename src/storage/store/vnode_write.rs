@@ -19,7 +19,7 @@ use std::cell::Cell;
 use bytes::BytesMut;
 use smallvec::SmallVec;
 
-use crate::base::branch_hint::unlikely;
+use crate::base::branch_hint::{cold_path, unlikely};
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::id::Actor;
 use crate::base::limits::WHOLE_COLLECTION_SIZE_MAX;
@@ -106,7 +106,7 @@ impl LocalWrite<'_> {
             return Ok(RecordCoverage::Delta);
         }
         let added = if let Mutation::Edit(edits) = change { edits.size() } else { 0 };
-        if unlikely(store.peer_formats() >= PeerFormats::Basic)
+        if unlikely!(store.peer_formats() >= PeerFormats::Basic)
             && entry.is_large()
             && store.outgrows_peers(entry.size(), added)
         {
@@ -176,11 +176,14 @@ impl KeyReader for VnodeWrite<'_> {
         let hash = self.seed().hash_key(key);
         let block = self.find(hash, key)?;
         if self.tracks_access {
-            block.visit();
-            self.record_access(hash);
+            self.visit(block, hash);
         }
         self.has_viewed_large.set(block.is_large());
         self.read().checked_view_of(block)
+    }
+
+    fn memory(&self, key: &[u8]) -> Option<usize> {
+        self.read().memory(key)
     }
 
     fn history(&self, key: &[u8]) -> Option<Entry> {
@@ -265,7 +268,7 @@ impl VnodeWrite<'_> {
     /// change is applied. Overwriting or deleting a plain string does not.
     #[inline]
     pub fn needs_load(&self, key: &[u8], change: &Mutation<'_>) -> bool {
-        self.vnode.has_cold() && self.needs_cold_value(key, change)
+        unlikely!(self.vnode.has_cold()) && self.needs_cold_value(key, change)
     }
 
     #[inline(never)]
@@ -319,13 +322,16 @@ impl VnodeWrite<'_> {
         actor: Actor,
         out: &mut BytesMut,
     ) -> Result<Dot, ApplyError> {
-        if change.writes_stream() && self.store.peer_formats() == PeerFormats::Outdated {
+        if unlikely!(self.store.has_outdated_peer()) && change.writes_stream() {
             return Err(ApplyError::StreamsUnsupported);
         }
 
         let after = match change {
             // The client may have seen writes that this node has not received.
-            Mutation::WithContext(seen) => self.vnode.hlc.max(seen.context.hlc_max()),
+            Mutation::WithContext(seen) => {
+                cold_path();
+                self.vnode.hlc.max(seen.context.hlc_max())
+            }
             _ => self.vnode.hlc,
         };
         let dot = Dot::new(after.next(self.now), actor);
@@ -360,6 +366,12 @@ impl VnodeWrite<'_> {
             false => self.apply_to_entry(role, hash, key, change, dot, out)?,
         }
         Ok(dot)
+    }
+
+    #[inline(never)]
+    fn visit(&self, block: &Block, hash: u64) {
+        block.visit();
+        self.record_access(hash);
     }
 
     /// Records an access. Reading a key and then changing it counts once.
@@ -728,7 +740,7 @@ impl VnodeWrite<'_> {
         if old.size != new.size {
             self.resize_blocks(old.size, new.size);
         }
-        if unlikely(old.is_tombstone() != new.is_tombstone()) {
+        if unlikely!(old.is_tombstone() != new.is_tombstone()) {
             self.store.eviction.count_tombstone(new.is_tombstone());
         }
     }

@@ -6,7 +6,7 @@ use crate::value::element::position_in_steps;
 use crate::value::view::ValueKind;
 
 use super::Collection;
-use super::leaf::{CellUpdate, Leaf, LeafContext};
+use super::leaf::{CellUpdate, Leaf, LeafContext, PlainItem};
 
 impl Collection {
     /// An empty collection with capacity for `size` bytes.
@@ -26,10 +26,20 @@ impl Collection {
                     if context.kind.is_ordered_by_name() { position_in_steps(name) } else { 0 };
                 (leaf.hlc, leaf.lower) = (new.hlc().unwrap_or_default().0, lower);
             }
-            if context.kind != ValueKind::List
-                || leaf.push_in_place(context.actors, (false, usize::MAX), name, new).is_none()
-            {
-                leaf.push(context, name, new);
+            leaf.push(context, name, new);
+            leaf.bytes.len()
+        });
+    }
+
+    /// Appends further elements to a list.
+    pub(in crate::value) fn append_plain(&mut self, items: &[PlainItem<'_>]) {
+        let context = LeafContext { kind: self.kind, actors: &self.actors };
+        self.used_bytes = self.chunks.update(self.chunks.first(), |leaf| {
+            for item in items {
+                leaf.bytes.reserve(item.update().size());
+                if !leaf.push_in_place(context.actors, (false, usize::MAX), item) {
+                    leaf.push(context, &item.name(), &item.update());
+                }
             }
             leaf.bytes.len()
         });

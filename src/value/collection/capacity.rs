@@ -22,9 +22,17 @@ pub(super) fn copy_fitted(bytes: &[u8]) -> Vec<u8> {
     copy
 }
 
+/// Removes a byte range.
+#[inline]
+pub(super) fn remove_range(bytes: &mut Vec<u8>, removed: Range<usize>) {
+    let new_len = bytes.len() - removed.len();
+    bytes.copy_within(removed.end.., removed.start);
+    bytes.truncate(new_len);
+}
+
 /// Replaces a byte range by `len` unspecified bytes.
 #[inline]
-pub(super) fn resize_range(bytes: &mut Vec<u8>, replaced: Range<usize>, len: usize) {
+fn resize_range(bytes: &mut Vec<u8>, replaced: Range<usize>, len: usize) {
     let (old_len, end) = (bytes.len(), replaced.start + len);
     let new_len = end + old_len - replaced.end;
     if new_len > old_len {
@@ -41,7 +49,7 @@ pub(super) fn resize_range(bytes: &mut Vec<u8>, replaced: Range<usize>, len: usi
 pub(super) fn splice(bytes: &mut Vec<u8>, replaced: Range<usize>, pieces: &[&[u8]]) {
     let len = pieces.iter().fold(0, |len, piece| piece.len().saturating_add(len));
     let new_len = bytes.len() + len - replaced.len();
-    if unlikely(new_len > bytes.capacity()) {
+    if unlikely!(new_len > bytes.capacity()) {
         // Avoid `realloc`: it takes a cache miss to look up the old size.
         let mut larger = Vec::with_capacity(round_to_size_class(new_len));
         larger.extend_from_slice(bytes);

@@ -24,6 +24,7 @@ pub(in crate::value) fn register_of(cell: &Cell<'_>) -> Register {
 }
 
 /// Reads the register of a cell. Not inlined, because most cells have a single value.
+#[cold]
 #[inline(never)]
 fn with_register<T>(cell: &Cell<'_>, read: impl FnOnce(&Register) -> T) -> T {
     read(&register_of(cell))
@@ -45,7 +46,7 @@ pub(in crate::value) fn for_each_cell_dot(cell: &Cell<'_>, mut visit: impl FnMut
     }
 }
 
-#[inline(never)]
+#[cold]
 fn for_each_register_dot(cell: &Cell<'_>, visit: &mut dyn FnMut(Dot)) {
     register_of(cell).siblings().iter().for_each(|sibling| visit(sibling.dot));
 }

@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use crate::base::branch_hint::unlikely;
 use crate::base::wire::{Cursor, WireError};
 use crate::value::paging::{Page, PageStore};
 
@@ -186,7 +187,7 @@ impl<R: PagedRun> Chunk<R> {
     /// The runs, for changing them. The chunk becomes resident.
     #[inline]
     pub(super) fn runs_mut(&mut self) -> &mut Vec<R> {
-        if self.page.is_some() {
+        if unlikely!(self.page.is_some()) {
             self.load();
             self.count_cached(false);
             self.page = None;

@@ -22,6 +22,7 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 
+use crate::base::branch_hint::cold_path;
 use crate::base::prefetch::prefetch;
 use crate::value::paging::PageSweep;
 
@@ -157,6 +158,7 @@ impl<R: PagedRun> ChunkList<R> {
     fn chunk_mut(&mut self, at: usize) -> &mut Vec<R> {
         let chunk = Arc::make_mut(&mut self.chunks[at]);
         if let Some(memory) = chunk.page_memory() {
+            cold_path();
             self.paged_bytes -= memory;
             self.pages -= 1;
         }
@@ -199,9 +201,23 @@ impl<R: PagedRun> ChunkList<R> {
         self.chunks.get(chunk).map_or(Cow::Borrowed(self.only.as_slice()), |chunk| chunk.peek())
     }
 
+    /// The same, but it counts as a use of a chunk that is in memory.
+    #[inline]
+    pub(super) fn read(&self, chunk: usize) -> Cow<'_, [R]> {
+        match self.is_loaded(ChunkPosition { chunk, run: 0 }) {
+            true => Cow::Borrowed(self.chunk(chunk)),
+            false => self.peek(chunk),
+        }
+    }
+
+    /// The number of chunks. A single run counts as one.
+    pub(super) fn chunk_count(&self) -> usize {
+        self.chunks.len().max(1)
+    }
+
     /// [Peeks](Self::peek) at each chunk from the one with this index on.
     pub(super) fn peek_from(&self, chunk: usize) -> impl Iterator<Item = Cow<'_, [R]>> {
-        (chunk..self.chunks.len().max(1)).map(|chunk| self.peek(chunk))
+        (chunk..self.chunk_count()).map(|chunk| self.peek(chunk))
     }
 
     /// Visits the runs from `first` to the end of the chunk `last`, while `visit` returns `true`.
@@ -442,7 +458,7 @@ impl<R: PagedRun> ChunkList<R> {
 
     /// Every run, in order. Loads the chunks that it reaches.
     pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = &R> {
-        (0..self.chunks.len().max(1)).flat_map(|chunk| self.chunk(chunk))
+        (0..self.chunk_count()).flat_map(|chunk| self.chunk(chunk))
     }
 
     /// Mutates every run. The callback must not change counts or keys.

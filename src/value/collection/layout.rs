@@ -140,10 +140,15 @@ impl Collection {
     }
 
     /// Reorders the elements by another hash seed.
+    #[inline]
     pub(in crate::value) fn set_seed(&mut self, seed: HashSeed) {
-        if self.seed == seed {
-            return;
+        if self.seed != seed {
+            self.reorder(seed);
         }
+    }
+
+    #[cold]
+    fn reorder(&mut self, seed: HashSeed) {
         self.seed = seed;
         if self.kind.is_ordered_by_name()
             || self.only_leaf().is_some() && self.used_bytes <= ONLY_LEAF_SIZE_MAX

@@ -20,6 +20,7 @@
 use std::cmp::Ordering;
 use std::ops::Range;
 
+use crate::base::branch_hint::{cold_path, unlikely};
 use crate::base::id::Actor;
 use crate::base::prefetch::prefetch_all;
 use crate::base::time::{Dot, Hlc, UnixMs};
@@ -29,7 +30,7 @@ use crate::value::element::{BASIC_NAME_SIZE, list_name, split_list_name};
 use crate::value::register::{Register, decode_packed};
 use crate::value::view::ValueKind;
 
-use super::capacity::{copy_fitted, resize_range, round_to_size_class, shrink_if_sparse, splice};
+use super::capacity::{copy_fitted, remove_range, round_to_size_class, shrink_if_sparse, splice};
 use super::chunk_list::ElementRun;
 
 const FORM: u8 = 3;
@@ -163,6 +164,37 @@ impl CellUpdate<'_> {
     }
 }
 
+/// An ordinary list element: its position and dot make up its name, and its value is neither empty
+/// nor compressed.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::value) struct PlainItem<'a> {
+    pub(in crate::value) step: u64,
+    pub(in crate::value) dot: Dot,
+    pub(in crate::value) value: &'a [u8],
+}
+
+impl<'a> PlainItem<'a> {
+    /// The list element that an update writes, if it is ordinary.
+    #[inline]
+    pub(super) fn of(name: &[u8], new: &CellUpdate<'a>) -> Option<PlainItem<'a>> {
+        let CellUpdate::Single { dot, value, expire_at: None } = *new else { return None };
+        let (step, _) = split_list_name(name).filter(|(_, name_dot)| *name_dot == dot)?;
+        (!value.lz4 && !value.bytes.is_empty()).then_some(PlainItem {
+            step,
+            dot,
+            value: value.bytes,
+        })
+    }
+
+    pub(in crate::value) fn name(&self) -> [u8; BASIC_NAME_SIZE] {
+        list_name(self.step, self.dot)
+    }
+
+    pub(in crate::value) const fn update(&self) -> CellUpdate<'a> {
+        CellUpdate::Single { dot: self.dot, value: PackedBytes::raw(self.value), expire_at: None }
+    }
+}
+
 /// An element in a leaf.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::value) struct LeafItem<'a> {
@@ -226,6 +258,7 @@ pub(in crate::value) fn skip_varint(bytes: &[u8], at: &mut usize) {
             return;
         }
     }
+    cold_path();
     *at = long_varint(bytes, *at).1;
 }
 
@@ -250,24 +283,25 @@ impl<'a> LeafView<'a> {
             name = ElementName::Explicit(&bytes[at..at + written as usize]);
             at += written as usize;
         }
-        if head & FORM == REGISTER {
+        if unlikely!(head & FORM == REGISTER) {
             let len = varint(bytes, &mut at) as usize;
             let cell = Cell::Register(&bytes[at..at + len]);
             return LeafItem { name, cell, end: at + len };
         }
         let expire_at = match head & EXPIRES {
             0 => None,
-            _ => Some(UnixMs(varint(bytes, &mut at))),
+            _ => {
+                cold_path();
+                Some(UnixMs(varint(bytes, &mut at)))
+            }
         };
         let hlc = Hlc(unzigzag(varint(bytes, &mut at), self.hlc));
         let dot = Dot::new(hlc, context.actors[usize::from(head >> ACTOR_SHIFT)]);
         if is_position {
             name = ElementName::Derived(list_name(unzigzag(written, self.lower), dot));
         }
-        let (lz4, raw_len) = match head & FORM == LZ4 {
-            true => (true, Some(varint(bytes, &mut at) as u32)),
-            false => (false, None),
-        };
+        let lz4 = head & FORM == LZ4;
+        let raw_len = if unlikely!(lz4) { Some(varint(bytes, &mut at) as u32) } else { None };
         let len = match head & FORM {
             EMPTY => 0,
             _ if context.kind == ValueKind::Zset && head & SPECIAL != 0 => 8,
@@ -285,6 +319,8 @@ impl<'a> LeafView<'a> {
     pub(in crate::value) fn find(&self, kind: ValueKind, name: &[u8]) -> Option<usize> {
         debug_assert!(!kind.is_ordered_by_name(), "a list's names are in order");
         let bytes = self.bytes;
+        // Each element tells where the next is, so their cache misses would not overlap.
+        prefetch_all(&bytes[..bytes.len().min(2 * COMMON_SIZE_MAX)]);
         let mut at = 0;
         while at < bytes.len() {
             let start = at;
@@ -315,19 +351,23 @@ impl<'a> LeafView<'a> {
     /// The offset of the element that is `count` after the one at `at`.
     #[inline(never)]
     pub(in crate::value) fn skip(&self, kind: ValueKind, mut at: usize, count: usize) -> usize {
+        if !kind.is_ordered_by_name() {
+            return (0..count).fold(at, |at, _| self.next_offset(kind, at));
+        }
         for _ in 0..count {
             // Most list elements have their position, dot and length in one word.
             if let Some(&[head, ref word @ ..]) = self.bytes[at..].first_chunk::<9>()
-                && kind.is_ordered_by_name()
                 && head & (FORM | EXPIRES | SPECIAL) == RAW
             {
-                let ends = !u64::from_le_bytes(*word) & 0x8080_8080_8080_8080;
-                let len_at = (ends & ends.wrapping_sub(1)).trailing_zeros() as usize / 8 + 1;
-                if let Some(&len @ ..0x80) = word.get(len_at) {
-                    at += 2 + len_at + usize::from(len);
+                let word = u64::from_le_bytes(*word);
+                let ends = !word & 0x8080_8080_8080_8080;
+                let len_bit = (ends & ends.wrapping_sub(1)).trailing_zeros() + 1;
+                if let Some(len @ ..0x80) = word.checked_shr(len_bit).map(|rest| rest as u8) {
+                    at += 2 + len_bit as usize / 8 + usize::from(len);
                     continue;
                 }
             }
+            cold_path();
             at = self.next_offset(kind, at);
         }
         at
@@ -338,11 +378,11 @@ impl<'a> LeafView<'a> {
     fn end_after_name(&self, kind: ValueKind, head: u8, mut at: usize) -> usize {
         let bytes = self.bytes;
         if head & FORM != REGISTER {
-            if head & EXPIRES != 0 {
+            if unlikely!(head & EXPIRES != 0) {
                 skip_varint(bytes, &mut at);
             }
             skip_varint(bytes, &mut at);
-            if head & FORM == LZ4 {
+            if unlikely!(head & FORM == LZ4) {
                 skip_varint(bytes, &mut at);
             }
         }
@@ -354,34 +394,32 @@ impl<'a> LeafView<'a> {
         at + len
     }
 
-    /// The stored value of the element at `at` and the offset of the next one, skipping the other
-    /// fields. `None` for a register or a sorted set.
+    /// Where the name of the sorted set member at `at` is, its score unless that needs decoding,
+    /// and the offset of the next one.
     #[inline]
-    pub(in crate::value) fn value(
-        &self,
-        kind: ValueKind,
-        at: usize,
-    ) -> Option<(PackedBytes<'a>, usize)> {
+    pub(in crate::value) fn member(&self, mut at: usize) -> (Range<usize>, Option<f64>, usize) {
+        let head = self.bytes[at];
+        at += 1;
+        let len = varint(self.bytes, &mut at) as usize;
+        let end = self.end_after_name(ValueKind::Zset, head, at + len);
+        let score =
+            self.bytes[..end].last_chunk().filter(|_| head & (FORM | SPECIAL) == RAW | SPECIAL);
+        (at..at + len, score.copied().map(f64::from_le_bytes), end)
+    }
+
+    /// The value of the list element at `at` and the offset of the next one, if it is an
+    /// uncompressed value at an ordinary position.
+    #[inline]
+    pub(super) fn raw_value(&self, kind: ValueKind, mut at: usize) -> Option<(&'a [u8], usize)> {
         let bytes = self.bytes;
-        let head = bytes[at];
-        if head & FORM == REGISTER || kind == ValueKind::Zset {
+        if unlikely!(!kind.is_ordered_by_name() || bytes[at] & (FORM | EXPIRES | SPECIAL) != RAW) {
             return None;
         }
-        let mut at = at + 1;
-        if kind.is_ordered_by_name() && head & SPECIAL == 0 {
-            skip_varint(bytes, &mut at);
-        } else {
-            at += varint(bytes, &mut at) as usize;
-        }
-        if head & EXPIRES != 0 {
-            skip_varint(bytes, &mut at);
-        }
+        at += 1;
         skip_varint(bytes, &mut at);
-        let raw_len = if head & FORM == LZ4 { Some(varint(bytes, &mut at) as u32) } else { None };
-        let len = if head & FORM == EMPTY { 0 } else { varint(bytes, &mut at) as usize };
-        let end = at + len;
-        let (lz4, raw_len) = (raw_len.is_some(), raw_len.unwrap_or(len as u32));
-        Some((PackedBytes { raw_len, lz4, bytes: &bytes[at..end] }, end))
+        skip_varint(bytes, &mut at);
+        let len = varint(bytes, &mut at) as usize;
+        Some((&bytes[at..at + len], at + len))
     }
 }
 
@@ -427,6 +465,11 @@ impl Leaf {
     #[inline]
     pub(in crate::value) fn item(&self, context: LeafContext<'_>, at: usize) -> LeafItem<'_> {
         self.view().item(context, at)
+    }
+
+    /// The author of the element at an offset, unless it is a register.
+    pub(super) fn author(&self, actors: &[Actor], at: usize) -> Option<Actor> {
+        actors.get(usize::from(self.bytes[at] >> ACTOR_SHIFT)).copied()
     }
 
     /// The position of a list element, unless its name is explicit.
@@ -577,8 +620,7 @@ impl Leaf {
         }
         self.count -= u32::from(end > start);
         if matches!(new, CellUpdate::Keep | CellUpdate::Remove) {
-            resize_range(&mut self.bytes, start..end, 0);
-            return;
+            return remove_range(&mut self.bytes, start..end);
         }
         self.count += 1;
         let CellUpdate::Single { dot, value, expire_at } = *new else {
@@ -609,10 +651,11 @@ impl Leaf {
         fields.put_varint(step.map_or(name.len() as u64, |step| zigzag(step, self.lower)));
         let name_at = fields.bytes().len();
         if let Some(at) = expire_at {
+            cold_path();
             fields.put_varint(at.0);
         }
         fields.put_varint(zigzag(dot.hlc.0, self.hlc));
-        if form == LZ4 {
+        if unlikely!(form == LZ4) {
             fields.put_varint(u64::from(value.raw_len));
         }
         if form != EMPTY && !is_score {
@@ -626,7 +669,7 @@ impl Leaf {
     }
 
     /// The same for a register, or for a value whose author is not in the actor table.
-    #[inline(never)]
+    #[cold]
     fn write_register(
         &mut self,
         kind: ValueKind,
@@ -655,26 +698,17 @@ impl Leaf {
         self.write(context, self.bytes.len(), self.bytes.len(), name, new);
     }
 
-    /// Adds an ordinary list element at an end, if the leaf has the capacity and stays within
-    /// `size_max`. Returns its size.
+    /// Adds a list element at an end, if the leaf has the capacity and stays within `size_max`.
     #[inline(never)]
     pub(super) fn push_in_place(
         &mut self,
         actors: &[Actor],
         (is_first, size_max): (bool, usize),
-        name: &[u8],
-        new: &CellUpdate<'_>,
-    ) -> Option<usize> {
-        let CellUpdate::Single {
-            dot,
-            value: PackedBytes { lz4: false, bytes: value @ [_, ..], .. },
-            expire_at: None,
-        } = *new
-        else {
-            return None;
+        &PlainItem { step, dot, value }: &PlainItem<'_>,
+    ) -> bool {
+        let Some(author) = actors.iter().position(|actor| *actor == dot.actor) else {
+            return false;
         };
-        let (step, _) = split_list_name(name).filter(|(_, name_dot)| *name_dot == dot)?;
-        let author = actors.iter().position(|actor| *actor == dot.actor)?;
         let (mut fields, mut len) = ([0; 32], 1);
         fields[0] = RAW | (author as u8) << ACTOR_SHIFT;
         for mut number in
@@ -685,9 +719,9 @@ impl Leaf {
             }
             (fields[len], len) = (number as u8, len + 1);
         }
-        let (start, size) = (self.bytes.len(), len + value.len());
-        if start + size > size_max.min(self.bytes.capacity()) {
-            return None;
+        let start = self.bytes.len();
+        if start + len + value.len() > size_max.min(self.bytes.capacity()) {
+            return false;
         }
         if is_first {
             splice(&mut self.bytes, 0..0, &[&fields[..len], value]);
@@ -698,7 +732,7 @@ impl Leaf {
             self.offset_hint = OffsetHint::at(self.count as usize, start);
         }
         self.count += 1;
-        Some(size)
+        true
     }
 
     /// Frees spare capacity after a removal. The leaf of a list will be emptied or refilled.
@@ -711,7 +745,7 @@ impl Leaf {
 
     /// Removes the `count` elements in this byte range.
     pub(super) fn remove_run(&mut self, run: Range<usize>, count: usize) {
-        resize_range(&mut self.bytes, run, 0);
+        remove_range(&mut self.bytes, run);
         self.count -= count as u32;
         self.offset_hint = OffsetHint::default();
         self.shrink(true);

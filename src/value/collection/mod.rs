@@ -42,6 +42,7 @@ pub(super) mod score_index;
 mod slice_deque;
 mod split;
 mod update;
+pub(super) mod value_scan;
 
 #[cfg(test)]
 mod tests;
@@ -366,7 +367,12 @@ impl Collection {
     /// The scores of a small sorted set's members, in order, and where each member's name is in
     /// [`Collection::small_bytes`].
     pub(super) fn sorted_members(&self) -> Vec<(f64, Range<usize>)> {
-        PackedElements::new(self.kind, self.small_bytes(), self.len() as u32).sorted_members()
+        self.small_elements().sorted_members()
+    }
+
+    /// The elements of a small collection.
+    fn small_elements(&self) -> PackedElements<'_> {
+        PackedElements::new(self.kind, self.small_bytes(), self.len() as u32)
     }
 
     /// The encoded elements of a small collection.
@@ -393,7 +399,7 @@ impl Collection {
                     return Some(element);
                 }
                 let (position, skip) = next?;
-                if unlikely(!self.chunks.is_loaded(position)) {
+                if unlikely!(!self.chunks.is_loaded(position)) {
                     copied = self.copy_elements(position).into_iter();
                     next = self.chunks.next_chunk(position).map(|position| (position, 0));
                     continue;
@@ -403,39 +409,6 @@ impl Collection {
                 next = self.chunks.next(position).map(|position| (position, 0));
             }
         })
-    }
-
-    /// Visits the values of up to `count` list or hash elements, starting at index `index`.
-    pub(super) fn for_each_value(&self, index: usize, count: usize, mut visit: impl FnMut(&[u8])) {
-        let (context, mut left) = (self.leaf_context(), count);
-        let mut next = self.chunks.locate(index);
-        while let Some((position, skip)) = next.filter(|_| left > 0) {
-            if unlikely(!self.chunks.is_loaded(position)) {
-                for element in self.copy_elements(position).iter().take(left) {
-                    visit(&element.value);
-                    left -= 1;
-                }
-                next = self.chunks.next_chunk(position).map(|position| (position, 0));
-                continue;
-            }
-            let leaf = self.chunks.run(position);
-            let mut at = self.offset(position, skip);
-            while at < leaf.bytes.len() && left > 0 {
-                at = match leaf.view().value(context.kind, at) {
-                    Some((value, end)) if !value.lz4 => {
-                        visit(value.bytes);
-                        end
-                    }
-                    _ => {
-                        let item = leaf.item(context, at);
-                        visit(&to_element(context.kind, &item).value);
-                        item.end
-                    }
-                };
-                left -= 1;
-            }
-            next = self.chunks.next(position).map(|position| (position, 0));
-        }
     }
 
     /// The elements before an index, in reverse storage order.
@@ -452,7 +425,7 @@ impl Collection {
                     return Some(element);
                 }
                 let (position, last) = next?;
-                if unlikely(!self.chunks.is_loaded(position)) {
+                if unlikely!(!self.chunks.is_loaded(position)) {
                     copied = self.copy_elements(position);
                     next = self.chunks.previous_chunk(position).map(|at| (at, usize::MAX - 1));
                     continue;

@@ -6,6 +6,8 @@ use std::ops::Range;
 
 use smallvec::SmallVec;
 
+use crate::base::id::Actor;
+
 use super::Collection;
 use super::leaf::{Cell, ElementName, Leaf, LeafItem};
 
@@ -75,10 +77,15 @@ impl Collection {
         }
     }
 
-    /// The name and cell of the last element.
-    pub(in crate::value) fn last_item(&self) -> Option<(ElementName<'_>, Cell<'_>)> {
+    /// The name of the last element.
+    pub(in crate::value) fn last_name(&self) -> Option<ElementName<'_>> {
         let leaf = (!self.is_empty()).then(|| self.chunks.run(self.chunks.last()))?;
-        let item = leaf.item(self.leaf_context(), self.last_offset());
-        Some((item.name, item.cell))
+        Some(leaf.item(self.leaf_context(), self.last_offset()).name)
+    }
+
+    /// The author of the last element, if that is known without decoding it.
+    pub(in crate::value) fn last_author(&self) -> Option<Actor> {
+        let leaf = (!self.is_empty()).then(|| self.chunks.run(self.chunks.last()))?;
+        leaf.author(&self.actors, self.last_offset())
     }
 }

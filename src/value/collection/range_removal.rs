@@ -22,6 +22,10 @@ const SWEPT_SHARE_MIN: usize = 16;
 impl Collection {
     /// The place of the element at an index, which must exist.
     pub(in crate::value) fn sort_key_at(&self, index: usize) -> SortKey {
+        if self.kind == ValueKind::Zset && !self.is_large() {
+            let (score, name) = self.small_elements().member_at(index);
+            return (score, OwnedName::from_slice(name));
+        }
         let mut found = None;
         self.for_each_ranked(index..index + 1, |name, cell| {
             let score = if self.kind == ValueKind::Zset { score_of(cell) } else { 0.0 };
@@ -39,10 +43,8 @@ impl Collection {
         match (self.kind, &self.score_index) {
             (_, Some(index)) => index.count_below(is_below),
             (ValueKind::Zset, None) => {
-                let members = self.sorted_members();
-                members.partition_point(|(score, at)| {
-                    is_below(*score, &self.small_bytes()[at.clone()])
-                })
+                let (members, bytes) = (self.small_elements().members(), self.small_bytes());
+                members.filter(|(score, at)| is_below(*score, &bytes[at.clone()])).count()
             }
             _ => {
                 let position = self.find_leaf(&place.1);
@@ -112,10 +114,7 @@ impl Collection {
             return self.remove_range(indexes.start, indexes.len(), visit);
         }
         let indexes = indexes.start..indexes.end.min(self.len());
-        if self.score_index.is_some()
-            && self.expiring == 0
-            && indexes.len() > self.len() / SWEPT_SHARE_MIN
-        {
+        if self.expiring == 0 && indexes.len() > self.len() / SWEPT_SHARE_MIN {
             return self.sweep_members(indexes, &mut visit);
         }
         let mut names: Vec<OwnedName> = Vec::with_capacity(BATCH_LEN);
@@ -132,7 +131,7 @@ impl Collection {
         }
     }
 
-    /// Removes a range of a large sorted set by one pass over its leaves, last to first.
+    /// Removes a range of a sorted set by one pass over its leaves, last to first.
     fn sweep_members(&mut self, indexes: Range<usize>, visit: &mut dyn FnMut(&[u8], &Cell<'_>)) {
         let [first, last] = [indexes.start, indexes.end - 1].map(|index| self.sort_key_at(index));
         if let Some(index) = &mut self.score_index {

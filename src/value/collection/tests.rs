@@ -289,8 +289,16 @@ proptest! {
                     _ => {}
                 }
                 let mut last = None;
-                collection.for_each_value(queue.len().saturating_sub(1), 1, |value| last = Some(value.to_vec()));
+                collection.scan_values(queue.len().saturating_sub(1), &mut |value| last.replace(value.to_vec()).is_none());
                 prop_assert_eq!(last.as_ref(), queue.back());
+            }
+            for index in (0..queue.len()).step_by(37) {
+                let (mut front, mut back) = (queue.range(..=index), queue.range(index..));
+                let is_equal = [
+                    collection.scan_values_back(index, &mut |value| front.next_back().is_some_and(|one| one == value)),
+                    collection.scan_values(index, &mut |value| back.next().is_some_and(|one| one == value)),
+                ];
+                prop_assert_eq!((is_equal, front.len(), back.len()), ([Some(()); 2], 0, 0));
             }
             assert_consistent(&collection)?;
         }

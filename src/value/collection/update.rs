@@ -1,7 +1,7 @@
 //! Collection updates: inserts, replaces or removes one element, and keeps the digest, sizes and
 //! indexes up to date.
 
-use crate::base::branch_hint::unlikely;
+use crate::base::branch_hint::{cold_path, unlikely};
 use crate::base::hash::Digest;
 use crate::base::time::Dot;
 use crate::value::element::{
@@ -14,7 +14,7 @@ use super::cell::{
 };
 use super::chunk_list::ChunkPosition;
 use super::layout::{LEAF_SIZE_MAX, LEAF_SIZE_MIN, ONLY_LEAF_SIZE_MAX};
-use super::leaf::{ACTORS_MAX, Cell, CellUpdate, Leaf, LeafContext, LeafItem};
+use super::leaf::{ACTORS_MAX, Cell, CellUpdate, Leaf, LeafContext, LeafItem, PlainItem};
 use super::owner_index::OwnerIndex;
 use super::{CachedDigest, Collection};
 
@@ -93,6 +93,7 @@ impl Collection {
             }
             // Use the shorter single-value encoding if possible.
             CellUpdate::Register(register) => {
+                cold_path();
                 if let Some((dot, value, expire_at)) = register.as_single() {
                     let value = value.as_packed();
                     return self.store(name, place, &CellUpdate::Single { dot, value, expire_at });
@@ -182,22 +183,57 @@ impl Collection {
     /// Pushes an element at the front or back of a list.
     #[inline(never)]
     pub(in crate::value) fn push(&mut self, first: bool, name: &[u8], new: &CellUpdate<'_>) {
-        let mut position = if first { self.chunks.first() } else { self.chunks.last() };
-        if self.kind == ValueKind::List
-            && self.is_large()
-            && let Some(size) = self.chunks.update(position, |leaf| {
-                leaf.push_in_place(&self.actors, (first, LEAF_SIZE_MAX), name, new)
-            })
-        {
-            if let (Some(cached), CellUpdate::Single { dot, .. }) = (&mut self.cached_digest, new) {
-                cached.sum = cached.sum.plus(cached.hasher.element(self.kind, name, *dot));
-            }
-            self.used_bytes += size;
-            if position == self.chunks.last() {
-                self.tail_offsets.clear();
-            }
-            return;
+        let plain = PlainItem::of(name, new).filter(|_| self.kind == ValueKind::List);
+        match plain {
+            Some(item) => self.push_plain(first, &[item]),
+            None => self.push_cell(first, name, new),
         }
+    }
+
+    /// Pushes elements one after the other, and accounts once for each leaf.
+    #[inline(never)]
+    pub(in crate::value) fn push_plain(&mut self, first: bool, mut items: &[PlainItem<'_>]) {
+        while let Some(next) = items.first() {
+            let mut count = self.fill_end_leaf(first, items);
+            if unlikely!(count == 0) {
+                self.push_cell(first, &next.name(), &next.update());
+                count = 1;
+            }
+            items = &items[count..];
+        }
+    }
+
+    /// Pushes as many elements as the leaf at that end has space for, and returns their number.
+    #[inline]
+    fn fill_end_leaf(&mut self, first: bool, items: &[PlainItem<'_>]) -> usize {
+        // The first element sets the leaf's origin.
+        if self.is_empty() {
+            return 0;
+        }
+        let position = if first { self.chunks.first() } else { self.chunks.last() };
+        let size_max = if self.is_large() { LEAF_SIZE_MAX } else { ONLY_LEAF_SIZE_MAX };
+        let count = self.chunks.update(position, |leaf| {
+            self.used_bytes -= leaf.bytes.len();
+            let push =
+                |item: &&PlainItem<'_>| leaf.push_in_place(&self.actors, (first, size_max), item);
+            let count = items.iter().take_while(push).count();
+            self.used_bytes += leaf.bytes.len();
+            count
+        });
+        if let Some(CachedDigest { hasher, sum, .. }) = self.cached_digest.as_deref_mut() {
+            for item in &items[..count] {
+                *sum = sum.plus(hasher.element(ValueKind::List, &item.name(), item.dot));
+            }
+        }
+        if !self.tail_offsets.is_empty() && position == self.chunks.last() {
+            self.tail_offsets.clear();
+        }
+        count
+    }
+
+    #[inline(never)]
+    fn push_cell(&mut self, first: bool, name: &[u8], new: &CellUpdate<'_>) {
+        let mut position = if first { self.chunks.first() } else { self.chunks.last() };
         let mut size = self.chunks.run(position).bytes.len();
         // Start a new leaf instead of splitting the full one: more pushes are likely.
         if self.is_large() && size + new.size() > LEAF_SIZE_MAX {
@@ -272,13 +308,14 @@ impl Collection {
                 CellUpdate::Keep | CellUpdate::Remove => Digest::NONE,
                 CellUpdate::Single { dot, .. } => hasher.element(kind, name, *dot),
                 CellUpdate::Register(all) => {
+                    cold_path();
                     digest_of_register(*hasher, kind, name, all.siblings())
                 }
             });
         }
         let (was_empty, is_large) = (self.is_empty(), self.is_large());
         self.chunks.update(position, |leaf| {
-            if unlikely(was_empty) {
+            if unlikely!(was_empty) {
                 // Use the first dot and position as the origin, so that later ones encode as small
                 // deltas.
                 leaf.hlc = new.hlc().map_or(leaf.hlc, |hlc| hlc.0);
@@ -329,6 +366,8 @@ impl Collection {
             CellUpdate::Single { expire_at, .. } => *expire_at,
             CellUpdate::Register(register) => register.expire_at(),
         };
+        let (old_expiry, new_expiry) =
+            if old_expiry == new_expiry { (None, None) } else { (old_expiry, new_expiry) };
         old_expiry.into_iter().for_each(|at| self.remove_expiry(name, at));
         new_expiry.into_iter().for_each(|at| self.add_expiry(name, at));
 
@@ -343,6 +382,7 @@ impl Collection {
     }
 
     /// The cached offsets of the last leaf stay valid only if its last element is removed.
+    #[inline(never)]
     fn update_tail_offsets(&mut self, position: ChunkPosition, start: usize, new: &CellUpdate<'_>) {
         let takes_last = matches!(new, CellUpdate::Remove)
             && position == self.chunks.last()

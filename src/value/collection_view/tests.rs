@@ -111,6 +111,7 @@ fn check_against_model(pair: &ModelledCollection, now: UnixMs) -> Result<(), Tes
             fields.for_each_value(0..index, |_| values += 1);
             prop_assert_eq!(values, from);
         }
+        prop_assert_eq!(&names(fields.at_each((0..len + 2).collect())), &all);
         for name in pair.model.keys() {
             prop_assert_eq!(fields.contains(name), visible.contains(name));
             prop_assert_eq!(fields.get(name).is_some(), visible.contains(name));

@@ -92,6 +92,11 @@ fn random_mutation(
             Mutation::Put { value: b"5".into(), expire: Expire::Keep }
         }
         _ if kind == ValueKind::String => Mutation::Increment(Amount::Int(3)),
+        5..9 if kind == ValueKind::List => {
+            let (push, count) = ([Edit::PushLeft, Edit::PushRight][rng.usize(..2)], rng.u8(2..12));
+            let value = |_| b"7".repeat([0, 20, 90, 90, 90, 255, 256][rng.usize(..7)]).into();
+            Mutation::edit(kind, (0..count).map(value).map(push))
+        }
         _ => {
             let count = [1, 1, 1, 2, 4, names / 8 + 1][rng.usize(..6)];
             let edit = |_| random_edit(kind, (names, len.unwrap_or(0)), now, rng);
@@ -139,7 +144,7 @@ fn is_same_in_place(
     };
     let entry = Entry::decode(changed.entry).unwrap();
     assert_eq!(&entry, after);
-    assert!(entry.is_packable() && !entry.is_large() && decode(changed.state).unwrap().1.verify());
+    assert!(entry.is_packable() && !entry.is_large() && entry.verify());
     assert!(!hashes || before.digest(SEED, 1).plus(changed.digest) == after.digest(SEED, 1));
     true
 }

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use crate::base::branch_hint::cold_path;
 use crate::base::id::Actor;
 use crate::causality::context::VersionVector;
 use crate::value::mutation::{Edit, Mutation};
@@ -75,11 +76,13 @@ impl<'v> StreamEdits<'v> {
     /// notes the last id, which bounds the search for the author's [late entries](super::delivery).
     /// Without such a record that search may reach the stream's start.
     pub fn register_author(&mut self, actor: Actor, vector: impl FnOnce() -> VersionVector) {
-        let has_written = self.stream.last_entry().is_some_and(|(_, dot)| dot.actor == actor)
-            || vector().iter().any(|dot| dot.actor == actor);
+        let has_written =
+            self.stream.collection.is_some_and(|all| all.last_author() == Some(actor))
+                || vector().iter().any(|dot| dot.actor == actor);
         if has_written || self.has_lowered_id || self.stream.collection.is_none() {
             return;
         }
+        cold_path();
         let Some(first_id) = self.stream.header().last_id.successor() else { return };
         let mut authors = Vec::new();
         self.stream.scan(&[name::AUTHOR], &[name::AUTHOR], |name, cell| {
@@ -148,6 +151,7 @@ impl<'v> StreamEdits<'v> {
         if trimmed == 0 {
             return [None, (!edits.is_empty()).then(|| Mutation::edit(ValueKind::Stream, edits))];
         }
+        cold_path();
         let mut range =
             Some(Edit::RemoveRange { index: stream.index_of(&[name::ENTRY]), count: trimmed });
         let apart = range.take_if(|_| trimmed >= REMOVED_MIN);

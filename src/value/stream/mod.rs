@@ -175,15 +175,14 @@ impl<'v> StreamView<'v> {
         first
     }
 
-    /// The id of the last entry, and the write that added it.
-    pub fn last_entry(self) -> Option<(StreamId, Dot)> {
-        let item = self.collection?.last_item()?;
-        Some((name::entry_id(item.0.bytes())?, dot_of(&item.1)))
+    /// The id of the last entry.
+    pub fn last_entry_id(self) -> Option<StreamId> {
+        name::entry_id(self.collection?.last_name()?.bytes())
     }
 
     /// The header, with `last_id` covering the entries.
     pub fn header(self) -> StreamHeader {
-        let last_id = self.last_entry().map_or(StreamId::MIN, |(id, _)| id);
+        let last_id = self.last_entry_id().unwrap_or(StreamId::MIN);
         let mut header = StreamHeader { last_id, ..StreamHeader::default() };
         self.scan(&[name::HEADER], &[], |_, cell| {
             header = header.merged(StreamHeader::decode_or_default(&text_of(cell)));

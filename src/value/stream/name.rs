@@ -17,6 +17,7 @@
 //! versions are all kept. For the other names, the last writer wins. The first form of an entry's
 //! name is that of a list element, which a leaf stores in a few bytes.
 
+use crate::base::branch_hint::unlikely;
 use crate::base::id::Actor;
 use crate::base::time::Dot;
 use crate::value::element::OwnedName;
@@ -44,12 +45,14 @@ fn has_dot(name: &[u8]) -> bool {
 
 /// The name under which the write `dot` stores an element. Commands give names without dots.
 pub(in crate::value) fn with_dot(name: &[u8], dot: Dot) -> OwnedName {
-    let mut name = OwnedName::from_slice(name);
-    if has_dot(&name) {
-        name.extend_from_slice(&dot.hlc.0.to_be_bytes());
-        name.extend_from_slice(&dot.actor.0.to_be_bytes());
+    let mut suffix = [0; DOT_SIZE];
+    suffix[..8].copy_from_slice(&dot.hlc.0.to_be_bytes());
+    suffix[8..].copy_from_slice(&dot.actor.0.to_be_bytes());
+    let mut stored = OwnedName::from_slice(name);
+    if has_dot(name) {
+        stored.extend_from_slice(&suffix);
     }
-    name
+    stored
 }
 
 /// The inverse of [`with_dot`].
@@ -62,7 +65,7 @@ pub(super) fn entry(id: StreamId) -> OwnedName {
     let (ms, seq) = if id.ms < MS_MAX { (id.ms, id.seq.min(SEQ_MAX)) } else { (MS_MAX, SEQ_MAX) };
     let mut name = OwnedName::from_slice(&(1 << 63 | ms << SEQ_BITS | seq).to_be_bytes());
     name.extend_from_slice(&u32::from(seq == SEQ_MAX).to_be_bytes());
-    if seq == SEQ_MAX {
+    if unlikely!(seq == SEQ_MAX) {
         name.extend_from_slice(&id.to_sortable());
     }
     name

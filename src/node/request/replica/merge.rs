@@ -2,7 +2,6 @@
 
 use std::io;
 
-use smallvec::SmallVec;
 use tracing::error;
 
 use crate::base::id::{MemberIndex, VnodeId};
@@ -19,6 +18,9 @@ use super::ReplicaReceiver;
 use super::dependent_record::SharedWaitingRecords;
 use crate::node::request::offload::OFF_LOCK_ATTEMPTS;
 use crate::node::request::txn::sorted_vnodes;
+
+/// Space for so many records of a transaction is reserved before any is known to be valid.
+const TXN_RECORDS_RESERVED: usize = 16;
 
 /// The result of merging a peer's record.
 #[derive(Clone, Copy, Debug, Default)]
@@ -128,7 +130,7 @@ impl ReplicaReceiver {
         }
         match record::decode_with_seed(bytes, seed) {
             Ok((key, mut record)) if record.verify() => {
-                if !matches!(record, Record::Plain(_)) {
+                if matches!(record, Record::FullState(_)) {
                     record.cache_digest(seed, seed.hash_key(key));
                 }
                 let merged = self.merge(
@@ -173,21 +175,25 @@ impl ReplicaReceiver {
     /// Merges the records of a transaction.
     fn merge_txn(&self, batch: &mut Batch, vnode: VnodeId, parts: &[&[u8]]) -> MergeResult {
         let seed = self.engine.store.seed();
-        let decoded: Result<SmallVec<[_; 4]>, _> =
-            parts.iter().map(|bytes| record::decode_with_seed(bytes, seed)).collect();
-        let mut records = match decoded {
-            Ok(records) if records.iter().all(|(_, one)| one.verify()) => records,
-            _ => {
-                error!(vnode = vnode.0, "a peer sent an unreadable transaction");
-                return MergeResult::default();
+        // A record is too large to be moved often.
+        let mut records = Vec::with_capacity(parts.len().min(TXN_RECORDS_RESERVED));
+        for bytes in parts {
+            match record::decode_with_seed(bytes, seed) {
+                Ok(decoded) if decoded.1.verify() => records.push(decoded),
+                _ => {
+                    error!(vnode = vnode.0, "a peer sent an unreadable transaction");
+                    return MergeResult::default();
+                }
             }
-        };
-        records.iter_mut().for_each(|(key, record)| record.cache_digest(seed, seed.hash_key(key)));
+        }
+        for (key, record) in records.iter_mut().filter(|(_, record)| record.is_state()) {
+            record.cache_digest(seed, seed.hash_key(key));
+        }
         let all = records.iter().zip(parts).map(|((key, record), bytes)| {
             let vnode = self.cluster.vnode_of(key);
             IncomingRecord { vnode, key, record, bytes }
         });
-        let merged = self.merge_all(batch, &all.collect::<SmallVec<[_; 4]>>(), &Watermark::NONE);
+        let merged = self.merge_all(batch, &all.collect::<Vec<_>>(), &Watermark::NONE);
         MergeResult::of(merged)
     }
 

@@ -251,14 +251,12 @@ impl LocalExecutor {
     }
 
     /// Combines a transaction's writes to these vnodes into one change.
-    pub(super) fn finish_txn(&self, batch: &mut Batch, vnodes: &[VnodeId], changed: &[Vec<u8>]) {
+    pub(super) fn finish_txn(&self, batch: &mut Batch, vnodes: &[VnodeId]) {
         batch.records.is_txn = true;
         if self.cluster.routes.members() > 1 {
             batch.records.combine();
         }
-        if unlikely(!changed.is_empty()) {
-            self.blocked.signal_changed_keys(batch, changed.iter().map(Vec::as_slice));
-        }
+        self.signal_changes(batch);
         vnodes.iter().for_each(|&vnode| self.engine.require_commit(batch, vnode));
     }
 }
@@ -337,8 +335,10 @@ impl LocalTxn<'_> {
         let LocalExecutor { cluster, engine, .. } = executor;
         batch.records.clear();
         batch.records.is_txn = true;
-        batch.txn_messages.clear();
-        batch.slow.clear();
+        if unlikely!(!batch.txn_messages.is_empty() || !batch.slow.is_empty()) {
+            batch.txn_messages.clear();
+            batch.slow.clear();
+        }
         let home = vnodes.first().copied().unwrap_or_else(|| VnodeId(executor.own_vnodes().start));
         let (ring, owns_ring) =
             (cluster.key_placement().ring_at(home), cluster.is_together_at(home));
@@ -354,12 +354,12 @@ impl LocalTxn<'_> {
         };
         // A keyspace ring with one coordinator is a single vnode, whose lock is enough.
         let _one = (owns_ring && ring.is_none()).then(|| executor.lock_exclusive_txn());
-        let (mut undeclared, mut changed, mut may_be_long) = (Vec::new(), Vec::new(), false);
+        let (mut undeclared, mut may_be_long) = (Vec::new(), false);
         engine.store.txn(vnodes, now, |txn| {
-            if unlikely(what == AtomicCommand::Watch) {
+            if unlikely!(what == AtomicCommand::Watch) {
                 return write_watch_digests(txn, request, &mut batch.random, out);
             }
-            if unlikely(txn.has_cold()) {
+            if unlikely!(txn.has_cold()) {
                 self.require_hot(txn)?;
             }
             if owns_ring {
@@ -388,17 +388,19 @@ impl LocalTxn<'_> {
                 TxnBody::Script { source, parts } => running.eval_source(what, source, parts, out),
                 TxnBody::Request => running.run_request(request, out),
             }
-            if unlikely(running.txn.vnodes().count() > vnodes.len()) {
+            if unlikely!(running.txn.vnodes().count() > vnodes.len()) {
                 undeclared.extend(running.txn.vnodes().skip(vnodes.len()));
             }
-            (changed, may_be_long) = (running.write.changed_keys, running.may_be_long);
+            may_be_long = running.may_be_long;
             Ok(())
         })?;
-        if unlikely(may_be_long) {
+        if unlikely!(may_be_long) {
             executor.refresh_clocks(batch);
         }
-        undeclared.iter().for_each(|&vnode| engine.require_commit(batch, vnode));
-        executor.finish_txn(batch, vnodes, &changed);
+        if unlikely!(!undeclared.is_empty()) {
+            undeclared.into_iter().for_each(|vnode| engine.require_commit(batch, vnode));
+        }
+        executor.finish_txn(batch, vnodes);
         Ok(())
     }
 
@@ -498,7 +500,9 @@ impl TxnExecutor<'_, '_> {
         commands: &[ResolvedCommand<'_>],
         out: &mut Reply,
     ) {
-        if !watched.iter().all(|(key, before)| self.is_unchanged(key, *before)) {
+        if unlikely!(!watched.is_empty())
+            && !watched.iter().all(|(key, before)| self.is_unchanged(key, *before))
+        {
             return out.null_array();
         }
         self.may_be_long = commands.len() > SHORT_COMMANDS_MAX;
@@ -713,7 +717,7 @@ impl TxnExecutor<'_, '_> {
             call.run(if records_misses { &counted } else { &*self.txn }, out);
             let absent = counted.missing();
             let unlocked = self.txn.unlocked_reads();
-            if unlikely(!unlocked.is_empty()) {
+            if unlikely!(!unlocked.is_empty()) {
                 out.bytes.truncate(mark);
                 match self.lock_more(&unlocked) {
                     Ok(()) => continue,
