@@ -197,13 +197,14 @@ impl<'a> HllSketch<'a> {
         (last, (offset, at))
     }
 
-    /// The registers of a dense sketch, in order and eight at a time.
-    fn dense_registers(&self) -> impl Iterator<Item = [u8; 8]> + use<'a> {
+    /// The registers of a dense sketch, in order and as the eight bytes of a word.
+    fn dense_registers(&self) -> impl Iterator<Item = u64> + use<'a> {
         self.bytes[HEADER_SIZE..].as_chunks::<6>().0.iter().map(|&[a, b, c, d, e, f]| {
             // Spread groups of 24, then 12, then 6 bits.
-            let word = u64::from_le_bytes([a, b, c, 0, d, e, f, 0]);
+            let (low, high) = (u32::from_le_bytes([a, b, c, d]), u32::from_le_bytes([c, d, e, f]));
+            let word = u64::from(low & 0x00FF_FFFF) | u64::from(high >> 8) << 32;
             let word = word & 0x0000_0FFF_0000_0FFF | (word & 0x00FF_F000_00FF_F000) << 4;
-            (word & 0x003F_003F_003F_003F | (word & 0x0FC0_0FC0_0FC0_0FC0) << 2).to_le_bytes()
+            word & 0x003F_003F_003F_003F | (word & 0x0FC0_0FC0_0FC0_0FC0) << 2
         })
     }
 
@@ -416,7 +417,7 @@ impl HllRegisters {
                 for (ours, theirs) in
                     self.0.as_chunks_mut().0.iter_mut().zip(sketch.dense_registers())
                 {
-                    *ours = std::array::from_fn::<_, 8, _>(|at| u8::max(ours[at], theirs[at]));
+                    *ours = max_of_each_byte(u64::from_le_bytes(*ours), theirs).to_le_bytes();
                 }
             }
             SketchEncoding::Sparse => {
@@ -443,7 +444,10 @@ impl HllRegisters {
 
     /// Estimates the number of distinct elements added.
     pub fn estimate(&self) -> u64 {
-        estimate_from_counts(&count_ranks(self.0.as_chunks().0.iter().copied()))
+        // Most registers of a small set are zero.
+        let blocks = self.0.as_chunks::<64>().0.iter().filter(|block| **block != [0; 64]);
+        let words = blocks.flat_map(|block| block.as_chunks().0).copied();
+        estimate_from_counts(&count_ranks(words.map(u64::from_le_bytes)))
     }
 
     /// Encodes the registers as a string: sparse if that is requested and they fit, otherwise
@@ -474,17 +478,27 @@ impl HllRegisters {
     }
 }
 
-/// How many registers have each rank. Neighbours often have the same, so they are counted apart:
-/// otherwise each increment would wait for the one before.
-fn count_ranks(registers: impl Iterator<Item = [u8; 8]>) -> [u32; RANKS] {
+/// The greater of each pair of bytes, which must be below 128.
+#[inline]
+const fn max_of_each_byte(one: u64, other: u64) -> u64 {
+    const HIGH_BITS: u64 = 0x8080_8080_8080_8080;
+    let is_one = ((one | HIGH_BITS) - other) & HIGH_BITS;
+    other ^ (one ^ other) & (is_one - (is_one >> 7))
+}
+
+/// How many registers have each rank, if those that are left out are zero. Neighbours often have
+/// the same, so they are counted apart: otherwise each increment would wait for the one before.
+fn count_ranks(registers: impl Iterator<Item = u64>) -> [u32; RANKS] {
     let mut counts = [[0; RANKS]; 8];
-    for eight in registers {
-        counts
-            .iter_mut()
-            .zip(eight)
-            .for_each(|(counts, rank)| counts[usize::from(rank) % RANKS] += 1);
-    }
-    std::array::from_fn(|rank| counts.iter().map(|counts| counts[rank]).sum())
+    registers.for_each(|eight| {
+        for (counts, rank) in counts.iter_mut().zip(eight.to_le_bytes()) {
+            counts[usize::from(rank) % RANKS] += 1;
+        }
+    });
+    let mut sums: [u32; RANKS] =
+        std::array::from_fn(|rank| counts.iter().map(|counts| counts[rank]).sum());
+    sums[0] = REGISTERS as u32 - sums[1..].iter().sum::<u32>();
+    sums
 }
 
 /// The estimate for a sketch in which `counts[rank]` registers have each rank.
