@@ -12,6 +12,7 @@ use crate::resp::reply::Reply;
 use crate::ring::database::Database;
 use crate::storage::store::Store;
 use crate::storage::store::txn::TxnGuard;
+use crate::storage::store::vnode_read::VnodeRead;
 use crate::value::view::KeyView;
 
 /// Positions of a scan within a vnode: the upper 16 bits of a key's hash.
@@ -32,6 +33,9 @@ const SCAN_STEP_MIN: u64 = 1 << 8;
 /// which takes a few milliseconds, and counts the others.
 const EXPIRED_LOOKUPS_MAX: usize = 1 << 15;
 
+/// Table buckets that RANDOMKEY tries before it scans a vnode.
+const RANDOM_PROBES: usize = 256;
+
 /// Read access to the keys of several vnodes.
 pub(super) trait KeySource {
     /// The number of live keys of `database` in `vnode`.
@@ -43,8 +47,13 @@ pub(super) trait KeySource {
     /// The number of blocks in `vnode`, including tombstones.
     fn block_count(&self, vnode: VnodeId) -> usize;
 
+    /// Reads the keys of a vnode; `None` if they are not accessible.
+    fn read<T>(&self, vnode: VnodeId, read: impl FnOnce(&VnodeRead<'_>) -> T) -> Option<T>;
+
     /// Visits the keys at some positions of a vnode, in no order.
-    fn scan(&self, vnode: VnodeId, at: Range<u32>, visit: impl FnMut(&[u8], &KeyView<'_>));
+    fn scan(&self, vnode: VnodeId, at: Range<u32>, visit: impl FnMut(&[u8], &KeyView<'_>)) {
+        self.read(vnode, |keys| keys.scan(at, visit));
+    }
 }
 
 /// Reads a store one vnode at a time.
@@ -66,8 +75,8 @@ impl KeySource for PerVnodeReader<'_> {
         self.store.counts(vnode).key_count
     }
 
-    fn scan(&self, vnode: VnodeId, at: Range<u32>, visit: impl FnMut(&[u8], &KeyView<'_>)) {
-        self.store.read(vnode, self.now, |keys| keys.scan(at, visit));
+    fn read<T>(&self, vnode: VnodeId, read: impl FnOnce(&VnodeRead<'_>) -> T) -> Option<T> {
+        Some(self.store.read(vnode, self.now, read))
     }
 }
 
@@ -84,10 +93,8 @@ impl KeySource for TxnGuard<'_> {
         self.read_vnode(vnode).map_or(0, |keys| keys.key_count())
     }
 
-    fn scan(&self, vnode: VnodeId, at: Range<u32>, visit: impl FnMut(&[u8], &KeyView<'_>)) {
-        if let Some(keys) = self.read_vnode(vnode) {
-            keys.scan(at, visit);
-        }
+    fn read<T>(&self, vnode: VnodeId, read: impl FnOnce(&VnodeRead<'_>) -> T) -> Option<T> {
+        self.read_vnode(vnode).as_ref().map(read)
     }
 }
 
@@ -151,6 +158,14 @@ pub(super) fn random_key(
             here
         })
         .unwrap_or(0);
+    let probe = |keys: &VnodeRead<'_>| {
+        let name =
+            (0..RANDOM_PROBES).find_map(|_| database.name(keys.key_in_random_bucket(random)?));
+        name.map(|name| out.bulk(name))
+    };
+    if source.read(vnodes[first], probe).flatten().is_some() {
+        return;
+    }
     for step in 0..vnodes.len() {
         let vnode = vnodes[(first + step) % vnodes.len()];
         let mut chosen: Option<Vec<u8>> = None;

@@ -199,3 +199,20 @@ fn dbsize_leaves_out_expired_keys_that_are_still_stored() {
     let queued = ["MULTI", "DBSIZE", "EXEC"].map(&mut run);
     assert_eq!(queued[2], Value::Array(vec![Value::Integer(2)]));
 }
+
+#[test]
+fn randomkey_reaches_every_key_of_its_database_among_many_of_another() {
+    let cluster = Cluster::start(1, 1, 1, 1);
+    let (mut many, mut few) = (client_in(&cluster, 1, 0), client_in(&cluster, 1, 1));
+    let set = |nth: usize| ["SET", &format!("{{t}}{nth}"), "v"].map(str::to_owned).to_vec();
+    many.pipeline((0..5_000).map(set)).expect("answers");
+    few.pipeline((5_000..5_004).map(set)).expect("answers");
+    let draw = |client: &mut Client| -> BTreeSet<String> {
+        let drawn = client.pipeline((0..400).map(|_| vec!["RANDOMKEY".to_owned()]));
+        let name = |key: &Value| String::from_utf8(key.last_string().unwrap().to_vec()).unwrap();
+        drawn.expect("answers").iter().map(name).collect()
+    };
+    assert_eq!(draw(&mut few), keys(&mut few));
+    let drawn = draw(&mut many);
+    assert!(drawn.len() > 300 && drawn.is_subset(&keys(&mut many)), "{drawn:?}");
+}
