@@ -18,7 +18,6 @@ use std::sync::atomic::AtomicUsize;
 
 use super::collection::Collection;
 use super::entry::Entry;
-use super::view::ValueKind;
 
 /// A collection of this many bytes is paged by chunks; a smaller one goes to disk whole.
 pub const PAGED_SIZE_MIN: usize = if cfg!(test) { 64 << 10 } else { 1 << 20 };
@@ -128,9 +127,9 @@ impl Entry {
         self.collections.iter().any(Collection::is_paged_by_chunks)
     }
 
-    /// Whether one of the entry's types is a stream.
-    pub fn has_stream(&self) -> bool {
-        self.collections.iter().any(|collection| collection.kind() == ValueKind::Stream)
+    /// Whether one of the entry's types is a stream or a list.
+    pub fn has_sequence(&self) -> bool {
+        self.collections.iter().any(|collection| collection.kind().is_ordered_by_name())
     }
 
     /// Advances the entry's CLOCK hand. Returns whether it has completed a revolution.

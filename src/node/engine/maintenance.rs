@@ -107,7 +107,7 @@ impl Engine {
         }
     }
 
-    /// Compresses the patched strings, and the parts of long streams, that have rested, forever.
+    /// Compresses the patched strings, and the chunks of streams and lists, that have rested, forever.
     pub(in crate::node) async fn compress_loop(&self) {
         loop {
             tokio::time::sleep(COMPRESS_EVERY).await;
@@ -121,7 +121,7 @@ impl Engine {
                 if !due.is_empty() && !engine.is_loading() {
                     let compress = |&vnode: &VnodeId| {
                         store.compress_rested_strings(vnode, clock::now());
-                        store.compress_rested_streams(vnode, clock::now());
+                        store.compress_rested_chunks(vnode, clock::now());
                     };
                     tokio::task::block_in_place(|| due.iter().for_each(compress));
                 }

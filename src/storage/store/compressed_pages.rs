@@ -1,14 +1,16 @@
-//! Compression of long streams in memory.
+//! Compression of long streams and lists in memory.
 //!
-//! The entries of a stream repeat their field names, and the old ones are rarely read. So without a
-//! memory budget, chunks that have rested are [paged out](crate::value::paging) to a page store that
-//! keeps them in memory, compressed by LZ4. With a budget, they go to the page file like any other.
+//! The entries of a stream or a job queue resemble each other, and only those at the ends are used
+//! often. So without a memory budget, chunks that have rested are [paged out](crate::value::paging)
+//! to a page store that keeps them in memory, compressed by LZ4. With a budget, they go to the page
+//! file like any other.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 
+use crate::base::branch_hint::unlikely;
 use crate::base::hash::PrehashedMap;
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
@@ -19,8 +21,8 @@ use super::footprint::size_class;
 use super::page_file::PageFile;
 use super::vnode_write::VnodeWrite;
 
-/// A shorter stream is not compressed.
-const STREAM_SIZE_MIN: usize = 4 * PAGED_SIZE_MIN;
+/// A shorter stream or list is not compressed.
+const SEQUENCE_SIZE_MIN: usize = 4 * PAGED_SIZE_MIN;
 
 /// Chunks visited, and bytes compressed, per lock acquisition: less than a millisecond.
 const CHUNKS_PER_LOCK: usize = 1_024;
@@ -114,7 +116,7 @@ impl PageStore for CompressedPages {
     }
 }
 
-/// The hashes of a vnode's keys that may be long streams.
+/// The hashes of a vnode's keys that may be long streams or lists.
 #[derive(Debug, Default)]
 pub(super) struct LongValues(PrehashedMap<()>);
 
@@ -122,21 +124,21 @@ impl LongValues {
     /// Records that the stored size of a key has changed from `old` to `new`.
     #[inline]
     pub(super) fn on_resized(&mut self, hash: u64, old: usize, new: usize) {
-        if new >= STREAM_SIZE_MIN && old < STREAM_SIZE_MIN {
+        if unlikely!(new >= SEQUENCE_SIZE_MIN && old < SEQUENCE_SIZE_MIN) {
             self.0.insert(hash, ());
         }
     }
 }
 
 impl Store {
-    /// Whether [`Store::compress_rested_streams`] may find work in `vnode`.
+    /// Whether [`Store::compress_rested_chunks`] may find work in `vnode`.
     pub fn has_long_values(&self, vnode: VnodeId) -> bool {
         !self.state(vnode).long_values.0.is_empty()
     }
 
-    /// Compresses the chunks of a vnode's long streams that were not used since the last call.
-    /// Takes long, but holds the lock only briefly each time.
-    pub fn compress_rested_streams(&self, vnode: VnodeId, now: UnixMs) {
+    /// Compresses the chunks of a vnode's long streams and lists that were not used since the last
+    /// call. Takes long, but holds the lock only briefly each time.
+    pub fn compress_rested_chunks(&self, vnode: VnodeId, now: UnixMs) {
         if let Some(file) = self.pages.as_ref().filter(|_| self.sweep.can_spill()) {
             return self.compressed_pages.move_to(file);
         }
@@ -151,14 +153,16 @@ impl Store {
 }
 
 impl VnodeWrite<'_> {
-    /// Advances the CLOCK hand of the stream with this hash. Returns whether it has passed all
+    /// Advances the CLOCK hand of the key with this hash. Returns whether it has passed all
     /// chunks.
     fn compress_chunks(&mut self, hash: u64, pages: &Arc<dyn PageStore>) -> bool {
         let seed = self.seed();
         let found = self.table.get(hash, |(block, _)| block.has_hash(seed, hash));
         let key = found.map(|(block, _)| block.key().to_vec()).unwrap_or_default();
         let block = self.table.find_mut(hash, &key).filter(|block| {
-            block.large_ref().is_some_and(|entry| entry.has_stream() && entry.is_paged_by_chunks())
+            block
+                .large_ref()
+                .is_some_and(|entry| entry.has_sequence() && entry.is_paged_by_chunks())
         });
         let Some(block) = block else {
             self.vnode.long_values.0.remove(&hash);

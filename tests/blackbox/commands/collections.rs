@@ -538,3 +538,30 @@ fn quorum_read_does_not_transfer_a_large_collection() {
     await_equal(&cluster);
     assert_eq!(number(&mut client, "HLEN large"), (FIELDS + WRITERS) as f64);
 }
+
+#[test]
+fn long_list_is_compressed_and_keeps_its_order_from_both_ends() {
+    const JOBS: usize = 60_000;
+    let mut cluster = Cluster::start(1, 1, 1, 1);
+    let mut client = cluster.client(1);
+    let job = |nth: usize| format!("{nth:06}:{}", "p".repeat(100));
+    let push = |hundred: usize| {
+        let jobs = (100 * hundred..100 * (hundred + 1)).map(job);
+        ["LPUSH", "jobs"].map(str::to_owned).into_iter().chain(jobs).collect::<Vec<_>>()
+    };
+    client.pipeline((0..JOBS / 100).map(push)).expect("answers");
+    until("the list is compressed", SOON, || {
+        match client.info("memory", "used_memory").unwrap().parse::<usize>().unwrap() {
+            bytes if bytes < JOBS * 40 => Ok(()),
+            bytes => Err(format!("{bytes} bytes")),
+        }
+    });
+    assert_eq!(number(&mut client, &format!("LPOS jobs {} RANK -1", job(9_999))), 50_000.0);
+    assert_eq!(number(&mut client, &format!("LREM jobs 1 {}", job(30_000))), 1.0);
+    assert_eq!(items(&mut client, "RPOP jobs 20000"), (0..20_000).map(job).collect::<Vec<_>>());
+    let left: Vec<_> = (20_000..JOBS).rev().filter(|&nth| nth != 30_000).map(job).collect();
+    assert!(items(&mut client, "LRANGE jobs 0 -1") == left);
+    cluster.kill(1);
+    cluster.restart(1);
+    assert!(items(&mut cluster.client(1), "LRANGE jobs 0 -1") == left);
+}
