@@ -148,6 +148,7 @@ impl Entry {
     ///
     /// # Panics
     /// As [`Entry::apply`].
+    #[inline(never)]
     pub fn remove_ranges(
         &mut self,
         key: &[u8],

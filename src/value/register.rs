@@ -407,6 +407,16 @@ impl Register {
         }
     }
 
+    /// Replaces [the single value](Self::as_single) by an edit of it, written as `dot`.
+    pub(super) fn edit_single(&mut self, dot: Dot, edit: impl FnOnce(&mut Vec<u8>)) {
+        if let [Sibling { dot: written, base: CounterBase::Value(value), .. }] =
+            &mut self.siblings[..]
+        {
+            let empty = PackedBuf { raw_len: 0, lz4: false, bytes: Bytes::new() };
+            (*written, *value) = (dot, std::mem::replace(value, empty).edited(edit));
+        }
+    }
+
     /// Adds a sibling.
     pub(super) fn push(&mut self, sibling: Sibling) {
         let at = self.siblings.partition_point(|other| other.dot < sibling.dot);

@@ -11,6 +11,7 @@
 
 use std::borrow::Cow;
 
+use crate::base::branch_hint::unlikely;
 use crate::base::limits::VALUE_SIZE_MAX;
 use crate::base::time::{Dot, UnixMs};
 use crate::base::wire::{Cursor, StackBuffer, WireError, WireWrite};
@@ -57,7 +58,7 @@ impl<'a> StringEdit<'a> {
 
     /// Applies the edit.
     pub fn apply_to(&self, string: &mut Vec<u8>) {
-        if self.len > string.capacity() {
+        if unlikely!(self.len > string.capacity()) {
             // Doubling would hide up to half of the memory from the accounting.
             string.reserve_exact(self.len + string.len() / 8 - string.len());
         }
@@ -134,18 +135,17 @@ impl Entry {
         (dot, now): (Dot, UnixMs),
         out: &mut impl WireWrite,
     ) -> bool {
-        let (Some((base, ..)), [_], []) =
+        let (Some((base, _, None)), [_], []) =
             (self.string.as_single(), &self.meta[..], &self.collections[..])
         else {
             return false;
         };
         let visible = self.visible(now).filter(|_| !self.needs_expired_removal(now, false));
         let Some((_, expire_at)) = visible else { return false };
-        let Some(value) = self.string.take_value(base) else { return false };
         assert!(dot.hlc > self.hlc_max(), "a new dot is above every dot seen on the key");
         self.context.record_next_write(dot);
         self.meta[0] = KeyMeta { dot, kind: ValueKind::String, expire_at };
-        self.string = register_of(dot, value.edited(|string| edit.apply_to(string)));
+        self.string.edit_single(dot, |string| edit.apply_to(string));
         out.put_u8(STRING_PATCH);
         out.put_bytes(key);
         self.context.encode(out);

@@ -14,6 +14,7 @@ use std::borrow::Cow;
 
 use smallvec::SmallVec;
 
+use crate::base::branch_hint::cold_path;
 use crate::base::events::EventClass;
 use crate::base::time::UnixMs;
 use crate::command::spec::CommandContext;
@@ -50,6 +51,7 @@ impl<'v> SketchSiblings<'v> {
             Some(KeyView { kind: ValueKind::String, .. }) => {}
             Some(_) => return Err(CommandError::WrongType),
         }
+        cold_path();
         // A cold key has no history yet; the command runs again once it is loaded.
         let entry = views.history(key).unwrap_or_default().without_expired(now);
         let owned = |value: &ViewValue<'_>| Cow::Owned(value.string().into_owned());
@@ -78,6 +80,7 @@ impl<'v> SketchSiblings<'v> {
     }
 
     /// The mutation that replaces the siblings by the sketch `new`.
+    #[inline(never)]
     fn replacement<'a>(&self, new: Vec<u8>) -> Mutation<'a> {
         match &self.0[..] {
             [old] if old.len() == new.len() && old.len() >= PATCHED_SIZE_MIN => {
@@ -128,6 +131,7 @@ pub fn pfadd(call: &mut CommandContext<'_, '_>) {
                 (value.is_some(), value.map(|value| siblings.replacement(value)))
             }
             None => {
+                cold_path();
                 let mut registers = HllRegisters::new();
                 siblings.merge_into(&mut registers);
                 let raised =

@@ -20,6 +20,7 @@ use std::cmp::Reverse;
 
 use smallvec::SmallVec;
 
+use crate::base::branch_hint::unlikely;
 use crate::command::spec::error::CommandError;
 use crate::value::string_patch::StringEdit;
 
@@ -181,6 +182,7 @@ impl<'a> HllSketch<'a> {
 
     /// Skips the runs of a sparse sketch that end at or before register `index`. Returns the byte
     /// offset and first register of the last run skipped, and of the next one.
+    #[inline(never)]
     fn skip_runs(&self, index: usize) -> ((usize, usize), (usize, usize)) {
         let (mut last, (mut offset, mut at)) = ((HEADER_SIZE, 0), (HEADER_SIZE, 0));
         while let Some(&first) = self.bytes.get(offset) {
@@ -209,6 +211,7 @@ impl<'a> HllSketch<'a> {
     }
 
     /// The encoded sketch after applying `updates`, or `None` if no register increases.
+    #[inline(never)]
     pub fn with_updates(&self, updates: impl Iterator<Item = RegisterUpdate>) -> Option<Vec<u8>> {
         match self.encoding {
             SketchEncoding::Dense => Some(self.dense_edit(updates)?.applied_to(self.bytes)),
@@ -227,9 +230,11 @@ impl<'a> HllSketch<'a> {
             .for_each(|one| raising.push(one));
         raising.first()?;
         // Of several updates to one register, the last is the highest.
-        raising.sort_unstable_by_key(|update| (update.index, update.rank));
+        if unlikely!(raising.len() > 1) {
+            raising.sort_unstable_by_key(|update| (update.index, update.rank));
+        }
         let mut pieces: Vec<(usize, Cow<'_, [u8]>)> = Vec::with_capacity(raising.len() + 1);
-        if self.cached_estimate().is_some() {
+        if unlikely!(self.cached_estimate().is_some()) {
             pieces.push((HEADER_SIZE - 1, vec![self.bytes[HEADER_SIZE - 1] | STALE].into()));
         }
         for update in &raising {

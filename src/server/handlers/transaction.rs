@@ -173,7 +173,7 @@ impl Session {
     }
 
     /// Turns the queue into one request. `monitored` has the arguments of a monitored EXEC.
-    #[cold]
+    #[inline(never)]
     fn exec_encoded(
         &mut self,
         server: &Server,

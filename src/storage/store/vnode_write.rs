@@ -392,7 +392,7 @@ impl VnodeWrite<'_> {
 
     /// The common write: a string whose causal history is its own dot. Returns `false` if the
     /// history needs an entry.
-    #[inline(never)]
+    #[inline]
     pub(super) fn put(
         &mut self,
         hash: u64,
