@@ -14,6 +14,7 @@ use std::ops::Range;
 
 use crc::{CRC_16_XMODEM, Crc, Table};
 
+use crate::base::branch_hint::unlikely;
 use crate::base::id::{Slot, VnodeId};
 use crate::base::limits::{SLOTS, VNODES_MAX};
 
@@ -34,18 +35,22 @@ const _: () = assert!(SLOTS.is_power_of_two() && VNODES_MANY <= VNODES_MAX);
 /// The slot of `key`.
 #[inline(never)]
 pub fn slot_of(key: &[u8]) -> Slot {
-    // Most keys are short and have no hash tag, so that one pass does it.
-    let [of_second, of_first, ..] = CRC16.table();
-    let ((pairs, rest), mut crc) = (key.as_chunks::<2>(), 0);
-    for &pair in pairs {
-        if matches!(pair, [b'{', _] | [_, b'{']) {
-            return Slot(CRC16.checksum(hashed_part(key)) & (SLOTS - 1));
-        }
-        let [first, second] = (crc ^ u16::from_be_bytes(pair)).to_be_bytes();
-        crc = of_first[usize::from(first)] ^ of_second[usize::from(second)];
+    // Most keys have no hash tag, so that one pass does it. Eight lookups at a time overlap.
+    let ((words, rest), tables, mut crc) = (key.as_chunks::<8>(), CRC16.table(), 0);
+    let (mut has_brace, of) = (false, |table: usize, byte: u8| tables[table][usize::from(byte)]);
+    for &word in words {
+        const ONES: u64 = u64::MAX / 0xFF;
+        let others = u64::from_be_bytes(word) ^ (ONES * u64::from(b'{'));
+        has_brace |= others.wrapping_sub(ONES) & !others & ONES << 7 != 0;
+        let bytes = (u64::from_be_bytes(word) ^ u64::from(crc) << 48).to_le_bytes();
+        crc = (0..8).fold(0, |crc, at| crc ^ of(at, bytes[at]));
     }
-    if let [last] = rest {
-        crc = crc << 8 ^ of_second[usize::from((crc >> 8) as u8 ^ last)];
+    for &byte in rest {
+        has_brace |= byte == b'{';
+        crc = crc << 8 ^ of(0, (crc >> 8) as u8 ^ byte);
+    }
+    if unlikely!(has_brace) {
+        crc = CRC16.checksum(hashed_part(key));
     }
     Slot(crc & (SLOTS - 1))
 }

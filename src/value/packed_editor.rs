@@ -164,6 +164,11 @@ impl<'a, 'b> PackedEditor<'a, 'b> {
             _ => return None,
         };
         let PackedBuffers { leaf, actors, compressed, .. } = &mut *self.buffers;
+        // Declining after the compression would mean that it is repeated.
+        if value.is_some_and(|value| leaf.bytes.len() - span.0.len() + value.len() > SMALL_SIZE_MAX)
+        {
+            return None;
+        }
         let value = value.map(|value| pack(value, compressed));
         write(leaf, LeafContext { kind, actors }, &span, name, value.map(|value| (dot, value)))?;
         if let Some(out) = record {

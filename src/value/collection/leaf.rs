@@ -272,7 +272,14 @@ pub(in crate::value) struct LeafView<'a> {
 
 impl<'a> LeafView<'a> {
     /// The element at an offset.
+    #[inline(never)]
     pub(in crate::value) fn item(&self, context: LeafContext<'_>, at: usize) -> LeafItem<'a> {
+        self.item_inlined(context, at)
+    }
+
+    /// The same for a long loop, which saves passing the element through memory.
+    #[inline(always)]
+    pub(super) fn item_inlined(&self, context: LeafContext<'_>, at: usize) -> LeafItem<'a> {
         let bytes = self.bytes;
         let head = bytes[at];
         let mut at = at + 1;

@@ -125,7 +125,7 @@ impl Collection {
             let context = LeafContext { kind: self.kind, actors: &self.actors };
             let (taken, mut end) = (count.min(leaf.count as usize - within), start);
             for _ in 0..taken {
-                let LeafItem { name, cell, end: next } = leaf.item(context, end);
+                let LeafItem { name, cell, end: next } = leaf.view().item_inlined(context, end);
                 if let Some(cached) = &mut self.cached_digest {
                     let term = digest_of(cached.hasher, self.kind, name.bytes(), &cell);
                     cached.sum = cached.sum.minus(term);
