@@ -41,6 +41,11 @@ pub trait PageStore: fmt::Debug + Send + Sync {
     /// The bytes of a page. Does not return if they are lost.
     fn read(&self, page: PageId) -> Vec<u8>;
 
+    /// The memory that a page takes, if the store is in memory.
+    fn page_memory(&self, _page: PageId) -> usize {
+        0
+    }
+
     /// Releases a page's space.
     fn free(&self, page: PageId);
 
@@ -62,6 +67,10 @@ impl Page {
 
     pub(super) fn read(&self) -> Vec<u8> {
         self.store.read(self.id)
+    }
+
+    pub(super) fn memory(&self) -> usize {
+        self.store.page_memory(self.id)
     }
 }
 
@@ -125,6 +134,11 @@ impl Entry {
     /// Whether the entry goes to disk by chunks.
     pub fn is_paged_by_chunks(&self) -> bool {
         self.collections.iter().any(Collection::is_paged_by_chunks)
+    }
+
+    /// [`Entry::memory`] with what the page store counts of it. Visits every chunk.
+    pub fn memory_with_pages(&self) -> usize {
+        self.memory() + self.collections.iter().map(Collection::memory_in_store).sum::<usize>()
     }
 
     /// Whether one of the entry's types is a stream or a list.

@@ -165,8 +165,8 @@ impl<'a> ScoreUpdate<'a> {
     }
 }
 
-/// The scores that earlier pairs of a request have set. Most requests have one pair, so no method is
-/// inlined.
+/// The scores that earlier pairs of a request have set. Most requests have one pair, so no method
+/// is inlined.
 struct PendingScores<'a>(NameMap<&'a [u8], f64>);
 
 impl<'a> PendingScores<'a> {

@@ -107,7 +107,7 @@ impl Engine {
         }
     }
 
-    /// Compresses the patched strings, and the chunks of streams and lists, that have rested, forever.
+    /// Compresses the patched strings and the chunks of sequences that have rested, forever.
     pub(in crate::node) async fn compress_loop(&self) {
         loop {
             tokio::time::sleep(COMPRESS_EVERY).await;

@@ -101,6 +101,13 @@ impl PageStore for CompressedPages {
         decompressed.expect("a page has what was written")
     }
 
+    fn page_memory(&self, page: PageId) -> usize {
+        match &self.slots.lock().all[page.offset as usize] {
+            Slot::InMemory(bytes) => memory_of(bytes),
+            Slot::InFile(..) | Slot::Free => 0,
+        }
+    }
+
     fn free(&self, page: PageId) {
         let mut slots = self.slots.lock();
         slots.free.push(page.offset as usize);

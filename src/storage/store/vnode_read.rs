@@ -56,7 +56,7 @@ impl KeyReader for VnodeRead<'_> {
     fn memory(&self, key: &[u8]) -> Option<usize> {
         self.view(key)?;
         let block = self.find(self.seed.hash_key(key), key)?;
-        Some(block.large_ref().map_or(memory_of(block), Entry::memory))
+        Some(block.large_ref().map_or(memory_of(block), Entry::memory_with_pages))
     }
 
     fn access_info(&self, key: &[u8]) -> Option<AccessInfo> {

@@ -94,6 +94,12 @@ impl<R> Chunk<R> {
         self.page.as_ref().map(|page| page.memory as usize)
     }
 
+    /// The memory that the page store counts for the chunk: its page, and its cached runs.
+    pub(super) fn memory_in_store(&self) -> usize {
+        let Some(ChunkPage { page, memory, .. }) = self.page.as_deref() else { return 0 };
+        page.memory() + self.loaded().map_or(0, |_| *memory as usize)
+    }
+
     /// The number of runs.
     #[inline]
     pub(super) fn len(&self) -> usize {

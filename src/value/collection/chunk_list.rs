@@ -575,6 +575,15 @@ impl<R: PagedRun> ChunkList<R> {
         runs.saturating_sub(self.paged_bytes) + chunks * 4 / 3 + self.pages as usize * PAGE_OVERHEAD
     }
 
+    /// The memory of the chunks that have a page.
+    pub(super) fn memory_in_store(&self) -> usize {
+        if self.has_pages() {
+            self.chunks.iter().map(|chunk| chunk.memory_in_store()).sum()
+        } else {
+            0
+        }
+    }
+
     /// Whether any chunk has a page.
     pub(super) const fn has_pages(&self) -> bool {
         self.pages > 0

@@ -56,6 +56,11 @@ impl Collection {
         self.score_index.as_deref_mut().or_else(|| self.owner_index.as_mut()?.keys.as_mut())
     }
 
+    /// The memory of the chunks that have a page.
+    pub(in crate::value) fn memory_in_store(&self) -> usize {
+        self.chunks.memory_in_store() + self.paged_index().map_or(0, ScoreIndex::memory_in_store)
+    }
+
     /// Whether any chunk has a page.
     pub(in crate::value) fn has_pages(&self) -> bool {
         self.chunks.has_pages() || self.paged_index().is_some_and(ScoreIndex::has_pages)

@@ -340,6 +340,11 @@ impl ScoreIndex {
         })
     }
 
+    /// The memory of the chunks that have a page.
+    pub(super) fn memory_in_store(&self) -> usize {
+        self.chunks.memory_in_store()
+    }
+
     /// Whether any chunk has a page.
     pub(super) const fn has_pages(&self) -> bool {
         self.chunks.has_pages()

@@ -556,6 +556,8 @@ fn long_list_is_compressed_and_keeps_its_order_from_both_ends() {
             bytes => Err(format!("{bytes} bytes")),
         }
     });
+    // No job takes less than its number's last digit and a match.
+    assert!(number(&mut client, "MEMORY USAGE jobs") > 4.0 * JOBS as f64);
     assert_eq!(number(&mut client, &format!("LPOS jobs {} RANK -1", job(9_999))), 50_000.0);
     assert_eq!(number(&mut client, &format!("LREM jobs 1 {}", job(30_000))), 1.0);
     assert_eq!(items(&mut client, "RPOP jobs 20000"), (0..20_000).map(job).collect::<Vec<_>>());
