@@ -19,6 +19,7 @@
 //! | 2 | [`causality`]\*: version vectors · [`membership`]\*: gossip · [`raft`]\* · [`rdb`]\*: Redis's serialization format · [`resp`]\* · [`ring`]\*: consistent hashing |
 //! | 1 | [`base`]\*: ids, time, limits and encoding · [`metrics`]\*: counters |
 
+#[macro_use]
 pub mod base;
 pub(crate) mod metrics;
 

@@ -17,5 +17,3 @@ macro_rules! unlikely {
         }
     };
 }
-
-pub(crate) use unlikely;

@@ -4,8 +4,8 @@
 //! everywhere. The seed is derived from the cluster secret, so outsiders cannot craft keys that
 //! collide in one bucket (hash flooding).
 
-use std::collections::{HashMap, HashSet};
-use std::hash::{BuildHasher, BuildHasherDefault, Hasher, RandomState};
+use std::collections::HashMap;
+use std::hash::{BuildHasherDefault, Hasher};
 
 use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128_with_seed};
 
@@ -55,43 +55,6 @@ impl Hasher for IdentityHasher {
 
 /// A hash map whose keys are already hashes.
 pub type PrehashedMap<T> = HashMap<u64, T, BuildHasherDefault<IdentityHasher>>;
-
-/// Hashes byte strings faster than the default hasher, and like it with a random seed for each map.
-#[derive(Clone, Copy, Debug)]
-pub struct NameHasher(u64);
-
-impl Default for NameHasher {
-    fn default() -> NameHasher {
-        NameHasher(RandomState::new().hash_one(()))
-    }
-}
-
-impl BuildHasher for NameHasher {
-    type Hasher = NameHasher;
-
-    fn build_hasher(&self) -> NameHasher {
-        *self
-    }
-}
-
-impl Hasher for NameHasher {
-    fn finish(&self) -> u64 {
-        self.0
-    }
-
-    fn write(&mut self, bytes: &[u8]) {
-        self.0 = HashSeed(self.0).hash_key(bytes);
-    }
-
-    /// Ignores the length of a slice, which the hash of its bytes covers.
-    fn write_usize(&mut self, _: usize) {}
-}
-
-/// A hash map whose keys are the names of elements.
-pub type NameMap<Name, T> = HashMap<Name, T, NameHasher>;
-
-/// A hash set of the names of elements.
-pub type NameSet<Name> = HashSet<Name, NameHasher>;
 
 impl HashSeed {
     /// Hashes a key. Table slot, Merkle tree bucket and scan order are derived from the result.

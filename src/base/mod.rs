@@ -1,6 +1,7 @@
 //! Basic types shared by all modules: identifiers, hybrid logical clocks, limits, wire encoding,
 //! keyed hashes and random numbers. Sans-I/O.
 
+#[macro_use]
 pub(crate) mod branch_hint;
 pub(crate) mod events;
 pub(crate) mod eviction_policy;

@@ -9,7 +9,6 @@
 
 use bytes::BytesMut;
 
-use crate::base::branch_hint::unlikely;
 use crate::base::wire::WireWrite;
 use crate::resp::double;
 

@@ -26,7 +26,7 @@ use std::fmt;
 
 use smallvec::SmallVec;
 
-use crate::base::branch_hint::{cold_path, unlikely};
+use crate::base::branch_hint::cold_path;
 use crate::base::id::{Slot, VnodeId};
 use crate::base::limits::{SLOTS, VNODES_MAX};
 

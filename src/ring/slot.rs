@@ -14,7 +14,6 @@ use std::ops::Range;
 
 use crc::{CRC_16_XMODEM, Crc, Table};
 
-use crate::base::branch_hint::unlikely;
 use crate::base::id::{Slot, VnodeId};
 use crate::base::limits::{SLOTS, VNODES_MAX};
 

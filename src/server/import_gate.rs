@@ -4,7 +4,6 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::base::branch_hint::unlikely;
 use crate::config::secret::Secret;
 
 use super::client_registry::ClientInfo;

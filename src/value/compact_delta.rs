@@ -27,7 +27,7 @@ use std::ops::Deref;
 use bytes::BytesMut;
 use smallvec::SmallVec;
 
-use crate::base::branch_hint::{cold_path, unlikely};
+use crate::base::branch_hint::cold_path;
 use crate::base::id::Actor;
 use crate::base::time::{Dot, Hlc, UnixMs};
 use crate::base::wire::{Cursor, StackBuffer, WireError, WireWrite};

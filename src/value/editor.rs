@@ -12,7 +12,7 @@ pub(crate) mod tests;
 
 use bytes::BytesMut;
 
-use crate::base::branch_hint::{cold_path, unlikely};
+use crate::base::branch_hint::cold_path;
 use crate::base::limits::COLLECTION_SIZE_MAX;
 use crate::base::time::{Dot, UnixMs};
 use crate::causality::context::CausalContext;

@@ -11,7 +11,6 @@ use std::ops::Range;
 
 use bytes::BytesMut;
 
-use crate::base::branch_hint::unlikely;
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::id::Actor;
 use crate::base::time::{Dot, Hlc, UnixMs};

@@ -11,7 +11,6 @@
 
 use std::borrow::Cow;
 
-use crate::base::branch_hint::unlikely;
 use crate::base::limits::VALUE_SIZE_MAX;
 use crate::base::time::{Dot, UnixMs};
 use crate::base::wire::{Cursor, StackBuffer, WireError, WireWrite};

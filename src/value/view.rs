@@ -5,7 +5,6 @@ use std::cell::RefCell;
 
 use smallvec::SmallVec;
 
-use crate::base::branch_hint::unlikely;
 use crate::base::hash::HashSeed;
 use crate::base::id::Actor;
 use crate::base::time::UnixMs;

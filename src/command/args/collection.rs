@@ -1,10 +1,10 @@
 //! Helpers shared by the collection commands.
 
 use std::borrow::Cow;
+use std::collections::HashSet;
 
 use smallvec::SmallVec;
 
-use crate::base::hash::NameSet;
 use crate::base::limits::{RANDOM_SAMPLES_MAX, VALUE_SIZE_MAX};
 use crate::base::rng::SplitMix64;
 use crate::command::spec::CommandContext;
@@ -32,7 +32,7 @@ pub(in crate::command) fn elements<'v, 'a>(
 #[derive(Default)]
 pub(in crate::command) struct SeenNames<'a> {
     first: SmallVec<[&'a [u8]; 8]>,
-    rest: Option<NameSet<&'a [u8]>>,
+    rest: Option<HashSet<&'a [u8]>>,
 }
 
 impl<'a> SeenNames<'a> {
@@ -45,9 +45,7 @@ impl<'a> SeenNames<'a> {
             self.first.push(name);
             return true;
         }
-        self.rest
-            .get_or_insert_with(|| NameSet::with_capacity_and_hasher(100, Default::default()))
-            .insert(name)
+        self.rest.get_or_insert_with(|| HashSet::with_capacity(100)).insert(name)
     }
 }
 

@@ -12,9 +12,9 @@
 //! ```
 
 use std::borrow::Cow;
+use std::collections::HashMap;
 
 use crate::base::events::EventClass;
-use crate::base::hash::NameMap;
 use crate::base::time::UnixMs;
 use crate::command::args::collection::elements;
 use crate::command::args::time_unit::TimeUnit;
@@ -124,8 +124,7 @@ fn change_each<'a>(
     let key = call.args[1];
     let view = call.views.view(key);
     let fields = elements(view.as_ref(), ValueKind::Hash)?;
-    let mut touched: NameMap<&[u8], FieldState<'_>> =
-        NameMap::with_capacity_and_hasher(names.len(), Default::default());
+    let mut touched: HashMap<&[u8], FieldState<'_>> = HashMap::with_capacity(names.len());
     let mut edits = Vec::with_capacity(names.len());
     call.reply.array(names.len());
     for &name in names {

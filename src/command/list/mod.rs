@@ -12,7 +12,6 @@ mod tests;
 use std::borrow::Cow;
 use std::ops::Range;
 
-use crate::base::branch_hint::unlikely;
 use crate::base::events::EventClass;
 use crate::ring::database::name_of;
 use crate::value::collection_view::CollectionView;

@@ -4,9 +4,9 @@
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
+use std::collections::HashSet;
 
 use crate::base::events::EventClass;
-use crate::base::hash::NameSet;
 use crate::command::args::collection::{elements, split_numkeys};
 use crate::command::spec::CommandContext;
 use crate::command::spec::error::{CommandError, reply_or_error};
@@ -51,7 +51,7 @@ fn intersection<'s>(sets: &'s SetOperands<'_, '_>) -> Box<dyn Iterator<Item = Co
 fn union<'s>(sets: &'s SetOperands<'_, '_>) -> Box<dyn Iterator<Item = Cow<'s, [u8]>> + 's> {
     let sizes = sets.iter().map(|set| std::cmp::Reverse(set.len()));
     let largest = sizes.enumerate().min_by_key(|(_, size)| *size).map_or(0, |(nth, _)| nth);
-    let mut seen = NameSet::default();
+    let mut seen = HashSet::new();
     let members = sets.iter().enumerate();
     let names = members.flat_map(|(nth, set)| set.iter().map(move |member| (nth, member.name)));
     let unseen = names.filter(move |(nth, name)| match nth.cmp(&largest) {

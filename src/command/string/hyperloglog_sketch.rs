@@ -20,7 +20,6 @@ use std::cmp::Reverse;
 
 use smallvec::SmallVec;
 
-use crate::base::branch_hint::unlikely;
 use crate::command::spec::error::CommandError;
 use crate::value::string_patch::StringEdit;
 

@@ -5,9 +5,9 @@
 //! aggregated from the smallest to the largest. NaN becomes zero.
 
 use std::borrow::Cow;
+use std::collections::HashMap;
 
 use crate::base::events::EventClass;
-use crate::base::hash::NameMap;
 use crate::command::set::algebra::parse_limit;
 use crate::command::spec::CommandContext;
 use crate::command::spec::error::{CommandError, reply_or_error};
@@ -131,7 +131,7 @@ impl<'v, 'a> ZsetCombination<'v, 'a> {
     }
 
     fn union(&self) -> impl Iterator<Item = (Cow<'_, [u8]>, f64)> {
-        let mut scores: NameMap<Cow<'_, [u8]>, f64> = NameMap::default();
+        let mut scores: HashMap<Cow<'_, [u8]>, f64> = HashMap::new();
         for (name, score) in self.sorted_by_len().into_iter().flat_map(ZsetOperand::members) {
             scores
                 .entry(name)

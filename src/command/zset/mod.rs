@@ -16,10 +16,11 @@ pub mod specs;
 #[cfg(test)]
 mod tests;
 
+use std::collections::HashMap;
+
 use smallvec::SmallVec;
 
 use crate::base::events::EventClass;
-use crate::base::hash::NameMap;
 use crate::resp::reply::{Protocol, Reply};
 use crate::value::element::Element;
 use crate::value::mutation::{Amount, Edit, Mutation};
@@ -167,12 +168,12 @@ impl<'a> ScoreUpdate<'a> {
 
 /// The scores that earlier pairs of a request have set. Most requests have one pair, so no method
 /// is inlined.
-struct PendingScores<'a>(NameMap<&'a [u8], f64>);
+struct PendingScores<'a>(HashMap<&'a [u8], f64>);
 
 impl<'a> PendingScores<'a> {
     #[inline(never)]
     fn new(pairs: usize) -> PendingScores<'a> {
-        PendingScores(NameMap::with_capacity_and_hasher(pairs, Default::default()))
+        PendingScores(HashMap::with_capacity(pairs))
     }
 
     #[inline(never)]

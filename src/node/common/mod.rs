@@ -25,7 +25,6 @@ pub mod watched_keys;
 
 use smallvec::SmallVec;
 
-use crate::base::branch_hint::unlikely;
 use crate::base::id::{Slot, VnodeId};
 use crate::command::spec::Spec;
 use crate::command::spec::flags::Flag;

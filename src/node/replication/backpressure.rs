@@ -21,7 +21,6 @@ use std::sync::atomic::Ordering;
 
 use tokio::sync::MutexGuard;
 
-use crate::base::branch_hint::unlikely;
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::time::MonotonicMs;
 use crate::node::common::Request;

@@ -25,7 +25,6 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::local::LocalExecutor;
-use crate::base::branch_hint::unlikely;
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::time::MonotonicMs;
 use crate::command::args::blocking::{awaited_keys, awaited_kind, is_null_reply};

@@ -19,7 +19,6 @@ use std::{mem, ptr};
 
 use parking_lot::Mutex;
 
-use crate::base::branch_hint::unlikely;
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::time::MonotonicMs;
 use crate::coordinator::admission::{AdmissionError, ForwardReason, RouteDecision};

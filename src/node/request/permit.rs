@@ -4,7 +4,6 @@
 //! fallback replicas. Of a later request, only what differs from key to key is checked. Nothing is
 //! rejected here: a request without a permit is routed, and gets its error there.
 
-use crate::base::branch_hint::unlikely;
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
 use crate::command::spec::flags::Flag;

@@ -15,7 +15,6 @@
 
 use std::sync::Arc;
 
-use crate::base::branch_hint::unlikely;
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
 use crate::command::args::blocking::is_null_reply;

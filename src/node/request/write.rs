@@ -3,7 +3,6 @@
 use bytes::BytesMut;
 
 use super::local::LocalExecutor;
-use crate::base::branch_hint::unlikely;
 use crate::base::id::{Actor, VnodeId};
 use crate::base::time::UnixMs;
 use crate::command::spec::Spec;

@@ -9,7 +9,6 @@ use std::sync::atomic::Ordering;
 
 use smallvec::SmallVec;
 
-use crate::base::branch_hint::unlikely;
 use crate::base::hash::Digest;
 use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::{AtomicCommand, Pubsub, SessionCommand, Transaction};

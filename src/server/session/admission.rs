@@ -1,7 +1,6 @@
 //! The session's admission check: whether this connection may run a command now.
 
 use super::subscriptions::{MONITOR_ONLY_ERROR, is_allowed_for_monitor, is_allowed_for_subscriber};
-use crate::base::branch_hint::unlikely;
 use crate::command::acl::denial::Denial;
 use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::{Client, Connection, Info, Pubsub, SessionCommand};

@@ -1,6 +1,5 @@
 //! Chooses the commands of a connection that go to the audit log.
 
-use crate::base::branch_hint::unlikely;
 use crate::command::spec::Spec;
 use crate::command::spec::flags::Flag;
 use crate::command::spec::parse::is_keyword;

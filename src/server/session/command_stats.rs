@@ -12,7 +12,6 @@
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use crate::base::branch_hint::unlikely;
 use crate::command::spec::Spec;
 use crate::command::spec::flags::Flag;
 use crate::command::table::error::LookupError;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use tracing::warn;
 
-use crate::base::branch_hint::{cold_path, unlikely};
+use crate::base::branch_hint::cold_path;
 use crate::base::id::{NodeId, Slot};
 use crate::command::args::blocking::block_timeout;
 use crate::command::key::database::{KeyRewrite, is_stored_verbatim};

@@ -8,7 +8,6 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 
-use crate::base::branch_hint::unlikely;
 use crate::command::acl::denial::Denial;
 use crate::command::acl::user::User;
 use crate::command::spec::Spec;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::base::branch_hint::{cold_path, unlikely};
+use crate::base::branch_hint::cold_path;
 use crate::base::id::Slot;
 use crate::command::spec::error::EXEC_ABORT_PREFIX;
 use crate::command::spec::flags::Flag;

@@ -13,7 +13,6 @@ use bytes::{Buf, BytesMut};
 use smallvec::SmallVec;
 use tracing::warn;
 
-use crate::base::branch_hint::unlikely;
 use crate::command::spec::flags::Flag;
 use crate::command::spec::{ExecKind, Spec};
 use crate::node::request::run::Run;

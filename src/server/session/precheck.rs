@@ -3,7 +3,6 @@
 
 use smallvec::SmallVec;
 
-use crate::base::branch_hint::unlikely;
 use crate::command::key::database::is_stored_verbatim;
 use crate::command::spec::Spec;
 use crate::command::spec::flags::Flag;

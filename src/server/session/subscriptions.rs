@@ -5,7 +5,6 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
-use crate::base::branch_hint::unlikely;
 use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::{Connection, Pubsub, SessionCommand};
 use crate::command::spec::parse::is_keyword;

@@ -41,7 +41,6 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
 
-use crate::base::branch_hint::unlikely;
 use crate::base::fsync::FsyncPolicy;
 use crate::base::id::VnodeId;
 use crate::base::time::Hlc;

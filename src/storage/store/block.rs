@@ -69,7 +69,6 @@ use std::alloc::{self, Layout};
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-use crate::base::branch_hint::unlikely;
 use crate::base::hash::Digest;
 use crate::base::hash::HashSeed;
 use crate::base::id::Actor;

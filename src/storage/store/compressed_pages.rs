@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::base::branch_hint::unlikely;
 use crate::base::hash::PrehashedMap;
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;

@@ -14,7 +14,6 @@ use std::cell::RefCell;
 use bytes::BytesMut;
 
 use crate::anti_entropy::merkle::bucket_of;
-use crate::base::branch_hint::unlikely;
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::time::Dot;
 use crate::storage::log::frame::FrameKind;

@@ -85,7 +85,7 @@ use parking_lot::Mutex;
 use smallvec::{SmallVec, smallvec};
 
 use crate::anti_entropy::merkle::{BucketSet, MerkleTree, bucket_of};
-use crate::base::branch_hint::{cold_path, unlikely};
+use crate::base::branch_hint::cold_path;
 use crate::base::hash::{Digest, HashSeed, PrehashedMap};
 use crate::base::id::Actor;
 use crate::base::id::VnodeId;

@@ -5,7 +5,7 @@ use std::cell::RefCell;
 
 use bytes::BytesMut;
 
-use crate::base::branch_hint::{cold_path, unlikely};
+use crate::base::branch_hint::cold_path;
 use crate::base::time::{Dot, UnixMs};
 use crate::storage::log::frame::FrameKind;
 use crate::storage::log::position::LogPosition;

@@ -17,7 +17,6 @@ use bytes::BytesMut;
 use parking_lot::MutexGuard;
 use smallvec::SmallVec;
 
-use crate::base::branch_hint::unlikely;
 use crate::base::id::Actor;
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;

@@ -9,7 +9,6 @@ use std::ops::Range;
 use bytes::BytesMut;
 use smallvec::SmallVec;
 
-use crate::base::branch_hint::unlikely;
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::limits::{CHECK_RECORD_SIZE_MAX, RECORD_SIZE_MAX};
 use crate::base::time::{Hlc, UnixMs};

@@ -19,7 +19,7 @@ use std::cell::Cell;
 use bytes::BytesMut;
 use smallvec::SmallVec;
 
-use crate::base::branch_hint::{cold_path, unlikely};
+use crate::base::branch_hint::cold_path;
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::id::Actor;
 use crate::base::limits::WHOLE_COLLECTION_SIZE_MAX;

@@ -3,7 +3,6 @@
 
 use std::ops::Range;
 
-use crate::base::branch_hint::unlikely;
 use crate::base::wire::append_pieces;
 
 /// Rounds a size up to the allocator's approximate size class, so that the slack is usable.

@@ -7,7 +7,6 @@ use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use crate::base::branch_hint::unlikely;
 use crate::base::wire::{Cursor, WireError};
 use crate::value::paging::{Page, PageStore};
 

@@ -20,7 +20,7 @@
 use std::cmp::Ordering;
 use std::ops::Range;
 
-use crate::base::branch_hint::{cold_path, unlikely};
+use crate::base::branch_hint::cold_path;
 use crate::base::id::Actor;
 use crate::base::prefetch::prefetch_all;
 use crate::base::time::{Dot, Hlc, UnixMs};

@@ -53,7 +53,6 @@ use std::ops::Range;
 
 use smallvec::SmallVec;
 
-use crate::base::branch_hint::unlikely;
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::id::Actor;
 use crate::base::time::UnixMs;

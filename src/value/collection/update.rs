@@ -1,7 +1,7 @@
 //! Collection updates: inserts, replaces or removes one element, and keeps the digest, sizes and
 //! indexes up to date.
 
-use crate::base::branch_hint::{cold_path, unlikely};
+use crate::base::branch_hint::cold_path;
 use crate::base::hash::Digest;
 use crate::base::time::Dot;
 use crate::value::element::{

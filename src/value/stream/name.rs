@@ -17,7 +17,6 @@
 //! versions are all kept. For the other names, the last writer wins. The first form of an entry's
 //! name is that of a list element, which a leaf stores in a few bytes.
 
-use crate::base::branch_hint::unlikely;
 use crate::base::id::Actor;
 use crate::base::time::Dot;
 use crate::value::element::OwnedName;

@@ -24,7 +24,6 @@ use parking_lot::MutexGuard;
 use script::ScriptArgs;
 use smallvec::SmallVec;
 
-use crate::base::branch_hint::unlikely;
 use crate::base::events::EventClass;
 use crate::base::hash::Digest;
 use crate::base::id::{MemberIndex, Slot, VnodeId};
