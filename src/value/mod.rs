@@ -21,6 +21,7 @@ pub mod mutation;
 pub mod number;
 pub mod packed_editor;
 pub mod packed_entry;
+mod packed_fragment;
 pub mod paging;
 pub mod plain_string;
 pub mod range_delta;

@@ -1,11 +1,11 @@
 //! Changes a [packed entry](super::packed_entry) without decoding it, for a local write or a peer's
-//! compact delta.
+//! delta.
 //!
 //! It works on a copy of the leaf, so it can decline at any point: at a register, a new author, or
 //! a collection that becomes empty or large. The [editor](super::editor) or the merge then takes
 //! over.
 //!
-//! Invariant: the entry, its digest and the record equal theirs.
+//! Invariant: the entry, its digest and the decoded record equal theirs.
 
 use std::ops::Range;
 
@@ -22,8 +22,10 @@ use super::compressed::{PackedBytes, pack};
 use super::digest::TermHasher;
 use super::element::{BASIC_NAME_SIZE, FIRST_STEP, list_name};
 use super::entry::{KeyMeta, SMALL_LEN_MAX, SMALL_SIZE_MAX};
+use super::fragment::Fragment;
 use super::mutation::{Edit, Mutation};
 use super::packed_entry::PackedEntry;
+use super::packed_fragment::PackedFragment;
 use super::record::Record;
 use super::view::ValueKind;
 
@@ -34,6 +36,7 @@ pub struct PackedBuffers {
     actors: Vec<Actor>,
     compressed: Vec<u8>,
     entry: Vec<u8>,
+    fragment: PackedFragment,
 }
 
 /// One write to a packed entry. Its methods return `None` to decline the write.
@@ -60,6 +63,13 @@ pub struct PackedChange<'b> {
     pub digest: Digest,
     /// When the key expires.
     pub expire_at: Option<UnixMs>,
+}
+
+/// The record that a local write needs, and its buffer.
+enum RecordForm<'o> {
+    None,
+    Compact(&'o mut BytesMut),
+    Fragment(&'o mut BytesMut),
 }
 
 /// The bytes of an element in its leaf, and its dot; or the empty range for a new element.
@@ -97,39 +107,57 @@ impl<'a, 'b> PackedEditor<'a, 'b> {
         })
     }
 
-    /// Applies a local write. With a buffer, appends its record, which must be a compact delta.
+    /// Applies a local write. With a buffer, appends its record.
     #[inline]
     pub fn apply(
         &mut self,
         mutation: &Mutation<'_>,
         (dot, now): (Dot, UnixMs),
-        mut record: Option<&mut BytesMut>,
+        out: Option<&mut BytesMut>,
     ) -> Option<()> {
         let is_due = |at: Option<UnixMs>| at.is_some_and(|at| at <= now);
         let (n, mut next) = (self.last.0.n.saturating_add(1), dot);
+        let is_compact = matches!(mutation, Mutation::Edit(edits) if edits.single().is_some());
+        let mut record = match out {
+            None => RecordForm::None,
+            Some(out) if is_compact => RecordForm::Compact(out),
+            Some(out) => {
+                self.buffers.fragment.clear();
+                RecordForm::Fragment(out)
+            }
+        };
         match mutation {
             _ if unlikely!(is_due(self.meta.expire_at)) => return None,
-            &Mutation::Expire(expire_at)
-                if record.is_none() && self.hasher.is_none() && !is_due(expire_at) =>
-            {
-                self.meta = KeyMeta { dot, expire_at, ..self.meta };
+            &Mutation::Expire(expire_at) if !is_due(expire_at) => {
+                self.set_meta(KeyMeta { dot, expire_at, ..self.meta });
             }
             Mutation::Edit(edits)
-                if edits.kind == self.meta.kind
-                    && edits.size() <= SMALL_SIZE_MAX
-                    && (record.is_none() || edits.single().is_some()) =>
+                if edits.kind == self.meta.kind && edits.size() <= SMALL_SIZE_MAX =>
             {
                 // The first dot of a new collection is that of its metadata.
                 next.hlc.0 += u64::from(self.entry.count == 0);
                 for edit in edits.iter() {
-                    next.hlc.0 +=
-                        u64::from(self.edit(edit, CountedDot { dot: next, n }, record.take())?);
+                    let write = CountedDot { dot: next, n };
+                    next.hlc.0 += u64::from(self.edit(edit, write, &mut record)?);
                 }
             }
             _ => return None,
         }
-        self.last.0 = CountedDot { dot: Dot::new(dot.hlc.max(Hlc(next.hlc.0 - 1)), dot.actor), n };
+        let last = CountedDot { dot: Dot::new(dot.hlc.max(Hlc(next.hlc.0 - 1)), dot.actor), n };
+        if let RecordForm::Fragment(out) = record {
+            let write = (self.last.0.dot.hlc, dot, last);
+            self.buffers.fragment.encode((self.key, self.entry), write, &self.meta, out)?;
+        }
+        self.last.0 = last;
         Some(())
+    }
+
+    #[inline(never)]
+    fn set_meta(&mut self, meta: KeyMeta) {
+        if let Some(hasher) = self.hasher {
+            self.digest = self.digest.minus(hasher.meta(self.meta.dot)).plus(hasher.meta(meta.dot));
+        }
+        self.meta = meta;
     }
 
     /// Returns whether the edit has used its dot.
@@ -138,7 +166,7 @@ impl<'a, 'b> PackedEditor<'a, 'b> {
         &mut self,
         edit: &Edit<'_>,
         CountedDot { dot, n }: CountedDot,
-        record: Option<&mut BytesMut>,
+        record: &mut RecordForm<'_>,
     ) -> Option<bool> {
         let (kind, derived) = (self.meta.kind, &mut [0; BASIC_NAME_SIZE]);
         let (span, name, value) = match edit {
@@ -162,22 +190,26 @@ impl<'a, 'b> PackedEditor<'a, 'b> {
             }
             _ => return None,
         };
-        let PackedBuffers { leaf, actors, compressed, .. } = &mut *self.buffers;
+        let PackedBuffers { leaf, actors, compressed, fragment, .. } = &mut *self.buffers;
         // Declining after the compression would mean that it is repeated.
-        if value.is_some_and(|value| leaf.bytes.len() - span.0.len() + value.len() > SMALL_SIZE_MAX)
-        {
+        let others_size = leaf.bytes.len() - span.0.len();
+        if value.is_some_and(|value| others_size + value.len() > SMALL_SIZE_MAX) {
             return None;
         }
         let value = value.map(|value| pack(value, compressed));
         write(leaf, LeafContext { kind, actors }, &span, name, value.map(|value| (dot, value)))?;
-        if let Some(out) = record {
-            let replaced = span.1.map(|old| CountedDot {
-                dot: old,
-                n: if old.actor == dot.actor { 0 } else { write_count(self.entry, old) },
-            });
-            let (prev, value) = (self.last.0.dot.hlc, value.map(|value| (value, None)));
-            CompactDeltaRef { dot, n, prev, replaced: replaced.as_slice(), kind, name, value }
-                .encode_record(self.key, out);
+        match record {
+            RecordForm::None => {}
+            RecordForm::Compact(out) => {
+                let replaced = span.1.map(|old| self.entry.counted(old, dot.actor));
+                let (prev, value) = (self.last.0.dot.hlc, value.map(|value| (value, None)));
+                CompactDeltaRef { dot, n, prev, replaced: replaced.as_slice(), kind, name, value }
+                    .encode_record(self.key, out);
+            }
+            RecordForm::Fragment(_) => {
+                let element = &leaf.bytes[span.0.start..][..leaf.bytes.len() - others_size];
+                fragment.add((kind, name), span.1, element, span.0.start == 0);
+            }
         }
         let new = value.map(|_| dot);
         if let Some(hasher) = self.hasher {
@@ -186,31 +218,71 @@ impl<'a, 'b> PackedEditor<'a, 'b> {
         Some(new.is_some())
     }
 
-    /// Merges a compact delta that is its author's next write and replaces what is stored.
+    /// Merges a delta that is its author's next write, and has seen the values that it meets.
     pub fn merge(&mut self, record: &Record<'_>) -> Option<()> {
-        let Record::Compact(delta) = record else { return None };
-        let (kind, dot, name) = (self.meta.kind, delta.dot, &delta.name[..]);
-        if delta.kind != kind
+        let delta = match record {
+            Record::Compact(delta) => delta,
+            Record::Delta(fragment) => return self.merge_fragment(fragment),
+            _ => return None,
+        };
+        if delta.kind != self.meta.kind
             || delta.prev > self.last.0.dot.hlc
             || delta.value.is_some_and(|(_, expire_at)| expire_at.is_some())
         {
             return None;
         }
-        let span =
-            self.find(name).filter(|span| delta.replaced.iter().map(|mark| mark.dot).eq(span.1))?;
-        let PackedBuffers { leaf, actors, .. } = &mut *self.buffers;
-        write(
-            leaf,
-            LeafContext { kind, actors },
-            &span,
-            name,
-            delta.value.map(|(value, _)| (dot, value)),
-        )?;
-        if let Some(hasher) = self.hasher {
-            self.hash(hasher, name, span.1, delta.value.map(|_| dot));
+        let old = self.replace(&delta.name, delta.value.map(|(value, _)| (delta.dot, value)))?;
+        self.last.0 = CountedDot { dot: delta.dot, n: delta.n };
+        delta.replaced.iter().map(|mark| mark.dot).eq(old).then_some(())
+    }
+
+    #[inline(never)]
+    fn merge_fragment(&mut self, fragment: &Fragment) -> Option<()> {
+        let (part, dot, kind) = (fragment.entry(), fragment.dot(), self.meta.kind);
+        let (seen, entry, last) = (part.context(), self.entry, self.last.0.dot);
+        let is_new = |one: Dot| one.actor == dot.actor && last < one && one <= dot;
+        let is_known = |one: Dot| {
+            entry.vector().any(|(last, _)| last.dot.actor == one.actor && last.dot >= one)
+        };
+        if fragment.prev()? > last.hlc
+            || !part.string.is_empty()
+            || !seen.cloud().iter().all(|mark| is_new(mark.dot) || is_known(mark.dot))
+        {
+            return None;
         }
-        self.last.0 = CountedDot { dot, n: delta.n };
-        Some(())
+        match (&part.meta[..], seen.contains(self.meta.dot)) {
+            ([], false) => {}
+            (&[meta], true) if meta.kind == kind && is_new(meta.dot) => self.set_meta(meta),
+            _ => return None,
+        }
+        let mut replace = |name: &[u8], new: Option<(Dot, PackedBytes<'_>)>| {
+            self.replace(name, new).is_some_and(|old| old.is_none_or(|old| seen.contains(old)))
+        };
+        let mut is_merged = true;
+        for written in &part.collections {
+            written.for_each_cell(|name, cell| {
+                is_merged = is_merged
+                    && written.kind() == kind
+                    && matches!(*cell, Cell::Single { dot, value, expire_at: None }
+                        if is_new(dot) && replace(name, Some((dot, value))));
+            });
+        }
+        let mut removed = fragment.removed().iter();
+        is_merged = is_merged && removed.all(|(of, name)| *of == kind && replace(name, None));
+        self.last.0 = CountedDot { dot, n: fragment.n() };
+        is_merged.then_some(())
+    }
+
+    /// Replaces or removes an element, and returns the dot that it had.
+    #[inline(never)]
+    fn replace(&mut self, name: &[u8], new: Option<(Dot, PackedBytes<'_>)>) -> Option<Option<Dot>> {
+        let span = self.find(name)?;
+        let PackedBuffers { leaf, actors, .. } = &mut *self.buffers;
+        write(leaf, LeafContext { kind: self.meta.kind, actors }, &span, name, new)?;
+        if let Some(hasher) = self.hasher {
+            self.hash(hasher, name, span.1, new.map(|(dot, _)| dot));
+        }
+        Some(span.1)
     }
 
     /// Encodes the changed entry.
@@ -284,10 +356,4 @@ fn write(
     leaf.write(context, bytes.start, bytes.end, name, &new);
     ((1..=SMALL_LEN_MAX).contains(&(leaf.count as usize)) && leaf.bytes.len() <= SMALL_SIZE_MAX)
         .then_some(())
-}
-
-/// How many writes its author had made with `dot`; 0 if that is not known.
-#[cold]
-fn write_count(entry: &PackedEntry<'_>, dot: Dot) -> u32 {
-    entry.vector().find(|(last, _)| last.dot == dot).map_or(0, |(last, _)| last.n)
 }

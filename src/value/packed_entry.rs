@@ -35,7 +35,7 @@ pub struct PackedEntry<'a> {
     vector_end: usize,
     pub(super) meta: KeyMeta,
     /// The bytes between the metadata and the number of elements.
-    layout: &'a [u8],
+    pub(super) layout: &'a [u8],
     pub(super) leaf: LeafView<'a>,
     pub(super) count: u32,
 }
@@ -121,6 +121,17 @@ impl<'a> PackedEntry<'a> {
             let dot = Dot::new(Hlc(u64::from_le_bytes(take(bytes, &mut at))), actor);
             (CountedDot { dot, n: varint(bytes, &mut at) as u32 }, start..at)
         })
+    }
+
+    /// A dot with its write count, as far as that is known after a write of `author`; or else 0.
+    #[inline]
+    pub(super) fn counted(&self, dot: Dot, author: Actor) -> CountedDot {
+        CountedDot { dot, n: if dot.actor == author { 0 } else { self.write_count(dot) } }
+    }
+
+    #[cold]
+    fn write_count(&self, dot: Dot) -> u32 {
+        self.vector().find(|(last, _)| last.dot == dot).map_or(0, |(last, _)| last.n)
     }
 
     /// The collection's actor table.

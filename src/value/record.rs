@@ -106,6 +106,14 @@ impl Record<'_> {
         }
     }
 
+    /// The first dot of a fragment's write, if its author's previous write is known.
+    pub fn first_delta_dot(&self) -> Option<Dot> {
+        let Record::Delta(fragment) = self else { return self.delta_dot() };
+        let prev = Dot::new(fragment.prev()?, fragment.dot().actor);
+        let mut dots = fragment.entry().context().cloud().iter().map(|mark| mark.dot);
+        dots.find(|dot| dot.actor == prev.actor && *dot > prev)
+    }
+
     /// The same record, with a compact delta as a fragment.
     #[cfg(test)]
     pub(crate) fn expanded(self) -> Self {

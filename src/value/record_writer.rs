@@ -16,7 +16,7 @@ use super::collection::Collection;
 use super::collection::leaf::{CellUpdate, LeafView, PlainItem};
 use super::compact_delta::CompactDeltaRef;
 use super::element::tag;
-use super::entry::{Entry, HAS_STRING, encode_meta};
+use super::entry::{Entry, HAS_STRING, KeyMeta, encode_meta};
 use super::fragment::Fragment;
 use super::fragment_builder::FragmentDots;
 use super::record::{DELTA, encode_delta};
@@ -226,17 +226,9 @@ impl<'r> RecordWriter<'r> {
             referenced.dedup();
         }
 
-        out.put_u8(DELTA);
-        out.put_bytes(key);
-        encode_counted(out, last, n);
-        out.put_u8(1);
-        out.put_u64(prev.0);
-        out.put_varint(referenced.len() as u64 + last.hlc.0 - first.hlc.0);
-        referenced.iter().for_each(|&dot| encode_counted(out, dot, entry.context.n_at(dot)));
-        (first.hlc.0..last.hlc.0)
-            .for_each(|at| encode_counted(out, Dot::new(Hlc(at), last.actor), n));
-        out.put_u8(meta.is_some().into());
-        meta.into_iter().for_each(|meta| encode_meta(out, meta));
+        let counted = |dot| CountedDot { dot, n: entry.context.n_at(dot) };
+        let write = (prev, first, CountedDot { dot: last, n });
+        encode_fragment_head(out, key, write, (referenced, &counted), meta);
         out.put_u8(u8::from(self.has_written) | if string.is_some() { HAS_STRING } else { 0 });
         string.iter().for_each(|string| string.encode(out));
         if !self.is_sorted {
@@ -264,8 +256,34 @@ impl<'r> RecordWriter<'r> {
     }
 }
 
+/// The author's previous write, and the first and last dot of this one.
+pub(super) type WriteSpan = (Hlc, Dot, CountedDot);
+
+/// Appends a fragment's record up to its values. `referenced` has the earlier dots, sorted.
 #[inline(never)]
-fn encode_counted(out: &mut BytesMut, dot: Dot, n: u32) {
+pub(super) fn encode_fragment_head(
+    out: &mut BytesMut,
+    key: &[u8],
+    (prev, first, last): WriteSpan,
+    (referenced, counted): (&[Dot], &dyn Fn(Dot) -> CountedDot),
+    meta: Option<&KeyMeta>,
+) {
+    out.put_u8(DELTA);
+    out.put_bytes(key);
+    encode_counted(out, last);
+    out.put_u8(1);
+    out.put_u64(prev.0);
+    out.put_varint(referenced.len() as u64 + last.dot.hlc.0 - first.hlc.0);
+    referenced.iter().for_each(|&dot| encode_counted(out, counted(dot)));
+    for at in first.hlc.0..last.dot.hlc.0 {
+        encode_counted(out, CountedDot { dot: Dot::new(Hlc(at), first.actor), ..last });
+    }
+    out.put_u8(meta.is_some().into());
+    meta.into_iter().for_each(|meta| encode_meta(out, meta));
+}
+
+#[inline(never)]
+fn encode_counted(out: &mut BytesMut, CountedDot { dot, n }: CountedDot) {
     encode_dot(out, dot);
     out.put_varint(n.into());
 }

@@ -73,9 +73,9 @@ impl VnodeWrite<'_> {
         }
         let seed = self.seed();
         let hash = seed.hash_key(key);
-        if let (Record::Compact(_), Some(dot), None) = (record, record.delta_dot(), &cleared)
+        if let (Some(dot), None) = (record.delta_dot(), &cleared)
             && sender_watermark.is_none()
-            && !self.vnode.gc.watermark.covers(dot)
+            && record.first_delta_dot().is_some_and(|first| !self.vnode.gc.watermark.covers(first))
             && self.merge_packed((hash, key), dot, record, bytes)
         {
             return MergeOutcome::Changed;

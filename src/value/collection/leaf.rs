@@ -366,11 +366,10 @@ impl<'a> LeafView<'a> {
             if let Some(&[head, ref word @ ..]) = self.bytes[at..].first_chunk::<9>()
                 && head & (FORM | EXPIRES | SPECIAL) == RAW
             {
-                let word = u64::from_le_bytes(*word);
-                let ends = !word & 0x8080_8080_8080_8080;
-                let len_bit = (ends & ends.wrapping_sub(1)).trailing_zeros() + 1;
-                if let Some(len @ ..0x80) = word.checked_shr(len_bit).map(|rest| rest as u8) {
-                    at += 2 + len_bit as usize / 8 + usize::from(len);
+                let ends = !u64::from_le_bytes(*word) & 0x0080_8080_8080_8080;
+                let len_at = (ends & ends.wrapping_sub(1)).trailing_zeros() as usize / 8 + 1;
+                if let Some(&len @ ..0x80) = word.get(len_at) {
+                    at += 2 + len_at + usize::from(len);
                     continue;
                 }
             }

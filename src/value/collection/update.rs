@@ -180,11 +180,11 @@ impl Collection {
         self.offset(self.chunks.last(), leaf.count as usize - 1)
     }
 
-    /// Pushes an element at the front or back of a list.
+    /// Pushes an element at the front or back of a list or a stream.
     #[inline(never)]
     pub(in crate::value) fn push(&mut self, first: bool, name: &[u8], new: &CellUpdate<'_>) {
-        let plain = PlainItem::of(name, new).filter(|_| self.kind == ValueKind::List);
-        match plain {
+        let is_indexed = self.kind == ValueKind::Stream && OwnerIndex::covers(name);
+        match PlainItem::of(name, new).filter(|_| !is_indexed) {
             Some(item) => self.push_plain(first, &[item]),
             None => self.push_cell(first, name, new),
         }
@@ -222,7 +222,7 @@ impl Collection {
         });
         if let Some(CachedDigest { hasher, sum, .. }) = self.cached_digest.as_deref_mut() {
             for item in &items[..count] {
-                *sum = sum.plus(hasher.element(ValueKind::List, &item.name(), item.dot));
+                *sum = sum.plus(hasher.element(self.kind, &item.name(), item.dot));
             }
         }
         if !self.tail_offsets.is_empty() && position == self.chunks.last() {

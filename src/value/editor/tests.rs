@@ -179,7 +179,7 @@ fn compare(shape: (ValueKind, u16), mut rng: Rng, accepted: &mut [usize; 4]) {
         if is_same_in_place(entries, (shape.0, dot, true), |editor| {
             editor.apply(&mutation, (dot, now), Some(&mut bytes))
         }) {
-            assert_eq!(Some(&bytes[..]), record.as_deref(), "{mutation:?}");
+            assert_eq!(decode(&bytes), decode(record.as_ref().unwrap()), "{mutation:?}");
             accepted[2] += 1;
         }
         records.push(record.unwrap_or(general));
