@@ -84,6 +84,9 @@ const RELEASE_BUFFERS_AFTER: Duration = Duration::from_secs(1);
 /// A buffer that has grown beyond this is freed as soon as it is empty.
 const REUSE_SIZE_MAX: usize = 4 * WRITE_EARLY;
 
+/// How long replies wait for those that are about to follow them, to share their write(2).
+const COALESCE_DELAY_MAX: Duration = Duration::from_millis(1);
+
 /// How long a stopping node lets a connection finish its requests.
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -152,6 +155,8 @@ pub(super) struct Session {
     buffer_size_max: usize,
     /// The size of the output buffer at which a batch stops to write it.
     pub(super) write_at: usize,
+    /// Set while the output waits for more replies.
+    coalesces_until: Option<Instant>,
     /// Whether the client has closed its sending half. It may still read.
     is_read_closed: bool,
     /// The in-flight requests that later ones may have to wait for.
@@ -327,6 +332,7 @@ impl Session {
             window: FlowWindow::default(),
             buffer_size_max: 0,
             write_at: WRITE_EARLY,
+            coalesces_until: None,
             is_read_closed: false,
             order: KeyOrder::default(),
             prechecked: PrecheckedRun::default(),
@@ -383,7 +389,9 @@ impl Session {
                 if let Some(change) = self.subscriptions.unconfirmed_change.take() {
                     server.node.pubsub.wait_until_synced(change).await;
                 }
-                self.write(server, &writer, &mut out)?;
+                if self.pending == 0 || !self.should_coalesce(&out) {
+                    self.write(server, &writer, &mut out)?;
+                }
                 if reason == StopReason::Drained && self.exceeds_query_buffer(input.len()) {
                     reason = StopReason::Close;
                 }
@@ -406,10 +414,11 @@ impl Session {
             let rest =
                 (self.buffer_size_max > KEEP_SIZE_MAX && input.is_empty() && out.bytes.is_empty())
                     .then_some(RELEASE_BUFFERS_AFTER);
-            let until = self.blocked.and_then(|blocked| blocked.until);
+            let until = self.blocked.map_or(self.coalesces_until, |blocked| blocked.until);
+            let writes = !out.bytes.is_empty() && self.coalesces_until.is_none();
             let event = tokio::select! {
                 biased;
-                writable = poll_fn(|context| writer.poll_writable(context)), if !out.bytes.is_empty() => {
+                writable = poll_fn(|context| writer.poll_writable(context)), if writes => {
                     writable?;
                     SessionEvent::Writable
                 }
@@ -419,7 +428,10 @@ impl Session {
                 () = replies.ready(), if self.pending > 0 || self.accepts_pushes => SessionEvent::Ready,
                 () = client.pushes_requested(), if !self.accepts_pushes => SessionEvent::PushesRequested,
                 () = self.login.changed(server) => SessionEvent::Resumed,
-                () = sleep_until(until), if until.is_some() => SessionEvent::BlockTimeout,
+                () = sleep_until(until), if until.is_some() => match self.blocked {
+                    Some(_) => SessionEvent::BlockTimeout,
+                    None => SessionEvent::Writable,
+                },
                 () = close_requested(&client) => return self.finish(&mut writer, &mut out).await,
                 () = idle_for(idle), if idle.is_some() => return Ok(()),
                 () = idle_for(rest), if rest.is_some() => SessionEvent::Rested,
@@ -483,7 +495,10 @@ impl Session {
                         );
                         return Err(io::Error::other("client-output-buffer-limit"));
                     }
-                    self.write(server, &writer, &mut out)?;
+                    let resumes = reason == StopReason::AwaitReplies && self.pending == 0;
+                    if !resumes || !self.should_coalesce(&out) {
+                        self.write(server, &writer, &mut out)?;
+                    }
                     if out.bytes.is_empty() {
                         replies.resume();
                     }
@@ -547,6 +562,16 @@ impl Session {
         self.settings.timeout.filter(|_| !waits && reason != StopReason::ClientPause)
     }
 
+    /// Whether `out` should wait for the next reply. A transaction's `+QUEUED` replies are known
+    /// before its replicas have answered, and a write(2) costs more than most requests.
+    fn should_coalesce(&mut self, out: &Reply) -> bool {
+        let now = Instant::now();
+        (1..READ_SIZE).contains(&out.bytes.len())
+            && self.blocked.is_none()
+            && !self.accepts_pushes
+            && now < *self.coalesces_until.get_or_insert(now + COALESCE_DELAY_MAX)
+    }
+
     /// Writes what the socket takes at once; the rest stays in `out`.
     fn write(
         &mut self,
@@ -555,6 +580,7 @@ impl Session {
         out: &mut Reply,
     ) -> io::Result<()> {
         let size = out.bytes.len();
+        self.coalesces_until = None;
         self.buffer_size_max = self.buffer_size_max.max(size);
         self.log_slow(server);
         let limits = self.settings.client_output_buffer_limit;
