@@ -11,11 +11,13 @@
 //! ```
 
 use std::borrow::Cow;
+use std::cell::RefCell;
 
 use smallvec::SmallVec;
 
 use crate::base::branch_hint::cold_path;
 use crate::base::events::EventClass;
+use crate::base::hash::{Digest, HashSeed};
 use crate::base::time::UnixMs;
 use crate::command::spec::CommandContext;
 use crate::command::spec::error::{CommandError, reply_or_error};
@@ -27,6 +29,9 @@ use crate::value::view::{KeyReader, KeyView, ValueKind, ViewValue, WrongType};
 use super::hyperloglog_sketch::{HllRegisters, HllSketch, RegisterUpdate, SketchEncoding};
 
 const PFADD: KeyEvents = &[KeyEvent::new(EventClass::String, "pfadd")];
+
+/// A thread remembers the estimates of at most so many keys.
+const ESTIMATES_REMEMBERED: usize = 1_024;
 
 /// The sibling sketches of one key as strings, the visible one last. Empty if the key does not
 /// exist.
@@ -150,14 +155,32 @@ pub fn pfadd(call: &mut CommandContext<'_, '_>) {
     });
 }
 
+/// The estimate of a dense sketch. Digesting the sketch takes a tenth as long as computing it.
+fn remembered_estimate(key: &[u8], sketch: &[u8]) -> u64 {
+    thread_local! {
+        static ESTIMATES: RefCell<Vec<Option<(Digest, u64)>>> =
+            RefCell::new(vec![None; ESTIMATES_REMEMBERED]);
+    }
+    let key_hash = HashSeed(0).hash_key(key);
+    let digest = HashSeed(key_hash).digest(sketch);
+    ESTIMATES.with_borrow_mut(|estimates| {
+        let slot = &mut estimates[key_hash as usize % ESTIMATES_REMEMBERED];
+        slot.take_if(|(known, _)| *known != digest);
+        slot.get_or_insert_with(|| (digest, HllSketch::of_valid(sketch).estimate())).1
+    })
+}
+
 /// `PFCOUNT key [key …]`: estimates the cardinality of the union. It never writes, so the estimate
-/// is not cached.
+/// is not cached in the sketch.
 pub fn pfcount(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let (views, now) = (call.views, call.now);
         let first = SketchSiblings::load(views, call.args[1], now)?;
         if let Some(sketch) = first.single().filter(|_| call.args.len() == 2) {
-            call.reply.integer(sketch.estimate() as i64);
+            call.reply.integer(match sketch.encoding() {
+                SketchEncoding::Dense => remembered_estimate(call.args[1], &first.0[0]),
+                SketchEncoding::Sparse => sketch.estimate(),
+            } as i64);
             return Ok(());
         }
         let mut registers = HllRegisters::new();

@@ -794,13 +794,18 @@ impl Store {
     }
 
     /// Number of keys with a value that a vnode has in `database`.
-    #[inline]
+    #[inline(always)]
     pub fn live_in(&self, vnode: VnodeId, database: Database) -> usize {
         match self.published[vnode.index()].live() {
             Some(live) if database == Database::FIRST => live,
             Some(_) => 0,
-            None => self.state(vnode).live_in(database),
+            None => self.live_under_lock(vnode, database),
         }
+    }
+
+    #[inline(never)]
+    fn live_under_lock(&self, vnode: VnodeId, database: Database) -> usize {
+        self.state(vnode).live_in(database)
     }
 
     /// The highest timestamp that this vnode has issued or seen.
