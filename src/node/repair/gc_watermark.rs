@@ -274,12 +274,16 @@ impl RepairService {
 
     /// Keeps all watermarks from rising while the guard is held.
     pub(in crate::node) fn lock_watermarks(&self) -> MutexGuard<'_, ()> {
-        self.gc.raise_lock.lock()
+        self.engine.store.lock(&self.gc.raise_lock)
     }
 
     /// Raises the watermark of `vnode` if that is due. Returns whether the caller must purge.
     fn raise_watermark(&self, vnode: VnodeId, uses_authors: bool) -> bool {
         let (_rising, store, now) = (self.lock_watermarks(), &self.engine.store, clock::now());
+        // The readers of links would wait with it, and with them SCRIPT KILL.
+        if store.is_script_running() && store.is_write_locked(vnode) {
+            return false;
+        }
         let (common, current) =
             (self.gc.watermarks.lock().watermark(vnode), store.watermark(vnode));
         let is_stalled = !self.engine.is_ignoring_changes() && self.is_gc_stalled(vnode);

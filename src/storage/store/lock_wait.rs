@@ -3,11 +3,15 @@
 //! Each task that blocks on the lock occupies a runtime thread, until none is left to process
 //! SCRIPT KILL. So while a script runs, a waiter spins briefly and then hands its thread's other
 //! tasks to another thread.
+//!
+//! Invariant: a script never overtakes a waiter that has kept its thread's tasks. A script
+//! registers before it takes any lock, and lets the earlier waiters for a table pass; waiters for a
+//! mutex wake up now and then to look for scripts.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::MutexGuard;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::base::id::VnodeId;
 
@@ -17,9 +21,12 @@ use super::{Store, VnodeState};
 /// Most scripts finish within this time, and handing off tasks would cost more.
 const SPIN_MAX: Duration = Duration::from_millis(1);
 
-/// The number of running scripts.
+/// The running scripts, and the waiters that know of none.
 #[derive(Debug, Default)]
-pub(super) struct RunningScripts(AtomicUsize);
+pub(super) struct RunningScripts {
+    count: AtomicUsize,
+    blocked_threads: AtomicUsize,
+}
 
 /// Marks a script as running until dropped.
 pub struct ScriptGuard<'a>(&'a AtomicUsize);
@@ -31,16 +38,24 @@ impl Drop for ScriptGuard<'_> {
 }
 
 impl Store {
-    /// Registers a running script, which may hold vnode locks indefinitely.
+    /// Registers a script, which may hold locks indefinitely. The caller must hold no vnode lock.
     pub fn enter_script(&self) -> ScriptGuard<'_> {
-        let RunningScripts(running) = &self.running_scripts;
-        running.fetch_add(1, Ordering::Relaxed);
-        ScriptGuard(running)
+        let RunningScripts { count, blocked_threads } = &self.running_scripts;
+        count.fetch_add(1, Ordering::SeqCst);
+        let have_passed = || (blocked_threads.load(Ordering::SeqCst) == 0).then_some(());
+        if have_passed().is_none() {
+            wait_off_runtime(have_passed, || {
+                while have_passed().is_none() {
+                    std::thread::sleep(SPIN_MAX);
+                }
+            });
+        }
+        ScriptGuard(count)
     }
 
     /// Whether any script is running.
     pub fn is_script_running(&self) -> bool {
-        self.running_scripts.0.load(Ordering::Relaxed) > 0
+        self.running_scripts.count.load(Ordering::SeqCst) > 0
     }
 
     /// Whether a writer holds the keys of `vnode` just now.
@@ -48,48 +63,67 @@ impl Store {
         self.map.try_read(vnode).is_none()
     }
 
-    /// Acquires a lock that a script may hold: with the non-blocking `attempt`, or else with the
-    /// blocking `wait`.
+    /// Locks a mutex that a script may hold, or whose holder may wait for a script.
     #[inline]
-    pub fn acquire<T>(
-        &self,
-        mut attempt: impl FnMut() -> Option<T>,
-        wait: impl FnOnce() -> T,
-    ) -> T {
-        attempt().unwrap_or_else(|| self.acquire_contended(attempt, wait))
+    pub fn lock<'m, T>(&self, mutex: &'m Mutex<T>) -> MutexGuard<'m, T> {
+        mutex.try_lock().unwrap_or_else(|| self.lock_contended(mutex))
     }
 
     #[cold]
-    fn acquire_contended<T>(
-        &self,
-        mut attempt: impl FnMut() -> Option<T>,
-        wait: impl FnOnce() -> T,
-    ) -> T {
-        if !self.is_script_running() {
-            return wait();
-        }
-        let started_at = Instant::now();
-        while started_at.elapsed() < SPIN_MAX {
-            std::thread::yield_now();
-            if let Some(taken) = attempt() {
-                return taken;
+    fn lock_contended<'m, T>(&self, mutex: &'m Mutex<T>) -> MutexGuard<'m, T> {
+        while !self.is_script_running() {
+            if let Some(locked) = mutex.try_lock_for(SPIN_MAX) {
+                return locked;
             }
         }
-        tokio::task::block_in_place(wait)
+        wait_off_runtime(|| mutex.try_lock(), || mutex.lock())
+    }
+
+    /// Locks a table, whose lock has no timeout.
+    #[cold]
+    fn lock_table_contended<T>(
+        &self,
+        attempt: impl FnMut() -> Option<T>,
+        wait: impl FnOnce() -> T,
+    ) -> T {
+        let blocked_threads = &self.running_scripts.blocked_threads;
+        blocked_threads.fetch_add(1, Ordering::SeqCst);
+        if self.is_script_running() {
+            blocked_threads.fetch_sub(1, Ordering::SeqCst);
+            return wait_off_runtime(attempt, wait);
+        }
+        let locked = wait();
+        blocked_threads.fetch_sub(1, Ordering::SeqCst);
+        locked
     }
 
     pub(super) fn state(&self, vnode: VnodeId) -> MutexGuard<'_, VnodeState> {
-        let state = &self.vnodes[vnode.index()];
-        self.acquire(|| state.try_lock(), || state.lock())
+        self.lock(&self.vnodes[vnode.index()])
     }
 
     pub(in crate::storage) fn table_to_read(&self, vnode: VnodeId) -> TableReadGuard<'_> {
-        self.acquire(|| self.map.try_read(vnode), || self.map.read(vnode))
+        let attempt = || self.map.try_read(vnode);
+        attempt().unwrap_or_else(|| self.lock_table_contended(attempt, || self.map.read(vnode)))
     }
 
     pub(super) fn table_to_write(&self, vnode: VnodeId) -> TableWriteGuard<'_> {
-        self.acquire(|| self.map.try_write(vnode), || self.map.write(vnode))
+        let attempt = || self.map.try_write(vnode);
+        attempt().unwrap_or_else(|| self.lock_table_contended(attempt, || self.map.write(vnode)))
     }
+}
+
+/// Repeats the non-blocking `attempt` for a moment, and then calls the blocking `wait` while
+/// another thread runs this one's tasks.
+#[cold]
+pub fn wait_off_runtime<T>(mut attempt: impl FnMut() -> Option<T>, wait: impl FnOnce() -> T) -> T {
+    let started_at = Instant::now();
+    while started_at.elapsed() < SPIN_MAX {
+        if let Some(taken) = attempt() {
+            return taken;
+        }
+        std::thread::yield_now();
+    }
+    tokio::task::block_in_place(wait)
 }
 
 #[cfg(test)]
@@ -123,5 +157,30 @@ mod tests {
         drop(waiting);
         assert_eq!(runtime.block_on(read).unwrap(), 0);
         assert!(runtime.block_on(others).unwrap().is_ok());
+    }
+
+    /// The reader keeps its thread's tasks, so it must not end up behind the script.
+    #[test]
+    fn script_starts_only_after_earlier_waiters_have_passed() {
+        let store = Store::new(16, HashSeed(1));
+        let (vnode, now, scripts) = (VnodeId(3), UnixMs(1), &store.running_scripts);
+        let blocked_threads = || scripts.blocked_threads.load(Ordering::SeqCst);
+        let spin_until = |is_done: &dyn Fn() -> bool| {
+            let started_at = Instant::now();
+            while !is_done() {
+                assert!(started_at.elapsed() < Duration::from_secs(60));
+                std::thread::yield_now();
+            }
+        };
+        std::thread::scope(|scope| {
+            let script = store.txn(&[vnode], now, |_| {
+                scope.spawn(|| store.read(vnode, now, |keys| keys.key_count()));
+                spin_until(&|| blocked_threads() == 1);
+                let script = scope.spawn(|| (store.enter_script(), blocked_threads()));
+                spin_until(&|| store.is_script_running());
+                script
+            });
+            assert_eq!(script.join().unwrap().1, 0);
+        });
     }
 }

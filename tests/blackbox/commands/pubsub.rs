@@ -70,11 +70,13 @@ fn run_publish_load(is_killed: bool) {
     };
     let nodes = [1, 2, 3].map(|node| cluster.address(node));
     let subscribers = env_or("NEWS_SUBSCRIBERS", 30) as usize;
-    let receivers: Vec<Subscriber> =
-        (0..subscribers).map(|number| Subscriber::connect(nodes[number % 3])).collect();
+    let mut receivers: Vec<Subscriber> =
+        (0..subscribers).map(|number| Subscriber::connect(nodes[number % 3], &load)).collect();
     let survives = |number: usize| !is_killed || number % 3 != 2;
     let (load, published, started_at) = (&load, &AtomicUsize::new(0), Instant::now());
-    let (sent, received) = thread::scope(|scope| {
+    let certain = |publisher: usize| if survives(publisher) { load.per_publisher() } else { 0 };
+    let certain: &Vec<usize> = &(0..load.publishers).map(certain).collect();
+    let sent: Vec<usize> = thread::scope(|scope| {
         let publishing: Vec<_> = (0..load.publishers)
             .map(|number| {
                 let count = move |received| {
@@ -87,22 +89,20 @@ fn run_publish_load(is_killed: bool) {
                 scope.spawn(move || publish(nodes[number % 3], load, number, count))
             })
             .collect();
-        let receivers: Vec<_> = receivers
-            .into_iter()
-            .map(|subscriber| scope.spawn(move || subscriber.receive_all(load, survives)))
-            .collect();
+        for subscriber in &mut receivers {
+            scope.spawn(move || subscriber.receive(certain));
+        }
         if is_killed {
             while published.load(Ordering::Relaxed) < load.messages / 3 {
                 thread::sleep(Duration::from_millis(1));
             }
             cluster.kill(3);
         }
-        let sent: Vec<usize> =
-            publishing.into_iter().map(|one| one.join().expect("it ends")).collect();
-        let received: Vec<_> =
-            receivers.into_iter().map(|one| one.join().expect("it ends")).collect();
-        (sent, received)
+        publishing.into_iter().map(|one| one.join().expect("it ends")).collect()
     });
+    // The killed node may have answered more PUBLISHes after the others were done.
+    receivers.iter_mut().for_each(|subscriber| subscriber.receive(&sent));
+    let received: Vec<_> = receivers.into_iter().map(|subscriber| subscriber.received).collect();
     let count: usize = received.iter().flatten().sum();
     println!("{count} deliveries in {:.1} s", started_at.elapsed().as_secs_f64());
     for (number, received) in received.iter().enumerate().filter(|(number, _)| survives(*number)) {

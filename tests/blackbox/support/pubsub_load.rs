@@ -60,10 +60,16 @@ pub(crate) fn publish(
 
 /// A subscriber of the load's channel.
 #[derive(Debug)]
-pub(crate) struct Subscriber(TcpStream);
+pub(crate) struct Subscriber {
+    stream: TcpStream,
+    /// The start of a message that is not whole yet.
+    partial: Vec<u8>,
+    /// The number of messages from each publisher.
+    pub(crate) received: Vec<usize>,
+}
 
 impl Subscriber {
-    pub(crate) fn connect(node: SocketAddr) -> Subscriber {
+    pub(crate) fn connect(node: SocketAddr, load: &PublishLoad) -> Subscriber {
         let mut stream = TcpStream::connect(node).expect("the node takes connections");
         stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
         stream.write_all(b"SUBSCRIBE news\r\n").expect("it is sent");
@@ -71,45 +77,34 @@ impl Subscriber {
         let mut reply = [0; 34];
         stream.read_exact(&mut reply[..expected.len()]).expect("an answer");
         assert_eq!(reply[..expected.len()], expected[..]);
-        Subscriber(stream)
+        Subscriber { stream, partial: Vec::new(), received: vec![0; load.publishers] }
     }
 
-    /// Receives messages and checks each publisher's order, until it has all messages of the
-    /// publishers that the predicate selects, or the node closes the connection. Returns the count
-    /// per publisher.
-    pub(crate) fn receive_all(
-        mut self,
-        load: &PublishLoad,
-        survives: impl Fn(usize) -> bool,
-    ) -> Vec<usize> {
+    /// Receives messages and checks each publisher's order, until it has the `wanted` number from
+    /// each, or the node closes the connection.
+    pub(crate) fn receive(&mut self, wanted: &[usize]) {
         let size = HEAD.len() + TEXT_SIZE;
-        let mut next = vec![0; load.publishers];
-        let (mut bytes, mut filled) = (vec![0; size * 4_096], 0);
-        let mut left =
-            load.per_publisher() * (0..load.publishers).filter(|&number| survives(number)).count();
-        while left > 0 {
-            match self.0.read(&mut bytes[filled..]) {
-                Ok(0) => return next,
-                Ok(count) => filled += count,
+        let mut bytes = vec![0; size * 4_096];
+        while self.received.iter().zip(wanted).any(|(received, wanted)| received < wanted) {
+            match self.stream.read(&mut bytes) {
+                Ok(0) => return,
+                Ok(count) => self.partial.extend_from_slice(&bytes[..count]),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return next,
-                Err(error) => panic!("{left} messages are missing: {error}"),
+                Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return,
+                Err(error) => panic!("{:?} of {wanted:?} were received: {error}", self.received),
             }
-            let whole = filled / size * size;
-            for message in bytes[..whole].chunks(size) {
+            let whole = self.partial.len() / size * size;
+            for message in self.partial[..whole].chunks(size) {
                 let (head, text) = message.split_at(HEAD.len());
                 assert_eq!(head, HEAD);
                 let number = |digits: &[u8]| {
                     digits.iter().fold(0, |all, digit| all * 10 + usize::from(digit - b'0'))
                 };
                 let (publisher, number) = (number(&text[..3]), number(&text[3..12]));
-                assert_eq!(number, next[publisher], "of publisher {publisher}");
-                next[publisher] += 1;
-                left -= usize::from(survives(publisher));
+                assert_eq!(number, self.received[publisher], "of publisher {publisher}");
+                self.received[publisher] += 1;
             }
-            bytes.copy_within(whole..filled, 0);
-            filled -= whole;
+            self.partial.drain(..whole);
         }
-        next
     }
 }

@@ -66,7 +66,7 @@ impl QuorumCoordinator {
         &self,
         operation: &'o Mutex<QuorumTask>,
     ) -> MutexGuard<'o, QuorumTask> {
-        self.engine.store.acquire(|| operation.try_lock(), || operation.lock())
+        self.engine.store.lock(operation)
     }
 
     /// Locks an operation for an event that can be left out or repeated. `None` if it runs a script

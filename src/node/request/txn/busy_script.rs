@@ -27,6 +27,7 @@ use crate::node::request::forward::Forwarder;
 use crate::node::request::local::LocalExecutor;
 use crate::node::request::router::Router;
 use crate::resp::reply::Reply;
+use crate::storage::store::lock_wait::wait_off_runtime;
 
 use super::script::Scripting;
 use crate::node::request::run_detached;
@@ -287,7 +288,7 @@ impl LocalExecutor {
                 std::thread::sleep(START_POLL_INTERVAL);
             }
         };
-        store.acquire(|| is_decided().then_some(()), poll);
+        wait_off_runtime(|| is_decided().then_some(()), poll);
     }
 }
 

@@ -215,7 +215,7 @@ impl LocalExecutor {
 
     /// Waits until no other transaction that may touch any key is running.
     fn lock_exclusive_txn(&self) -> MutexGuard<'_, ()> {
-        self.engine.store.acquire(|| self.exclusive_txn.try_lock(), || self.exclusive_txn.lock())
+        self.engine.store.lock(&self.exclusive_txn)
     }
 
     /// The same, if there are several vnodes: only one task at a time may hold one vnode while it
@@ -351,6 +351,7 @@ impl LocalTxn<'_> {
         } else {
             None
         };
+        let _running = (is_script || self.has_script()).then(|| engine.store.enter_script());
         // A keyspace ring with one coordinator is a single vnode, whose lock is enough.
         let _one = (owns_ring && ring.is_none()).then(|| executor.lock_exclusive_txn());
         let (mut undeclared, mut may_be_long) = (Vec::new(), false);
@@ -401,6 +402,16 @@ impl LocalTxn<'_> {
         }
         executor.finish_txn(batch, vnodes);
         Ok(())
+    }
+
+    /// Whether one of its commands is a script.
+    fn has_script(&self) -> bool {
+        match self.body {
+            TxnBody::Commands { commands, .. } => {
+                commands.iter().any(|command| matches!(command.spec.run, ExecKind::Atomic(_)))
+            }
+            TxnBody::Script { .. } | TxnBody::Request => busy_script::is_script(self.request),
+        }
     }
 
     #[inline(never)]

@@ -307,7 +307,6 @@ impl TxnExecutor<'_, '_> {
         run: impl FnOnce(&mut ScriptEngine, &ScriptRequest<'_>, &mut dyn LuaHost),
     ) -> ScriptDuration {
         let requests = self.executor;
-        let _holding = requests.engine.store.enter_script();
         let now = RunConditions {
             is_read_only,
             is_cluster: !self.owns_ring,
