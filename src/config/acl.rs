@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::encoding::CommentedText;
 use super::parse::InvalidValue;
-use super::rewrite::replace_file;
+use super::replace_file::replace_file;
 use super::secret::Secret;
 
 /// The settings of ACL users.

@@ -3,6 +3,7 @@
 
 use clap::{Arg, Command};
 
+use super::error::variable_of;
 use super::parse::InvalidValue;
 use super::settings::{SETTINGS, Settings};
 
@@ -77,10 +78,6 @@ impl SettingDescriptor {
         let (SettingDefault::Value(text) | SettingDefault::Described(text)) = self.default;
         text
     }
-}
-
-fn variable_of(name: &str) -> String {
-    format!("KVORUM_{}", name.to_uppercase().replace('-', "_"))
 }
 
 /// Finds a setting by name or alias.

@@ -11,7 +11,8 @@
 use std::ffi::OsString;
 
 use super::descriptor::SettingDescriptor;
-use super::error::{ConfigError, GivenSetting, SettingSource};
+use super::error::{ConfigError, SettingSource};
+use super::given::GivenSetting;
 use super::parse::{DEFAULT_PORT, port};
 use super::settings::SETTINGS;
 use super::suggest::suggest;

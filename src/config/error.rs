@@ -3,9 +3,6 @@
 use std::path::PathBuf;
 use std::{fmt, io};
 
-use super::descriptor::{SettingDescriptor, find_setting};
-use super::redaction::{HIDDEN, may_contain_secret};
-
 /// Where a setting's value came from.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SettingSource {
@@ -17,6 +14,11 @@ pub enum SettingSource {
     File(PathBuf, usize),
     /// The built-in default.
     Default,
+}
+
+/// The environment variable of a setting.
+pub(super) fn variable_of(name: &str) -> String {
+    format!("KVORUM_{}", name.to_uppercase().replace('-', "_"))
 }
 
 /// Why the configuration is invalid. Nothing was started, opened or written.
@@ -55,15 +57,15 @@ impl fmt::Display for ConfigError {
         match self {
             ConfigError::Setting { name, value, origin, allowed } => {
                 write!(f, "{name} = {value:?} ")?;
-                match (origin, find_setting(name)) {
-                    (SettingSource::Flag, _) => write!(f, "(flag --{name})")?,
-                    (SettingSource::Environment, Some(descriptor)) => {
-                        write!(f, "(environment variable {})", descriptor.variable())?;
+                match origin {
+                    SettingSource::Flag => write!(f, "(flag --{name})")?,
+                    SettingSource::Environment => {
+                        write!(f, "(environment variable {})", variable_of(name))?;
                     }
-                    (SettingSource::File(path, line), _) => {
+                    SettingSource::File(path, line) => {
                         write!(f, "(file {}, line {line})", path.display())?;
                     }
-                    _ => f.write_str("(default)")?,
+                    SettingSource::Default => f.write_str("(default)")?,
                 }
                 write!(f, ": {allowed}")
             }
@@ -111,52 +113,5 @@ impl std::error::Error for SetupError {}
 impl From<SetupError> for io::Error {
     fn from(error: SetupError) -> io::Error {
         io::Error::other(error)
-    }
-}
-
-/// A setting's text and its source.
-#[derive(Clone, PartialEq, Eq)]
-pub struct GivenSetting {
-    /// The setting.
-    pub descriptor: &'static SettingDescriptor,
-    /// The text as it was given.
-    pub text: String,
-    /// Where it came from.
-    pub origin: SettingSource,
-}
-
-impl PartialEq for SettingDescriptor {
-    fn eq(&self, other: &SettingDescriptor) -> bool {
-        self.name == other.name
-    }
-}
-
-impl Eq for SettingDescriptor {}
-
-impl fmt::Debug for GivenSetting {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} = {:?} ({:?})", self.descriptor.name, self.redacted(), self.origin)
-    }
-}
-
-impl GivenSetting {
-    /// The text, unless it is a secret.
-    fn redacted(&self) -> &str {
-        if self.descriptor.secret || may_contain_secret(&self.text) { HIDDEN } else { &self.text }
-    }
-
-    /// Builds the error for this value; `allowed` gives the reason.
-    pub fn reject(&self, allowed: impl Into<String>) -> ConfigError {
-        // The reason may quote parts of the text.
-        let allowed = match !self.descriptor.secret && may_contain_secret(&self.text) {
-            true => "is not valid, and seems to contain a password or secret".to_owned(),
-            false => allowed.into(),
-        };
-        ConfigError::Setting {
-            name: self.descriptor.name,
-            value: self.redacted().to_owned(),
-            origin: self.origin.clone(),
-            allowed,
-        }
     }
 }

@@ -15,7 +15,8 @@ use crate::ring::member::Member;
 use crate::ring::slot::vnode_count_for;
 
 use super::descriptor::{SettingDefault, SettingDescriptor, find_setting};
-use super::error::{ConfigError, GivenSetting, SettingSource};
+use super::error::{ConfigError, SettingSource};
+use super::given::GivenSetting;
 use super::members::address_text;
 use super::parse::{DEFAULT_PORT, peer_port_of};
 use super::settings::{LANES_MAX, SETTINGS, Settings};

@@ -1,10 +1,5 @@
 //! CONFIG REWRITE: writes settings into the file, and keeps its comments and all other lines.
-//!
-//! The file is replaced atomically, so a crash leaves either the old or the new one.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::Path;
 
 use toml::de::DeTable;
@@ -12,6 +7,7 @@ use toml::de::DeTable;
 use super::descriptor::SettingDescriptor;
 use super::encoding::CommentedText;
 use super::redis_conf;
+use super::replace_file::replace_file;
 
 /// Sets these values in the file at `path`. On an error, which names the reason, the file is
 /// unchanged unless only the last sync has failed.
@@ -65,31 +61,10 @@ fn line_start(text: &str, offset: usize) -> usize {
     text[..offset].rfind('\n').map_or(first, |end| end + 1)
 }
 
-/// Replaces the file that `path` leads to by one with the same permissions.
-pub(super) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
-    let path = fs::canonicalize(path)?;
-    // A rename would also replace a file that the operator has made read-only.
-    let old = OpenOptions::new().write(true).open(&path)?.metadata()?;
-    let draft = path.with_extension(format!("rewrite-{:016x}", fastrand::u64(..)));
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&draft)?;
-    // Only root may give a file away. Otherwise it now belongs to this process's user.
-    let _ = fchown(&file, Some(old.uid()), None);
-    let _ = fchown(&file, None, Some(old.gid()));
-    let written = file
-        .write_all(content)
-        .and_then(|()| file.set_permissions(old.permissions()))
-        .and_then(|()| file.sync_all())
-        .and_then(|()| fs::rename(&draft, &path));
-    if written.is_err() {
-        let _ = fs::remove_file(&draft);
-    }
-    written?;
-    path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
-}
-
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::{PermissionsExt, symlink};
+    use std::fs;
+    use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 
     use super::super::descriptor::find_setting;
     use super::*;

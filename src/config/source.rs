@@ -8,7 +8,8 @@ use clap::ArgMatches;
 
 use super::descriptor::{SettingDescriptor, find_setting};
 use super::encoding::CommentedText;
-use super::error::{ConfigError, GivenSetting, SettingSource};
+use super::error::{ConfigError, SettingSource};
+use super::given::GivenSetting;
 use super::redis_conf::{self, RedisFiles};
 use super::settings::SETTINGS;
 use super::{environment, file};

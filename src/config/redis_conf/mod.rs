@@ -20,7 +20,8 @@ use std::path::{Path, PathBuf};
 use toml::de::DeTable;
 
 use super::descriptor::find_setting;
-use super::error::{ConfigError, GivenSetting, SettingSource};
+use super::error::{ConfigError, SettingSource};
+use super::given::GivenSetting;
 use super::suggest::suggest;
 use directives::{DirectiveKind, classify};
 use syntax::Directive;
