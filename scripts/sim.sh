@@ -1,26 +1,34 @@
 #!/usr/bin/env bash
-# Simulated worlds, seed after seed: prints how far it is, what went wrong with the command that
-# replays it, and at the end the figures. Fails if any seed was wrong.
+# Deterministic simulations, seed after seed: prints each failure with the command that repeats it,
+# and at the end the figures. Fails if any seed does.
 #
-#   scripts/sim.sh 0 100000              the seeds from 0 up to 100,000, on every core
-#   scripts/sim.sh 17                    one seed, with its trace if there is one
-#   scripts/sim.sh --of members 0 20000  another world than whole clusters:
+#   scripts/sim.sh 0 1000                real nodes under faults: seeds 0 to 999, on every core
+#   scripts/sim.sh 17                    one seed, with its log or trace
+#   scripts/sim.sh --of members 0 20000  one protocol instead, which is much faster:
 #
-#     clusters   nodes that serve clients while everything fails
+#     model      quorums, repair and GC, around a hand-written node with an oracle
 #     members    the group that decides on members and on who holds what
 #     moves      what moves from node to node while clients read and write
 #     consensus  the log that the group agrees on
 #     linear     one group of level linear, with its clients
+#
+# With real nodes:
+#
+#   SIM_SECONDS=3600   starts no further seed after this time
+#   SIM_RUNS=2         runs each seed twice, and compares the histories
+#   SIM_LOG=debug      the filter of the log
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source scripts/stages.sh
 
-usage() { sed -n '2,13s/^# \{0,1\}//p' "$0"; }
+usage() { sed -n '2,19s/^# \{0,1\}//p' "$0"; }
 
-test=simulation::tests::seeds
+nodes=simulation::seeds::cluster_keeps_its_promises_whatever_fails
+test=$nodes
 while [[ ${1-} == --* ]]; do
   case $1:${2-} in
     --of:clusters) ;;
+    --of:model) test=model::tests::seeds ;;
     --of:members) test=meta::tests::group::there_is_one_document_whatever_fails ;;
     --of:moves) test=meta::tests::migration::members_come_and_go_and_no_read_is_stale ;;
     --of:consensus) test=raft::tests::simulation::groups_agree_whatever_fails ;;
@@ -32,11 +40,15 @@ while [[ ${1-} == --* ]]; do
 done
 [[ $# == 1 || $# == 2 ]] || { usage >&2; exit 2; }
 
-require_tests "$test" --locked --profile quick --lib -- --exact
-run=(cargo test --quiet --locked --profile quick --lib -- --exact --nocapture "$test")
+# Real nodes run with their debug assertions.
+[[ $test == "$nodes" ]] && profile=test || profile=quick
+require_tests "$test" --locked --profile "$profile" --lib -- --exact
+run=(cargo test --quiet --locked --profile "$profile" --lib -- --exact --nocapture "$test")
 
 if [[ $# == 1 ]]; then
   SEED=$1 exec "${run[@]}"
+elif [[ $test == "$nodes" ]]; then
+  SIM_FROM=$1 SIM_TO=$2 exec "${run[@]}"
 fi
 
 from=$1 to=$2 cores=$(nproc)

@@ -8,20 +8,23 @@
 //!
 //! | layer | modules |
 //! |---|---|
+//! | 11 | `simulation`: real nodes in simulated time, for tests |
 //! | 10 | [`cli`]: the command line |
 //! | 9 | [`admin`]: the HTTP port for probes, metrics and the console |
 //! | 8 | [`server`]: the client listener, sessions and their command handlers |
-//! | 7 | [`node`]: request execution, replication, repair and topology changes · `simulation`\*: whole clusters in one thread, for tests |
+//! | 7 | [`node`]: request execution, replication, repair and topology changes · `model`\*: a hand-written node around the protocol rules, for tests |
 //! | 6 | [`peer`]: the framed protocol and the links between nodes · [`transfer`]: import from Redis, and export |
 //! | 5 | [`command`]\*: Redis commands · [`coordinator`]\*: routing and quorums · [`handoff`]\*: hinted handoff · [`linear`]\*: strong consistency · [`storage`]: the write-ahead log and the store |
-//! | 4 | [`value`]\*: the CRDTs |
+//! | 4 | [`value`]\*: the CRDTs · [`net`]: sockets and TLS |
 //! | 3 | [`anti_entropy`]\*: Merkle repair · [`config`]: settings · [`meta`]\*: the metadata Raft group · [`script`]\*: Lua |
 //! | 2 | [`causality`]\*: version vectors · [`membership`]\*: gossip · [`raft`]\* · [`rdb`]\*: Redis's serialization format · [`resp`]\* · [`ring`]\*: consistent hashing |
-//! | 1 | [`base`]\*: ids, time, limits and encoding · [`metrics`]\*: counters |
+//! | 1 | [`base`]\*: ids, time, limits and encoding · [`metrics`]\*: counters · [`runtime`]: time, tasks, threads and locks |
 
 #[macro_use]
 pub mod base;
 pub(crate) mod metrics;
+#[macro_use]
+pub(crate) mod runtime;
 
 pub(crate) mod anti_entropy;
 pub(crate) mod causality;
@@ -35,6 +38,7 @@ pub mod config;
 pub(crate) mod meta;
 pub mod script;
 
+pub(crate) mod net;
 pub(crate) mod value;
 
 pub mod command;
@@ -46,12 +50,18 @@ pub mod storage;
 pub(crate) mod peer;
 pub(crate) mod transfer;
 
-pub mod node;
 #[cfg(test)]
-mod simulation;
+mod model;
+pub mod node;
 
 pub mod server;
 
 pub(crate) mod admin;
 
 pub mod cli;
+
+#[cfg(test)]
+mod simulation;
+// The fault test, which the simulation shares, looks for these at the root of its crate.
+#[cfg(test)]
+use simulation::{harness, platform, support};

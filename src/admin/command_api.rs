@@ -19,14 +19,14 @@ use hyper::header::CONTENT_TYPE;
 use hyper::{Request, StatusCode};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UnixStream;
 use tokio::sync::Mutex;
 
+use crate::net::stream::Stream;
 use crate::resp::decode::ReplyDecoder;
 use crate::resp::reply::{Protocol, Reply};
 use crate::resp::value::RespValue;
 use crate::server::Server;
-use crate::server::transport::ConnectionOrigin;
+use crate::server::origin::ConnectionOrigin;
 
 use super::response::{HttpResponse, with_body, with_line};
 
@@ -64,7 +64,7 @@ type ApiError = (StatusCode, String);
 /// A client session, and the digest of the login that it has run.
 #[derive(Debug)]
 struct ConsoleSession {
-    stream: UnixStream,
+    stream: Stream,
     input: BytesMut,
     login: blake3::Hash,
 }
@@ -115,7 +115,8 @@ impl CommandApi {
         let digest = blake3::hash(&encode(&login));
         let mut slot = self.session.lock().await;
         // Taken out, so that a request that fails or is cancelled leaves no reply for the next one.
-        let kept = slot.take().filter(|session| session.login == digest && session.is_open());
+        let kept = slot.take().filter(|session| session.login == digest);
+        let kept = kept.and_then(|mut session| session.is_open().then_some(session));
         let mut session = match kept {
             Some(session) => session,
             None => self.log_in(server, &login, digest).await?,
@@ -158,13 +159,13 @@ impl CommandApi {
 
 impl ConsoleSession {
     /// False after CLIENT KILL or an idle timeout.
-    fn is_open(&self) -> bool {
-        self.stream.try_read(&mut [0]).is_err_and(|why| why.kind() == io::ErrorKind::WouldBlock)
+    fn is_open(&mut self) -> bool {
+        self.stream.reader.is_silent()
     }
 
     async fn call(&mut self, command: &[impl AsRef<[u8]>]) -> io::Result<RespValue> {
         // A session that was rejected has closed, and its reason is still to be read.
-        let _ = self.stream.write_all(&encode(command)).await;
+        let _ = self.stream.writer.write_all(&encode(command)).await;
         let mut decoder = ReplyDecoder::default();
         loop {
             let decoded = decoder.decode(&self.input, Protocol::Resp3).map_err(io::Error::other)?;
@@ -175,7 +176,7 @@ impl ConsoleSession {
             if self.input.len() > REPLY_SIZE_MAX {
                 return Err(io::Error::other("the reply is too large for the console"));
             }
-            if self.stream.read_buf(&mut self.input).await? == 0 {
+            if self.stream.reader.read_buf(&mut self.input).await? == 0 {
                 return Err(io::Error::other("the node has closed the console's session"));
             }
         }

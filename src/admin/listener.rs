@@ -2,7 +2,6 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,19 +10,19 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::AsyncWriteExt;
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
-use tokio::time::{sleep, timeout};
 use tracing::debug;
 
+use crate::net::listener::{Accepted, Listener};
+use crate::net::stream::Stream;
+use crate::runtime::task::spawn;
+use crate::runtime::time::{sleep, timeout};
+use crate::server::origin::{ConnectionOrigin, Endpoint, ListenerRole};
 use crate::server::tls_acceptor::TlsAcceptor;
-use crate::server::transport::tls_stream::{HANDSHAKE_RECORD, close_gently};
-use crate::server::transport::{ConnectionOrigin, Endpoint, ListenerRole, Transport};
 
 use super::AdminPort;
 use super::command_api::CommandApi;
 use super::routes::{self, REQUEST_TIMEOUT};
-use super::stream::HttpStream;
 
 /// Connections per address of `admin-bind`; further ones wait in the backlog.
 const CONNECTIONS_MAX: usize = 64;
@@ -45,16 +44,16 @@ const PLAINTEXT_RESPONSE: &[u8] = b"HTTP/1.1 400 Bad Request\r\nconnection: clos
     content-type: text/plain\r\n\r\nthis port requires TLS: use https://\n";
 
 /// Serves the connections of one listening socket.
-pub(super) async fn accept_loop(admin: Arc<AdminPort>, listener: TcpListener) {
+pub(super) async fn accept_loop(admin: Arc<AdminPort>, listener: Listener) {
     let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     while let Ok(place) = places.clone().acquire_owned().await {
-        let Ok((socket, remote)) = listener.accept().await else {
+        let Ok(accepted) = listener.accept().await else {
             sleep(ACCEPT_RETRY).await;
             continue;
         };
-        let admin = admin.clone();
-        tokio::spawn(async move {
-            if let Err(error) = serve_connection(&admin, socket, remote).await {
+        let (admin, remote) = (admin.clone(), accepted.remote);
+        spawn(async move {
+            if let Err(error) = serve_connection(&admin, accepted).await {
                 debug!(client = %remote, %error, "admin connection broke");
             }
             drop(place);
@@ -62,26 +61,18 @@ pub(super) async fn accept_loop(admin: Arc<AdminPort>, listener: TcpListener) {
     }
 }
 
-async fn serve_connection(
-    admin: &AdminPort,
-    mut socket: TcpStream,
-    remote: SocketAddr,
-) -> io::Result<()> {
-    socket.set_nodelay(true)?;
-    let is_tls = admin.tls.is_some();
-    if is_tls && !timeout(HEAD_TIMEOUT, starts_handshake(&socket)).await?? {
-        socket.write_all(PLAINTEXT_RESPONSE).await?;
-        return Ok(timeout(HEAD_TIMEOUT, close_gently(socket)).await?);
+async fn serve_connection(admin: &AdminPort, accepted: Accepted) -> io::Result<()> {
+    let (Accepted { mut stream, remote, local }, is_tls) = (accepted, admin.tls.is_some());
+    if is_tls && !timeout(HEAD_TIMEOUT, stream.starts_with_tls()).await?? {
+        stream.writer.write_all(PLAINTEXT_RESPONSE).await?;
+        return Ok(timeout(HEAD_TIMEOUT, stream.close_gently()).await?);
     }
-    let (remote, local) = (Endpoint::Tcp(remote), Endpoint::Tcp(socket.local_addr()?));
+    let (remote, local) = (Endpoint::Tcp(remote), Endpoint::Tcp(local));
     let mut origin = ConnectionOrigin::new(remote, local, ListenerRole::Client, is_tls);
-    let secured =
-        TlsAcceptor::secure_admin(admin.tls.as_deref(), Transport::Tcp(socket), &mut origin);
-    let Some(mut transport) = secured.await else { return Ok(()) };
-    let has_certificate = match &mut transport {
-        Transport::Tls(stream) => stream.client_certificate().is_some(),
-        _ => false,
-    };
+    let secured = TlsAcceptor::secure_admin(admin.tls.as_deref(), stream, &mut origin);
+    let Some(stream) = secured.await else { return Ok(()) };
+    let has_certificate = stream.tls().is_some_and(|tls| tls.peer_certificate().is_some());
+    let Stream { reader, writer } = stream;
     let api = CommandApi::new(origin, has_certificate);
     let service = service_fn(|request| async {
         Ok::<_, Infallible>(routes::respond(admin, &api, request).await)
@@ -94,7 +85,7 @@ async fn serve_connection(
             .max_buf_size(2 * HEAD_SIZE_MAX)
             // Probes written with netcat close their sending half at once.
             .half_close(true)
-            .serve_connection(TokioIo::new(HttpStream(transport)), service)
+            .serve_connection(TokioIo::new(tokio::io::join(reader, writer)), service)
     );
     let ended = match timeout(CONNECTION_AGE_MAX, &mut connection).await {
         Ok(ended) => ended,
@@ -104,10 +95,4 @@ async fn serve_connection(
         }
     };
     ended.map_err(io::Error::other)
-}
-
-async fn starts_handshake(socket: &TcpStream) -> io::Result<bool> {
-    let mut first = [HANDSHAKE_RECORD];
-    socket.peek(&mut first).await?;
-    Ok(first == [HANDSHAKE_RECORD])
 }

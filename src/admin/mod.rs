@@ -16,15 +16,15 @@ mod host_check;
 mod listener;
 mod response;
 mod routes;
-mod stream;
 
 use std::io;
 use std::sync::Arc;
 
-use parking_lot::RwLock;
 use tracing::info;
 
 use crate::config::settings::Settings;
+use crate::runtime::lock::RwLock;
+use crate::runtime::task::spawn;
 use crate::server::Server;
 use crate::server::sockets::listen_tcp;
 use crate::server::tls_acceptor::TlsAcceptor;
@@ -62,7 +62,7 @@ impl AdminPort {
             let (port, backlog) = (settings.admin_port, settings.tcp_backlog);
             for listener in listen_tcp(&settings.admin_bind, port, "admin-port", backlog)? {
                 info!("the admin port is at {scheme}://{}/", listener.local_addr()?);
-                tokio::spawn(listener::accept_loop(admin.clone(), listener));
+                spawn(listener::accept_loop(admin.clone(), listener));
             }
         }
         Ok(admin)

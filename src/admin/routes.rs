@@ -5,10 +5,10 @@ use std::time::Duration;
 use hyper::body::Incoming;
 use hyper::header::{ALLOW, HOST, HeaderValue};
 use hyper::{Method, Request, StatusCode};
-use tokio::task::spawn_blocking;
-use tokio::time::timeout;
 
 use crate::metrics::exposition::{MEDIA_TYPE, MetricSet};
+use crate::runtime::task::spawn_blocking;
+use crate::runtime::time::timeout;
 use crate::server::Server;
 use crate::server::handlers::info_metrics::{self, Readiness};
 

@@ -1,21 +1,16 @@
 //! A blocking RESP client for the command-line tools, with helpful error messages.
 
-use std::io::{self, ErrorKind, Read, Write};
-use std::net::{TcpStream, ToSocketAddrs};
-use std::os::fd::OwnedFd;
-use std::os::unix::net::UnixStream;
+use std::io::{self, ErrorKind};
 use std::sync::OnceLock;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use clap::{Arg, ArgMatches};
 
 use crate::base::invisible_chars;
 use crate::config::environment::port_of;
-use crate::config::tls::explain::explain;
-use crate::resp::decode::decode;
-use crate::resp::reply::Protocol;
+use crate::net::blocking::{BlockingStream, Timeout};
+use crate::net::resp_connection::RespConnection;
 use crate::resp::value::RespValue;
-use clap::{Arg, ArgMatches};
-use rustls::ClientConnection;
-use socket2::Socket;
 
 use super::client_tls::{self, tls_args};
 
@@ -31,36 +26,8 @@ pub(super) const REQUIRES_TLS: &str = "requires TLS";
 /// The value of `--user`.
 static USER: OnceLock<String> = OnceLock::new();
 
-/// How long a [`Client`] waits.
-#[derive(Clone, Copy)]
-pub(crate) enum Timeout {
-    /// This long for each attempt to connect, write or read.
-    Each(Duration),
-    /// Until this deadline, for everything together.
-    Until(Instant),
-}
-
-impl Timeout {
-    /// The limit for the next operation. Never zero, which a socket does not accept.
-    fn remaining(self) -> io::Result<Duration> {
-        let left = match self {
-            Timeout::Each(limit) => limit,
-            Timeout::Until(deadline) => deadline.saturating_duration_since(Instant::now()),
-        };
-        if left.is_zero() { Err(ErrorKind::TimedOut.into()) } else { Ok(left) }
-    }
-}
-
-trait ByteStream: Read + Write {}
-
-impl<T: Read + Write> ByteStream for T {}
-
 /// A connection to a node, with one request in flight at a time.
-pub(crate) struct Client {
-    stream: Socket,
-    tls: Option<ClientConnection>,
-    timeout: Timeout,
-}
+pub(crate) struct Client(RespConnection);
 
 impl Client {
     /// Connects without authenticating.
@@ -108,48 +75,36 @@ impl Client {
     /// The node is unreachable.
     pub(crate) fn open(host: &str, port: u16, timeout: Timeout) -> io::Result<Client> {
         if host.starts_with('/') {
-            let stream = OwnedFd::from(UnixStream::connect(host)?).into();
-            return Ok(Client { stream, tls: None, timeout });
+            return BlockingStream::connect_unix(host, timeout).map(Client::new);
         }
-        let Some(tls) = client_tls::configured() else {
-            return Client::open_tcp(host, port, None, timeout);
-        };
+        let connect = |tls| BlockingStream::connect((host, port), tls, timeout).map(Client::new);
+        let Some(tls) = client_tls::configured() else { return connect(None) };
         if tls.is_optional {
             // Asked in the clear, because a plain port may never answer a TLS handshake.
-            let mut plain = Client::open_tcp(host, port, None, timeout)?;
+            let mut plain = connect(None)?;
             match plain.round_trip(&["PING"])? {
                 RespValue::Error(text) if text.ends_with(REQUIRES_TLS.as_bytes()) => {}
                 _ => return Ok(plain),
             }
         }
-        Client::open_tcp(host, port, Some(tls.connector.connection_to(host)?), timeout)
+        connect(Some(tls.connector.connection_to(host)?))
     }
 
-    fn open_tcp(
-        host: &str,
-        port: u16,
-        tls: Option<ClientConnection>,
-        timeout: Timeout,
-    ) -> io::Result<Client> {
-        let mut refused = io::Error::new(ErrorKind::NotFound, "the host has no address");
-        for address in (host, port).to_socket_addrs()? {
-            match TcpStream::connect_timeout(&address, timeout.remaining()?) {
-                Ok(stream) => return Ok(Client { stream: stream.into(), tls, timeout }),
-                Err(why) => refused = why,
-            }
-        }
-        Err(refused)
+    fn new(stream: BlockingStream) -> Client {
+        let mut connection = RespConnection::new(stream);
+        connection.frames.frame_size_max = REPLY_SIZE_MAX;
+        Client(connection)
     }
 
     /// Extends the reply timeout by `longer`.
-    pub(crate) fn with_extra_timeout(self, longer: Duration) -> Client {
-        Client { timeout: Timeout::Each(REPLY_TIMEOUT + longer), ..self }
+    pub(crate) fn with_extra_timeout(mut self, longer: Duration) -> Client {
+        self.0.stream().timeout = Timeout::Each(REPLY_TIMEOUT + longer);
+        self
     }
 
     /// Whether the node's address is a loopback address.
-    pub(crate) fn is_loopback(&self) -> bool {
-        let address = self.stream.peer_addr();
-        address.is_ok_and(|address| address.as_socket().is_none_or(|at| at.ip().is_loopback()))
+    pub(crate) fn is_loopback(&mut self) -> bool {
+        self.0.stream().is_local()
     }
 
     /// Sends a request and returns the reply.
@@ -168,40 +123,8 @@ impl Client {
     /// # Errors
     /// The connection failed or timed out, or the reply is not RESP.
     pub(crate) fn round_trip(&mut self, args: &[&str]) -> io::Result<RespValue> {
-        let mut request = format!("*{}\r\n", args.len());
-        args.iter().for_each(|word| request += &format!("${}\r\n{word}\r\n", word.len()));
-        self.stream.set_write_timeout(Some(self.timeout.remaining()?))?;
-        // The first write also runs the TLS handshake, which reads.
-        self.stream.set_read_timeout(Some(self.timeout.remaining()?))?;
-        self.with_stream(|stream| {
-            stream.write_all(request.as_bytes()).and_then(|()| stream.flush())
-        })?;
-        let mut reply = Vec::new();
-        while reply.len() < REPLY_SIZE_MAX {
-            let mut bytes = [0; 4_096];
-            self.stream.set_read_timeout(Some(self.timeout.remaining()?))?;
-            let read = self.with_stream(|stream| stream.read(&mut bytes))?;
-            if read == 0 {
-                return Err(io::Error::new(ErrorKind::UnexpectedEof, "the connection was closed"));
-            }
-            reply.extend_from_slice(&bytes[..read]);
-            if let Some((reply, _)) = decode(&reply, Protocol::Resp2).map_err(io::Error::other)? {
-                return Ok(reply);
-            }
-        }
-        Err(io::Error::new(ErrorKind::InvalidData, "the reply is too long"))
-    }
-
-    /// Runs `act` on the socket, or on the TLS connection over it.
-    fn with_stream<T>(
-        &mut self,
-        act: impl FnOnce(&mut dyn ByteStream) -> io::Result<T>,
-    ) -> io::Result<T> {
-        match &mut self.tls {
-            None => act(&mut self.stream),
-            Some(tls) => act(&mut rustls::Stream::new(tls, &mut self.stream))
-                .map_err(|why| explain(why, "server")),
-        }
+        self.0.send_request(args);
+        self.0.receive_reply()
     }
 }
 

@@ -17,12 +17,15 @@
 
 use std::io::{self, ErrorKind, Write};
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::resp::value::RespValue;
+use crate::runtime::time::Instant;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
-use super::client::{Client, Timeout, explain_timeout, node_address, node_args};
+use crate::net::blocking::Timeout;
+
+use super::client::{Client, explain_timeout, node_address, node_args};
 
 /// Timeout for the whole probe, from connecting to the reply.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -22,7 +22,6 @@
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::thread;
 use std::time::Duration;
 
 use crate::base::wire::{Cursor, WireError};
@@ -37,6 +36,7 @@ use crate::peer::options::ClusterSecret;
 use crate::resp::value::RespValue;
 use crate::ring::member::Member;
 use crate::ring::topology::Topology;
+use crate::runtime::thread;
 use crate::storage::node_state::{self, decommission};
 
 use super::client::{Client, REQUIRES_TLS};
@@ -175,11 +175,11 @@ fn join_with_secret(
 
 /// Searches for members that this node has not reached, until none is left. Every address may have
 /// changed, so it queries both the `--join` addresses and the members' old ones.
-pub(crate) fn spawn_address_discovery(settings: &Settings, node: &Arc<Node>) {
+pub(crate) fn spawn_address_discovery(settings: &Settings, node: &Arc<Node>) -> io::Result<()> {
     let keyring = node.cluster.keyring.clone();
     let (settings, node) = (settings.clone(), Arc::downgrade(node));
     // A thread, because connecting blocks. It ends with the process.
-    thread::spawn(move || {
+    let thread = thread::spawn("discovery", move || {
         let mut delay = RETRY_INTERVAL;
         loop {
             thread::sleep(delay);
@@ -200,6 +200,7 @@ pub(crate) fn spawn_address_discovery(settings: &Settings, node: &Arc<Node>) {
             }
         }
     });
+    thread.map(drop)
 }
 
 fn discover_at(settings: &Settings, secrets: &[ClusterSecret], host: &str) -> io::Result<Topology> {

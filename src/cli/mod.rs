@@ -30,7 +30,7 @@ mod progress;
 mod recover;
 mod redis_files;
 mod repair;
-mod serve;
+pub(crate) mod serve;
 mod status;
 mod systemd;
 

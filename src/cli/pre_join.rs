@@ -23,19 +23,20 @@ use crate::command::spec::parse::is_keyword;
 use crate::command::table::resolve;
 use crate::config::members::member_text;
 use crate::config::settings::Settings;
+use crate::net::stream::Stream;
 use crate::node::access::user_table::UserTable;
 use crate::resp::reply::Reply;
 use crate::resp::scanner::{RequestLimits, RequestScanner};
 use crate::ring::member::Member;
+use crate::runtime::lock::{Condvar, Mutex};
+use crate::runtime::task::{TaskSet, spawn_blocking};
+use crate::runtime::time::{Instant, sleep, timeout};
+use crate::server::origin::{ConnectionOrigin, DENIED_ERROR, ListenerRole};
 use crate::server::sockets::ClientListeners;
 use crate::server::tls_acceptor::TlsAcceptor;
-use crate::server::transport::{ConnectionOrigin, DENIED_ERROR, ListenerRole, Transport};
 use bytes::{Buf, BytesMut};
-use parking_lot::{Condvar, Mutex};
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Notify;
-use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::{sleep, timeout};
 
 use super::client::Client;
 
@@ -80,8 +81,10 @@ impl PreJoinState {
 
     /// Sleeps for up to `timeout`. Returns `true`, early, if this node is to create a cluster.
     pub(crate) fn pause(&self, timeout: Duration) -> bool {
-        let mut stage = self.stage.lock();
-        self.founded.wait_while_for(&mut stage, |stage| *stage != PreJoinStage::Founded, timeout);
+        let (mut stage, deadline) = (self.stage.lock(), Instant::after(timeout));
+        while *stage != PreJoinStage::Founded && Instant::now() < deadline {
+            self.founded.wait_until(&mut stage, deadline);
+        }
         *stage == PreJoinStage::Founded
     }
 
@@ -123,38 +126,35 @@ pub(crate) async fn serve(
         users: users.clone(),
         own,
     });
-    let mut connections = JoinSet::new();
+    let mut connections = TaskSet::default();
     loop {
         match clients.accept().await {
             // A Sentinel client goes on to the next node.
             Ok((_, origin)) if origin.role == ListenerRole::Sentinel => {}
             Ok((socket, origin)) => {
-                drop(connections.spawn(serve_connection(node.clone(), socket, origin)))
+                let serving = serve_connection(node.clone(), socket, origin);
+                connections.spawn(async move { drop(serving.await) });
             }
             Err(_) => sleep(ACCEPT_RETRY).await,
         }
-        while connections.len() >= CONNECTIONS_MAX {
-            connections.join_next().await;
-        }
-        while connections.try_join_next().is_some() {}
+        connections.wait_for_at_most(CONNECTIONS_MAX - 1).await;
     }
 }
 
 /// Serves one connection until it closes, times out or sends an invalid request.
 async fn serve_connection(
     node: Arc<PreJoinServer>,
-    socket: Transport,
+    socket: Stream,
     mut origin: ConnectionOrigin,
 ) -> io::Result<()> {
-    let Some(mut socket) = TlsAcceptor::secure(node.tls.as_deref(), socket, &mut origin).await
-    else {
+    let Some(socket) = TlsAcceptor::secure(node.tls.as_deref(), socket, &mut origin).await else {
         return Ok(());
     };
     if origin.is_denied(&node.settings, &node.users) {
         socket.reject(DENIED_ERROR);
         return Ok(());
     }
-    let (mut reader, mut writer) = socket.split();
+    let Stream { mut reader, mut writer } = socket;
     let (mut scanner, mut input) = (RequestScanner::new(), BytesMut::new());
     let named = origin.certificate_user.and_then(|name| node.users.enabled(&name));
     let mut user =

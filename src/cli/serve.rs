@@ -3,6 +3,7 @@
 use std::io::{self, IsTerminal, Read, Write};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::process::{self, ExitCode};
 use std::sync::Arc;
 
@@ -13,6 +14,7 @@ use crate::config::keywords::LogFormat;
 use crate::config::memory_limit::container_limit;
 use crate::config::settings::Settings;
 use crate::meta::persistent_state::PersistentState;
+use crate::net::listener::Listener;
 use crate::node::Node;
 use crate::node::cluster::config_fingerprint::flags_of;
 use crate::node::common::options::Options;
@@ -22,18 +24,19 @@ use crate::peer::options::ClusterSecret;
 use crate::peer::stream::BacklogLimits;
 use crate::ring::layout;
 use crate::ring::topology::Topology;
+use crate::runtime::host::StopSignals;
+use crate::runtime::task::{spawn, spawn_blocking};
+use crate::runtime::thread;
 use crate::script::engine::STACK_SIZE;
 use crate::server::sockets::{ClientListeners, listen_tcp};
 use crate::server::tls_acceptor::TlsAcceptor;
 use crate::server::{self, Server, linger, output_limit, user_source};
-use crate::storage::log::disk::RealDisk;
+use crate::storage::log::disk::local_disk;
 use crate::storage::log::{self, Log, LogLayout};
 use crate::storage::node_state::NodeState;
 use crate::storage::node_state::cluster_identity::ClusterIdentity;
 use crate::storage::node_state::peer_addresses::{AddressChange, AddressChangeMap};
-use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{oneshot, watch};
 use tracing_subscriber::EnvFilter;
 
@@ -112,7 +115,7 @@ fn make_absolute(path: &mut PathBuf) {
 }
 
 /// What to do after an orderly shutdown.
-enum ExitAction {
+pub(crate) enum ExitAction {
     Stop,
     /// The data directory has changed in a way that only a new process can apply.
     Restart,
@@ -149,11 +152,8 @@ fn use_colours() -> bool {
 
 /// Starts the node and the client listener, and shuts both down on request. The listener is open
 /// during log replay, so that clients get `-LOADING` and can see the progress.
-async fn serve(settings: &Settings) -> io::Result<ExitAction> {
-    // Closing terminals and log rotation send SIGHUP. Once a handler is installed, it no longer
-    // ends the process.
-    drop(signal(SignalKind::hangup())?);
-    let mut signals = Signals::listen()?;
+pub(crate) async fn serve(settings: &Settings) -> io::Result<ExitAction> {
+    let mut signals = StopSignals::listen()?;
     let tls = TlsAcceptor::start(&settings.tls)?;
     client_tls::enable_for_node(settings);
     let file_users = user_source::read_users(settings).map_err(SetupError)?;
@@ -161,21 +161,72 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
     let mut clients = ClientListeners::open(settings).await?;
     let addresses = clients.describe();
     let admin = AdminPort::open(settings, &tls)?;
-    let waiting = Arc::<PreJoinState>::default();
-    let (joining, waits) = (settings.clone(), waiting.clone());
     let secrets = accepted_secrets(settings)?;
     let keyring = keyring(settings, secrets.clone());
-    let to_prove = keyring.to_prove(None);
+    let waiting = Arc::<PreJoinState>::default();
+    let (joining, to_prove, waits) = (settings.clone(), keyring.to_prove(None), waiting.clone());
     tokio::select! {
-        joined = tokio::task::spawn_blocking(move || join::join(&joining, &to_prove, &waits)) => {
-            joined.map_err(io::Error::other)??;
-        }
-        never = pre_join::serve(&mut clients, settings, &tls, &users, &waiting) => match never {},
+        biased;
         why = signals.recv() => {
             tracing::info!("shutting down before joining a cluster: {why}");
             return Ok(ExitAction::Stop);
         }
+        joined = spawn_blocking(move || join::join(&joining, &to_prove, &waits)) => joined??,
+        never = pre_join::serve(&mut clients, settings, &tls, &users, &waiting) => match never {},
     }
+    let peers = if is_private(settings) { None } else { Some(listen_for_peers(settings)?) };
+    let import = StartupImport::find(settings, clients.plain_address())?;
+    let (node, node_state) = open_node(settings, secrets, keyring, tls.clone())?;
+    let has_peers = node.cluster.topology().members().len() > 1 || settings.join.is_some();
+    let peers = match peers {
+        None if has_peers => listen_for_peers(settings)?,
+        peers => peers.unwrap_or_default(),
+    };
+    user_source::start_access_control(&node, settings, file_users).await?;
+    let server = Server::new(node.clone(), settings.clone(), tls);
+    let import = import.map(|import| import.run(&server));
+    admin.attach(&server);
+    join::spawn_address_discovery(settings, &node)?;
+    spawn(output_limit::enforce_soft_limit_loop(server.clone()));
+    let (stop, stopping) = watch::channel(false);
+    let serving = spawn(server.clone().serve(clients, stopping));
+    let mut stop_reason = pin!(stop_requested(&server, signals));
+    let why = tokio::select! {
+        biased;
+        why = &mut stop_reason => why,
+        started = start(&node, peers, import) => {
+            started?;
+            report_start(settings, &node, &addresses);
+            stop_reason.await
+        }
+    };
+    tracing::info!("shutting down: {why}");
+    admin.detach();
+    node.leave().await;
+    stop.send_replace(true);
+    let _ = serving.await;
+    close(node, node_state).await?;
+    Ok(if why == RESTART_REASON { ExitAction::Restart } else { ExitAction::Stop })
+}
+
+/// Whether only a Unix socket leads to a single node. Its permissions would be of no use beside an
+/// open peer port.
+fn is_private(settings: &Settings) -> bool {
+    !settings.has_tcp_clients() && settings.members.len() == 1
+}
+
+fn listen_for_peers(settings: &Settings) -> io::Result<Vec<Listener>> {
+    let Some(addresses) = settings.peer_bind() else { return Ok(Vec::new()) };
+    listen_tcp(&addresses, settings.peer_port, "peer-port", settings.tcp_backlog)
+}
+
+/// Opens the data directory, and makes a node that has not loaded its log yet.
+fn open_node(
+    settings: &Settings,
+    secrets: Vec<ClusterSecret>,
+    keyring: Keyring,
+    tls: Option<Arc<TlsAcceptor>>,
+) -> io::Result<(Arc<Node>, Arc<NodeState>)> {
     let topology = Topology::from_members(
         &settings.cluster,
         settings.members.clone(),
@@ -183,24 +234,11 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
         settings.contract(),
     )
     .map_err(io::Error::other)?;
-    // The Unix socket's permissions would be of no use beside an open peer port.
-    let is_private = !settings.has_tcp_clients() && settings.members.len() == 1;
-    let listen_for_peers = || match settings.peer_bind() {
-        Some(addresses) => {
-            listen_tcp(&addresses, settings.peer_port, "peer-port", settings.tcp_backlog)
-        }
-        None => Ok(Vec::new()),
-    };
-    let mut peers = if is_private { Vec::new() } else { listen_for_peers()? };
-    let import = StartupImport::find(settings, clients.plain_address())?;
     let (node_state, log) = open_data_dir(settings, &secrets)?;
     let is_together_requested =
         settings.is_layout_given && settings.layout == layout::Layout::Together;
     check_level(settings, &node_state)?;
     let topology = startup_topology(topology, is_together_requested, &node_state)?;
-    if is_private && (topology.members().len() > 1 || settings.join.is_some()) {
-        peers = listen_for_peers()?;
-    }
     warn_of_overridden_layout(settings, &topology);
     let moved_members = load_moved_addresses(settings, &topology, &node_state)?;
     let others = topology.members().iter().map(|member| member.node);
@@ -213,7 +251,7 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
         layout: settings.layout,
         secrets,
         keyring,
-        encryption: link_encryption(settings, tls.clone()),
+        encryption: link_encryption(settings, tls),
         transition_contract: settings.contract_also(),
         request_timeout_ms: u32::try_from(settings.request_timeout.as_millis()).unwrap_or(u32::MAX),
         accept_damage: settings.accept_damage,
@@ -234,59 +272,31 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
     if is_together_requested {
         node.cluster.require_together();
     }
-    user_source::start_access_control(&node, settings, file_users).await?;
-    let server = Server::new(node.clone(), settings.clone(), tls);
-    let import = import.map(|import| import.run(&server));
-    admin.attach(&server);
-    let (stop, stopping) = watch::channel(false);
-    let stop_reason = stop_requested(server.clone(), signals);
-    join::spawn_address_discovery(settings, &node);
-    tokio::spawn(output_limit::enforce_soft_limit_loop(server.clone()));
-    let serving = tokio::spawn(server.serve(clients, stopping));
-    let joining = node.clone();
-    let restart = async move {
-        joining.cluster.wait_for_restart_request().await;
-        RESTART_REASON
-    };
-    let stop_reason = async {
-        tokio::select! {
-            why = stop_reason => why,
-            why = restart => why,
-        }
-    };
-    tokio::pin!(stop_reason);
-    let why = tokio::select! {
-        why = &mut stop_reason => why,
-        started = start(&node, peers, import) => {
-            started?;
-            let contracts = node.cluster.contracts();
-            let contracts: Vec<String> = contracts.iter().map(ToString::to_string).collect();
-            let contracts = contracts.join(" and also ");
-            tracing::info!(
-                "{} of cluster {} serves clients on {addresses} ({contracts}); its data is in {}",
-                settings.node,
-                settings.cluster,
-                settings.data_dir.display(),
-            );
-            super::systemd::notify_started("serving clients");
-            stop_reason.await
-        }
-    };
-    tracing::info!("shutting down: {why}");
-    admin.detach();
-    node.leave().await;
-    stop.send_replace(true);
-    let _ = serving.await;
+    Ok((node, node_state))
+}
+
+fn report_start(settings: &Settings, node: &Node, addresses: &str) {
+    let contracts: Vec<String> = node.cluster.contracts().iter().map(ToString::to_string).collect();
+    let contracts = contracts.join(" and also ");
+    tracing::info!(
+        "{} of cluster {} serves clients on {addresses} ({contracts}); its data is in {}",
+        settings.node,
+        settings.cluster,
+        settings.data_dir.display(),
+    );
+    super::systemd::notify_started("serving clients");
+}
+
+/// Closes the links and the log of a node that has no clients left.
+async fn close(node: Arc<Node>, node_state: Arc<NodeState>) -> io::Result<()> {
     node.shutdown().await;
-    tokio::task::spawn_blocking(move || match node.engine.close() {
+    spawn_blocking(move || match node.engine.close() {
         Ok(true) => node_state.record_clean_shutdown(),
         // Stopped while loading: nothing was written, and the log is not known to be intact.
         Ok(false) => Ok(()),
         Err(why) => Err(io::Error::other(format!("the log was not closed: {why}"))),
     })
-    .await
-    .map_err(io::Error::other)??;
-    Ok(if why == RESTART_REASON { ExitAction::Restart } else { ExitAction::Stop })
+    .await?
 }
 
 fn keyring(settings: &Settings, secrets: Vec<ClusterSecret>) -> Keyring {
@@ -312,7 +322,7 @@ fn open_data_dir(
     let node_state = Arc::new(NodeState::open(&settings.data_dir, wanted, &claims)?);
     let options = log::Options { segment_size: settings.segment_size, fsync: settings.fsync };
     let dir = settings.data_dir.join("log");
-    let log = Log::open(Arc::new(RealDisk), dir, node_state.layout(), options)?;
+    let log = Log::open(local_disk(), dir, node_state.layout(), options)?;
     Ok((node_state, log))
 }
 
@@ -412,11 +422,11 @@ fn load_moved_addresses(
 /// Replays the log, connects to the peers, and loads Redis's files if there are any.
 async fn start(
     node: &Arc<Node>,
-    peers: Vec<TcpListener>,
+    peers: Vec<Listener>,
     import: Option<impl Future<Output = io::Result<()>>>,
 ) -> io::Result<()> {
     let loading = node.clone();
-    let losses = tokio::task::spawn_blocking(move || loading.engine.load());
+    let losses = spawn_blocking(move || loading.engine.load());
     let losses = losses.await.map_err(io::Error::other)??;
     // The first release stored no topology.
     if node.cluster.is_default_linear() && node.engine.has_main_keys() {
@@ -430,36 +440,15 @@ async fn start(
     }
 }
 
-/// Handlers for Ctrl-C and SIGTERM. Once they are installed, neither signal ends the process by
-/// itself.
-struct Signals {
-    interrupt: Signal,
-    terminate: Signal,
-}
-
-impl Signals {
-    fn listen() -> io::Result<Signals> {
-        let (interrupt, terminate) = (SignalKind::interrupt(), SignalKind::terminate());
-        Ok(Signals { interrupt: signal(interrupt)?, terminate: signal(terminate)? })
-    }
-
-    /// Waits for a signal and describes it.
-    async fn recv(&mut self) -> &'static str {
-        tokio::select! {
-            _ = self.interrupt.recv() => "interrupted",
-            _ = self.terminate.recv() => "received SIGTERM",
-        }
-    }
-}
-
-/// Waits for a signal, a client's SHUTDOWN or, if enabled, the end of standard input. Returns the
-/// reason.
-async fn stop_requested(server: Arc<Server>, mut signals: Signals) -> &'static str {
-    let parent_gone = stdin_closed();
+/// Waits for a signal, a client's SHUTDOWN, the node's own wish to restart or, if enabled, the end
+/// of standard input. Returns the reason.
+async fn stop_requested(server: &Server, mut signals: StopSignals) -> &'static str {
     tokio::select! {
+        biased;
         why = signals.recv() => why,
         () = server.shutdown_requested() => "a client sent SHUTDOWN",
-        Ok(()) = parent_gone => "the parent process has exited",
+        Ok(()) = stdin_closed() => "the parent process has exited",
+        () = server.node.cluster.wait_for_restart_request() => RESTART_REASON,
     }
 }
 
@@ -469,11 +458,12 @@ fn stdin_closed() -> oneshot::Receiver<()> {
     if std::env::var_os(STOP_WITH_STDIN).is_some_and(|value| value == "1") {
         // A thread, because a blocked read of standard input cannot be cancelled: the process
         // ends with it.
-        std::thread::spawn(move || {
+        let watcher = thread::spawn("stdin", move || {
             let mut byte = [0];
             while std::io::stdin().read(&mut byte).is_ok_and(|read| read > 0) {}
-            closed.send(())
+            let _ = closed.send(());
         });
+        watcher.expect("a new process can start a thread");
     }
     receiver
 }

@@ -5,7 +5,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::MissedTickBehavior;
 use tracing::{debug, info, warn};
 
 use crate::base::id::{MemberIndex, NodeId};
@@ -16,6 +15,7 @@ use crate::membership::peer_state::{PeerStateMachine, Suspicion};
 use crate::node::common::clock;
 use crate::peer::format::FORMAT_WITH_USAGE;
 use crate::ring::topology::Epoch;
+use crate::runtime::time::Ticker;
 
 use super::Node;
 use super::cluster::members::state_name;
@@ -39,10 +39,7 @@ impl Node {
         let Some(links) = self.replication.running() else { return };
         let node = Arc::downgrade(self);
         links.gossip().runtime().spawn(async move {
-            let mut ticks =
-                tokio::time::interval(Duration::from_millis(Options::default().tick_ms));
-            // Do not replay the ticks missed during a pause.
-            ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            let mut ticks = Ticker::new(Duration::from_millis(Options::default().tick_ms));
             loop {
                 ticks.tick().await;
                 let Some(node) = node.upgrade() else { return };

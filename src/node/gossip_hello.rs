@@ -9,12 +9,12 @@ use std::net::IpAddr;
 use tracing::{debug, error, warn};
 
 use crate::node::cluster::address_discovery::GossipHello;
-use crate::node::common::task::spawn_blocking;
 use crate::peer::address_book::AddressHint;
 use crate::peer::identity::RemoteIdentity;
 use crate::peer::inbox::GossipHelloOutcome;
 use crate::ring::member::Member;
 use crate::ring::topology::{Epoch, Topology};
+use crate::runtime::task::{block_in_place, spawn_blocking};
 
 use super::Node;
 
@@ -65,8 +65,7 @@ impl Node {
     /// Persists the removal in the data directory. Must run on the runtime.
     pub(super) fn persist_removal(&self, epoch: Epoch) {
         // This writes to disk, so move the runtime's other tasks to another thread.
-        let persisted =
-            tokio::task::block_in_place(|| self.engine.node_state.record_decommission(epoch));
+        let persisted = block_in_place(|| self.engine.node_state.record_decommission(epoch));
         if let Err(why) = persisted {
             warn!(%why, "cannot persist this node's removal from the cluster");
         }

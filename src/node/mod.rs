@@ -46,7 +46,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::net::TcpListener;
+use crate::net::listener::Listener;
+use crate::runtime::task::{spawn, spawn_blocking};
+use crate::runtime::time::Ticker;
 
 use crate::anti_entropy::pending_sync::{PendingSync, StartupState};
 use crate::base::hash::HashSeed;
@@ -54,7 +56,6 @@ use crate::base::id::Actor;
 use crate::command::spec::ExecKind;
 use crate::command::spec::handler::AdminCommand;
 use crate::metrics::counters::Metrics;
-use crate::node::common::task::{spawn, spawn_blocking};
 use crate::peer;
 use crate::resp::reply::Reply;
 use crate::storage::log::Log;
@@ -184,7 +185,7 @@ impl Node {
     /// The system's random source failed. Nothing was started.
     pub(crate) async fn start(
         self: &Arc<Node>,
-        peer_listeners: Vec<TcpListener>,
+        peer_listeners: Vec<Listener>,
         losses: &DataLoss,
     ) -> std::io::Result<()> {
         self.repair.record_damage(losses);
@@ -267,7 +268,7 @@ impl Node {
 
     async fn tick_loop(self: &Arc<Node>) {
         let mut batch = self.executor.batch();
-        let mut ticks = tokio::time::interval(TICK);
+        let mut ticks = Ticker::new(TICK);
         for tick in 0u32.. {
             ticks.tick().await;
             self.executor.begin(&mut batch);

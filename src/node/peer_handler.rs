@@ -6,7 +6,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::BytesMut;
-use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tracing::{debug, error};
 
@@ -32,6 +31,8 @@ use crate::peer::stream_receiver::PendingSeqs;
 use crate::resp::reply::Reply;
 use crate::resp::scanner::RequestScanner;
 use crate::ring::topology::{Epoch, MEMBERS_MAX};
+use crate::runtime::lock::Mutex;
+use crate::runtime::task::block_in_place;
 use crate::value::entry::Entry;
 use crate::value::record::{self, encode_full_state};
 use crate::value::state_part::{PartAssembly, StatePart};
@@ -409,7 +410,7 @@ impl Node {
             )
         };
         // This may write to disk, so move the runtime's other tasks to another thread.
-        if let Err(why) = tokio::task::block_in_place(persist) {
+        if let Err(why) = block_in_place(persist) {
             error!(%why, "cannot persist a peer's incarnation; closing the link");
             self.replication.close_link(peer);
             return false;
@@ -441,15 +442,7 @@ impl Node {
                 &reader.waiting,
             ),
             Message::RepDeferred { vnode, size } => {
-                let size = size as usize;
-                let record = Vec::with_capacity(size.min(WHOLE_COLLECTION_SIZE_MAX));
-                let large = self.replication.begin_large_record(peer, number);
-                reader.partial_records.push_back(PartialRecord {
-                    position: large,
-                    vnode,
-                    size,
-                    record,
-                });
+                self.on_record_start(reader, (peer, number), vnode, size as usize)
             }
             Message::RepPart { bytes } => self.on_record_part(reader, peer, bytes),
             Message::RepAck { upto } => self.on_replication_ack(batch, peer, upto, &[]),
@@ -459,18 +452,9 @@ impl Node {
                 self.on_replication_ack(batch, peer, upto, &numbers.collect::<PendingSeqs>());
             }
             Message::Fwd { id, options, deadline_ms, request } => {
-                let forward = IncomingForward { peer, id, options, deadline_ms, request };
-                let (scanner, reply, repair) =
-                    (&mut reader.scanner, &mut reader.reply, &self.repair);
-                self.executor.on_forward(
-                    batch,
-                    &forward,
-                    scanner,
-                    reply,
-                    &|batch, request, what, vnodes, out, reply_to| match what {
-                        AdminCommand::GiveUp => repair.give_up_part(request.args, out),
-                        _ => repair.run_repair_part(batch, request, what, vnodes, out, || reply_to),
-                    },
+                self.on_forward(
+                    reader,
+                    &IncomingForward { peer, id, options, deadline_ms, request },
                 );
             }
             Message::FwdReply { id, status, reply } => {
@@ -490,16 +474,7 @@ impl Node {
                 self.on_direct_put(batch, peer, id, vnode, record, &Watermark::NONE);
             }
             Message::PutWithWatermark { id, vnode, gc_watermark, record } => {
-                match Watermark::decode(gc_watermark) {
-                    Ok(watermark) if StatePart::is_one(record) => {
-                        self.on_state_part(reader, (peer, watermark), id, vnode, record);
-                    }
-                    Ok(watermark) => self.on_direct_put(batch, peer, id, vnode, record, &watermark),
-                    Err(reason) => {
-                        error!(vnode = vnode.0, %reason, "a peer sent an unreadable GC watermark");
-                        self.replication.close_link(peer);
-                    }
-                }
+                self.on_put_with_watermark(reader, (peer, gc_watermark), id, vnode, record);
             }
             Message::EntryRequest { id, key } => {
                 self.repair.exchanges.mailbox(peer).post_entry_request(id, key);
@@ -515,29 +490,7 @@ impl Node {
                 }
             },
             Message::Tree { vnode, body, .. } => self.repair.on_tree_message(peer, vnode, body),
-            Message::Status { body } => {
-                let word = StatusMessage::decode(body);
-                self.cluster.routes.set_hints_full(peer, word.is_full);
-                self.cluster.set_log_failing(peer, word.is_log_failing);
-                if word.step_back {
-                    self.cluster.on_step_back_request(peer);
-                }
-                self.repair
-                    .update_peer_state(peer, |peer, now| peer.on_status(word.is_eligible, now));
-                self.on_topology_status(peer, &word);
-                self.cluster.mark_contacted(peer);
-                if word.is_eligible {
-                    self.repair.exchanges.mailbox(peer).wake();
-                }
-                if word.stepped_back {
-                    self.executor.router.on_stepped_back(batch, peer);
-                }
-                if let Some((lost, belief)) = word.lost_member
-                    && let Some(lost) = self.cluster.routes.index(lost)
-                {
-                    self.on_lost_member_report(batch, peer, lost, belief);
-                }
-            }
+            Message::Status { body } => self.on_status(batch, peer, &StatusMessage::decode(body)),
             Message::Resume { after, gap } => self.repair.on_stream_resumed(peer, after, gap),
             Message::CaughtUp { .. } => {
                 reader.must_ack = true;
@@ -606,6 +559,78 @@ impl Node {
                 }
             }
         }
+    }
+
+    /// Runs a request that a peer has forwarded.
+    fn on_forward(&self, reader: &mut LinkReader, forward: &IncomingForward<'_>) {
+        let (scanner, reply, repair) = (&mut reader.scanner, &mut reader.reply, &self.repair);
+        self.executor.on_forward(
+            &mut reader.batch,
+            forward,
+            scanner,
+            reply,
+            &|batch, request, what, vnodes, out, reply_to| match what {
+                AdminCommand::GiveUp => repair.give_up_part(request.args, out),
+                _ => repair.run_repair_part(batch, request, what, vnodes, out, || reply_to),
+            },
+        );
+    }
+
+    fn on_put_with_watermark(
+        self: &Arc<Node>,
+        reader: &mut LinkReader,
+        (peer, gc_watermark): (MemberIndex, &[u8]),
+        id: u64,
+        vnode: VnodeId,
+        record: &[u8],
+    ) {
+        match Watermark::decode(gc_watermark) {
+            Ok(watermark) if StatePart::is_one(record) => {
+                self.on_state_part(reader, (peer, watermark), id, vnode, record);
+            }
+            Ok(watermark) => {
+                self.on_direct_put(&mut reader.batch, peer, id, vnode, record, &watermark)
+            }
+            Err(reason) => {
+                error!(vnode = vnode.0, %reason, "a peer sent an unreadable GC watermark");
+                self.replication.close_link(peer);
+            }
+        }
+    }
+
+    fn on_status(self: &Arc<Node>, batch: &mut Batch, peer: MemberIndex, status: &StatusMessage) {
+        self.cluster.routes.set_hints_full(peer, status.is_full);
+        self.cluster.set_log_failing(peer, status.is_log_failing);
+        if status.step_back {
+            self.cluster.on_step_back_request(peer);
+        }
+        self.repair.update_peer_state(peer, |peer, now| peer.on_status(status.is_eligible, now));
+        self.on_topology_status(peer, status);
+        self.cluster.mark_contacted(peer);
+        if status.is_eligible {
+            self.repair.exchanges.mailbox(peer).wake();
+        }
+        if status.stepped_back {
+            self.executor.router.on_stepped_back(batch, peer);
+        }
+        if let Some((lost, belief)) = status.lost_member
+            && let Some(lost) = self.cluster.routes.index(lost)
+        {
+            self.on_lost_member_report(batch, peer, lost, belief);
+        }
+    }
+
+    /// Begins a large record, which arrives in fragments.
+    fn on_record_start(
+        &self,
+        reader: &mut LinkReader,
+        (peer, number): (MemberIndex, u64),
+        vnode: VnodeId,
+        size: usize,
+    ) {
+        let record = Vec::with_capacity(size.min(WHOLE_COLLECTION_SIZE_MAX));
+        let large = self.replication.begin_large_record(peer, number);
+        reader.partial_records.push_back(PartialRecord { position: large, vnode, size, record });
     }
 
     /// Appends a fragment to the oldest partially received record.

@@ -5,7 +5,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::node::common::task::spawn_blocking;
+use crate::runtime::task::spawn_blocking;
 use crate::storage::node_state::require_together;
 
 use super::Node;

@@ -12,9 +12,8 @@
 
 use std::collections::BTreeMap;
 
-use parking_lot::Mutex;
-
 use crate::base::id::NodeId;
+use crate::runtime::lock::Mutex;
 
 /// Maximum alternate addresses per peer.
 const ALTERNATES_MAX: usize = 4;

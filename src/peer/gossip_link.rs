@@ -15,9 +15,8 @@
 //!
 //! Invariants:
 //!
-//! - Gossip messages never queue. One that the socket does not accept at once is dropped, since the
-//!   next one supersedes it; only one that is partly written or already encrypted is kept. The
-//!   socket buffers are small for the same reason.
+//! - Gossip messages never queue. While the socket has not taken one, later ones are dropped, since
+//!   the next supersedes them. The socket buffers are small for the same reason.
 //! - A connection whose data is not acknowledged is closed and reopened, because TCP's
 //!   retransmission backoff would wait ever longer.
 //! - While a peer's [`LinkSlot`] has a data link, gossip from any other process with its id is
@@ -25,23 +24,19 @@
 //!   declared dead.
 
 use std::collections::BTreeMap;
-use std::io::{self, ErrorKind, IoSlice};
-use std::net::TcpStream as StdStream;
+use std::io::{self, ErrorKind};
 use std::sync::Arc;
-use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
-use parking_lot::{Mutex, RwLock};
-use socket2::SockRef;
-use tokio::net::TcpStream;
-use tokio::runtime::{Builder, Handle, Runtime};
-use tokio::sync::{mpsc, watch};
-use tokio::task::AbortHandle;
-use tokio::time::{sleep, timeout};
+use tokio::io::AsyncReadExt;
 
 use crate::base::id::NodeId;
 use crate::base::limits::GOSSIP_SIZE_MAX;
+use crate::net::stream::{Stream, StreamWriter};
+use crate::runtime::lock::{Mutex, RwLock};
+use crate::runtime::task::{Task, TaskThread};
+use crate::runtime::time::{sleep, timeout};
 
 use super::address_book::AddressBook;
 use super::counters::LinkCounter;
@@ -55,10 +50,8 @@ use super::local_identity::LocalIdentity;
 use super::message::Message;
 use super::negotiation;
 use super::options::Options;
-use super::protection::ChannelBinding;
 use super::socket::PeerSocket;
 use super::state::DownReason;
-use super::tls_session::TlsSession;
 
 /// Socket buffer size in each direction, in bytes: a few messages, not minutes of them.
 const SOCKET_BUFFER_SIZE: usize = 8 << 10;
@@ -97,10 +90,7 @@ pub struct GossipCounters {
 /// The gossip connections of one node. Dropping it closes them.
 pub struct GossipLinks {
     shared: Arc<GossipShared>,
-    accepted: mpsc::UnboundedSender<AcceptedGossip>,
-    runtime: Handle,
-    stop: watch::Sender<bool>,
-    thread: Mutex<Option<JoinHandle<()>>>,
+    thread: TaskThread,
 }
 
 #[derive(Debug)]
@@ -109,28 +99,17 @@ struct GossipPeer {
     counters: Arc<GossipCounters>,
     outgoing: Mutex<Option<OutgoingGossip>>,
     /// The tasks that connect to the peer and that read its incoming connection.
-    connect_task: Mutex<Option<AbortHandle>>,
-    read_task: Mutex<Option<AbortHandle>>,
-}
-
-/// An incoming gossip connection.
-struct AcceptedGossip {
-    /// The slot of the peer's data link.
-    slot: Arc<LinkSlot>,
-    /// The connecting node and its run id.
-    remote: RemoteIdentity,
-    tcp: StdStream,
-    tls: Option<Arc<TlsSession>>,
-    binding: ChannelBinding,
+    connect_task: Mutex<Option<Task<()>>>,
+    read_task: Mutex<Option<Task<()>>>,
 }
 
 /// This node's outgoing gossip connection to a peer.
 #[derive(Debug)]
 struct OutgoingGossip {
-    socket: Arc<PeerSocket>,
+    writer: StreamWriter,
     /// The newest protocol format that both ends support.
     format: u16,
-    /// The remainder of a partly written message.
+    /// What the socket has not taken of the last message.
     unsent: BytesMut,
 }
 
@@ -154,19 +133,10 @@ impl GossipLinks {
         addresses: Arc<AddressBook>,
         inbox: Arc<dyn PeerHandler>,
     ) -> io::Result<GossipLinks> {
-        let runtime = Builder::new_current_thread().enable_all().build()?;
-        let handle = runtime.handle().clone();
-        let (accepted, arriving) = mpsc::unbounded_channel();
-        let (stop, stopping) = watch::channel(false);
         let (peers, options_here) = (RwLock::default(), options.clone());
         let shared =
             Arc::new(GossipShared { peers, options: options_here, identity, addresses, inbox });
-        let running = Arc::clone(&shared);
-        let thread = thread::Builder::new()
-            .name("gossip".to_owned())
-            .spawn(move || run(runtime, &running, arriving, stopping))?;
-        let thread = Mutex::new(Some(thread));
-        let links = GossipLinks { shared, accepted, runtime: handle, stop, thread };
+        let links = GossipLinks { shared, thread: TaskThread::start("gossip")? };
         links.set_members(&options.members);
         Ok(links)
     }
@@ -185,7 +155,7 @@ impl GossipLinks {
             peers.entry(node).or_insert_with(|| {
                 let peer = Arc::new(GossipPeer::new(node));
                 let connect_task = connect_loop(Arc::clone(&self.shared), Arc::clone(&peer));
-                *peer.connect_task.lock() = Some(self.runtime.spawn(connect_task).abort_handle());
+                *peer.connect_task.lock() = Some(self.thread.spawn(connect_task));
                 peer
             });
         }
@@ -209,8 +179,8 @@ impl GossipLinks {
     }
 
     /// The gossip thread's runtime, for tasks that must not wait behind others.
-    pub fn runtime(&self) -> &Handle {
-        &self.runtime
+    pub fn runtime(&self) -> &TaskThread {
+        &self.thread
     }
 
     /// Gossip statistics for `node`; `None` for non-members and this node itself.
@@ -227,21 +197,18 @@ impl GossipLinks {
 
     /// Takes over an authenticated incoming gossip connection from `remote`, the peer of `slot`.
     pub(super) fn accept(&self, slot: Arc<LinkSlot>, remote: RemoteIdentity, socket: PeerSocket) {
-        let PeerSocket { tcp, tls, binding } = socket;
-        // A socket that cannot be moved to another runtime is dropped; the peer reconnects.
-        if let Ok(tcp) = tcp.into_std() {
-            let _ = self.accepted.send(AcceptedGossip { slot, remote, tcp, tls, binding });
+        let peers = self.shared.peers.read();
+        let Some(peer) = peers.get(&remote.node) else { return };
+        let reading = read_all(Arc::clone(&self.shared), Arc::clone(peer), slot, remote, socket);
+        // A peer has one connection: it reconnects only after losing the previous one.
+        if let Some(old) = peer.read_task.lock().replace(self.thread.spawn(reading)) {
+            old.abort();
         }
     }
 
     /// Closes all connections and ends the thread. A second call does nothing.
     pub(super) async fn shutdown(&self) {
-        self.stop.send_replace(true);
-        let thread = self.thread.lock().take();
-        if let Some(thread) = thread {
-            // The thread has already reported any panic.
-            let _ = tokio::task::spawn_blocking(move || thread.join()).await;
-        }
+        self.thread.shutdown().await;
     }
 }
 
@@ -297,25 +264,14 @@ impl OutgoingGossip {
         let mut frame_bytes = BytesMut::new();
         Message::Gossip { body }.encode(&mut frame_bytes);
         let header = frame::envelope_header(&frame_bytes);
-        if let Some(tls) = &self.socket.tls {
-            tls.encrypt(&[IoSlice::new(&header), IoSlice::new(&frame_bytes)], &mut self.unsent)?;
-            // TLS numbers its records, so this one can no longer be dropped.
-            return self.write().map(|()| GossipSendResult::Queued);
-        }
         self.unsent.extend_from_slice(&header);
         self.unsent.extend_from_slice(&frame_bytes);
-        let whole = self.unsent.len();
-        self.write()?;
-        if self.unsent.len() < whole {
-            return Ok(GossipSendResult::Queued);
-        }
-        self.unsent.clear();
-        Ok(GossipSendResult::Dropped)
+        self.write().map(|()| GossipSendResult::Queued)
     }
 
     fn write(&mut self) -> io::Result<()> {
         while !self.unsent.is_empty() {
-            match self.socket.tcp.try_write(&self.unsent) {
+            match self.writer.try_write(&self.unsent) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
                 Ok(count) => self.unsent.advance(count),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),
@@ -326,34 +282,6 @@ impl OutgoingGossip {
     }
 }
 
-/// The gossip thread.
-fn run(
-    runtime: Runtime,
-    shared: &Arc<GossipShared>,
-    mut arriving: mpsc::UnboundedReceiver<AcceptedGossip>,
-    mut stopping: watch::Receiver<bool>,
-) {
-    runtime.block_on(async {
-        loop {
-            let accepted = tokio::select! {
-                biased;
-                // An error means that the links were dropped.
-                _ = stopping.wait_for(|stop| *stop) => return,
-                Some(arrived) = arriving.recv() => arrived,
-            };
-            let peers = shared.peers.read();
-            let Some(peer) = peers.get(&accepted.remote.node) else { continue };
-            let reading = tokio::spawn(read_all(Arc::clone(shared), Arc::clone(peer), accepted));
-            // A peer has one connection: it reconnects only after losing the previous one.
-            if let Some(old) = peer.read_task.lock().replace(reading.abort_handle()) {
-                old.abort();
-            }
-        }
-    });
-    // Dropping the runtime would wait for a name lookup, which cannot be cancelled.
-    runtime.shutdown_background();
-}
-
 async fn connect_loop(shared: Arc<GossipShared>, peer: Arc<GossipPeer>) {
     let (reconnect_min, reconnect_max) =
         (shared.options.reconnect_min, shared.options.reconnect_max);
@@ -361,14 +289,14 @@ async fn connect_loop(shared: Arc<GossipShared>, peer: Arc<GossipPeer>) {
     loop {
         let mut password_changes = shared.options.keyring.changes();
         match connect(&shared, &peer).await {
-            Ok((socket, format)) => {
-                let socket = Arc::new(socket);
+            Ok((PeerSocket { stream: Stream { mut reader, writer }, binding }, format)) => {
                 let unsent = BytesMut::new();
-                let sending = OutgoingGossip { socket: Arc::clone(&socket), format, unsent };
-                *peer.outgoing.lock() = Some(sending);
+                *peer.outgoing.lock() = Some(OutgoingGossip { writer, format, unsent });
                 tokio::select! {
-                    () = wait_for_close(&socket.tcp) => {}
-                    () = shared.options.encryption.supervise(socket.binding) => {}
+                    biased;
+                    // It is closed or broken, or the peer has sent what it never should.
+                    _ = reader.read_u8() => {}
+                    () = shared.options.encryption.supervise(binding) => {}
                     // Only a new handshake lets both ends prove the new password.
                     _ = password_changes.changed() => {}
                 }
@@ -437,7 +365,7 @@ async fn connect_at(
     let Options { handshake_timeout, gossip_ack_timeout, .. } = shared.options;
     let mut socket =
         negotiation::connect(&shared.identity, peer.node, at, handshake_timeout).await?;
-    configure_socket(&socket.tcp, gossip_ack_timeout)
+    configure_socket(&socket.stream, gossip_ack_timeout)
         .map_err(|error| DownReason::Broken(error.kind()))?;
     let nonce = shared.identity.nonce();
     let ours = shared.inbox.gossip_hello(peer.node, Some(at).filter(|_| !is_primary));
@@ -457,39 +385,34 @@ async fn connect_at(
 }
 
 /// Sets small buffers, and a timeout for unacknowledged data.
-fn configure_socket(socket: &TcpStream, ack_timeout: Duration) -> io::Result<()> {
-    let socket = SockRef::from(socket);
-    socket.set_send_buffer_size(SOCKET_BUFFER_SIZE)?;
-    socket.set_recv_buffer_size(SOCKET_BUFFER_SIZE)?;
-    #[cfg(target_os = "linux")]
-    socket.set_tcp_user_timeout(Some(ack_timeout))?;
-    #[cfg(not(target_os = "linux"))]
-    let _ = ack_timeout;
-    Ok(())
+fn configure_socket(stream: &Stream, ack_timeout: Duration) -> io::Result<()> {
+    stream.set_tcp_options(|socket| {
+        socket.set_send_buffer_size(SOCKET_BUFFER_SIZE)?;
+        socket.set_recv_buffer_size(SOCKET_BUFFER_SIZE)?;
+        #[cfg(target_os = "linux")]
+        socket.set_tcp_user_timeout(Some(ack_timeout))?;
+        #[cfg(not(target_os = "linux"))]
+        let _ = ack_timeout;
+        Ok(())
+    })
 }
 
-/// Waits until a write-only connection is closed.
-async fn wait_for_close(socket: &TcpStream) {
-    let mut discard = [0; 16];
-    while socket.readable().await.is_ok() {
-        match socket.try_read(&mut discard) {
-            Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-            // Closed, broken, or unexpected data from the peer.
-            _ => return,
-        }
-    }
-}
-
-async fn read_all(shared: Arc<GossipShared>, peer: Arc<GossipPeer>, accepted: AcceptedGossip) {
-    let AcceptedGossip { slot, remote, tcp, tls, binding } = accepted;
-    let Ok(tcp) = TcpStream::from_std(tcp) else { return };
-    if configure_socket(&tcp, shared.options.gossip_ack_timeout).is_err() {
+/// Reads the incoming connection of `remote`, whose data link has `slot`.
+async fn read_all(
+    shared: Arc<GossipShared>,
+    peer: Arc<GossipPeer>,
+    slot: Arc<LinkSlot>,
+    remote: RemoteIdentity,
+    PeerSocket { stream, binding }: PeerSocket,
+) {
+    // After a failure the peer reconnects.
+    let Ok(mut stream) = stream.move_to_current_runtime() else { return };
+    if configure_socket(&stream, shared.options.gossip_ack_timeout).is_err() {
         return;
     }
-    let (mut socket, _writing) = PeerSocket { tcp, tls, binding }.split(SOCKET_BUFFER_SIZE);
     let mut buffer = BytesMut::with_capacity(SOCKET_BUFFER_SIZE);
     let reading = async {
-        while let Ok(Ok(count)) = timeout(IDLE_MAX, socket.read_buf(&mut buffer)).await {
+        while let Ok(Ok(count)) = timeout(IDLE_MAX, stream.reader.read_buf(&mut buffer)).await {
             // Another process may have established the data link after this connection.
             if count == 0 || slot.check_duplicate(&remote).is_err() {
                 break;
@@ -500,8 +423,9 @@ async fn read_all(shared: Arc<GossipShared>, peer: Arc<GossipPeer>, accepted: Ac
         }
     };
     tokio::select! {
-        () = reading => {}
+        biased;
         () = shared.options.encryption.supervise(binding) => {}
+        () = reading => {}
     }
 }
 

@@ -2,8 +2,6 @@
 //!
 //! It has no timeouts of its own: the caller puts the whole handshake under one deadline.
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-
 use crate::base::id::NodeId;
 
 use super::handshake_error::HandshakeError;
@@ -76,9 +74,7 @@ pub async fn send_rejection(socket: &mut PeerSocket, error: &HandshakeError) {
     if let Some(reason) = error.reject_reason() {
         let _ = socket.send_packet(&packet::rejection_packet(reason)).await;
     } else if matches!(error, HandshakeError::Tls(_)) {
-        // Closing with unread input would reset the connection, and discard TLS's alert.
-        let _ = socket.tcp.shutdown().await;
-        let _ =
-            tokio::io::copy(&mut (&mut socket.tcp).take(64 << 10), &mut tokio::io::sink()).await;
+        // The initiator must get to read TLS's alert.
+        socket.stream.close_gently().await;
     }
 }

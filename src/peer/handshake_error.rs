@@ -128,9 +128,10 @@ impl From<WireError> for HandshakeError {
 
 impl From<io::Error> for HandshakeError {
     fn from(error: io::Error) -> HandshakeError {
-        match error.get_ref().is_some_and(|cause| cause.is::<rustls::Error>()) {
-            true => HandshakeError::Tls(explain(error, "peer").to_string()),
-            false => HandshakeError::Io(error.kind()),
+        match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+            Some(rustls::Error::InvalidMessage(_)) => HandshakeError::WrongMagic,
+            Some(_) => HandshakeError::Tls(explain(error, "peer").to_string()),
+            None => HandshakeError::Io(error.kind()),
         }
     }
 }

@@ -16,10 +16,10 @@
 use std::sync::Arc;
 use std::{fmt, io};
 
-use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::base::id::NodeId;
+use crate::runtime::lock::Mutex;
 use crate::storage::node_state::NodeState;
 use crate::storage::node_state::peer_keys::PeerKeys;
 

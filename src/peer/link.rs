@@ -14,15 +14,16 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use parking_lot::{Mutex, RwLock};
-use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
 
 use crate::base::id::{Boot, NodeId};
+use crate::net::listener::{Accepted, Listener};
+use crate::net::stream::{Stream, StreamWriter};
+use crate::runtime::lock::{Mutex, RwLock};
+use crate::runtime::task::TaskSet;
+use crate::runtime::time::{Instant, sleep, timeout};
 
 use super::address_book::{AddressBook, AddressHint};
 use super::counters::{LinkCounter, PeerCounters};
@@ -37,8 +38,8 @@ use super::negotiation;
 use super::options::Options;
 use super::outbox::Outbox;
 use super::protection::Protection;
-use super::reader::{self, LinkReadHalf};
-use super::socket::{PeerSocket, SocketWriteHalf};
+use super::reader::LinkReadHalf;
+use super::socket::PeerSocket;
 use super::state::{DownReason, LinkState};
 use super::writer;
 
@@ -72,7 +73,7 @@ struct LinksShared {
     /// When a rejected node was last logged.
     rejection_logged_at: Mutex<Option<Instant>>,
     stop: watch::Sender<bool>,
-    tasks: Mutex<JoinSet<()>>,
+    tasks: Mutex<TaskSet>,
 }
 
 impl PeerLinks {
@@ -84,7 +85,7 @@ impl PeerLinks {
     pub fn start(
         options: Options,
         inbox: Arc<dyn PeerHandler>,
-        listeners: impl IntoIterator<Item = TcpListener>,
+        listeners: impl IntoIterator<Item = Listener>,
     ) -> io::Result<PeerLinks> {
         let identity = Arc::new(LocalIdentity::new(&options)?);
         let (addresses, members) = (Arc::<AddressBook>::default(), options.members.clone());
@@ -218,8 +219,7 @@ impl PeerLinks {
         self.shared.stop.send_replace(true);
         self.shared.slots.read().values().for_each(|slot| slot.stop());
         let mut tasks = std::mem::take(&mut *self.shared.tasks.lock());
-        let _ =
-            timeout(SHUTDOWN_TIMEOUT, async { while tasks.join_next().await.is_some() {} }).await;
+        let _ = timeout(SHUTDOWN_TIMEOUT, tasks.wait_for_at_most(0)).await;
         tasks.shutdown().await;
         self.shared.gossip.shutdown().await;
     }
@@ -256,9 +256,9 @@ impl LinksShared {
         let (slot, binding) = (link.slot(), socket.binding);
         tracing::info!(peer = %slot.node, encryption = %binding.protection.name(), "link up");
         let bytes_before = slot.counters.bytes_in.read();
-        let (mut reading, writing) = socket.split(reader::BUFFER_SIZE);
-        // Join sets, because they abort their tasks however this one ends.
-        let (mut writer, mut supervisor) = (JoinSet::new(), JoinSet::new());
+        let Stream { reader: mut reading, writer: writing } = socket.stream;
+        // Sets, because they abort their tasks however this one ends.
+        let (mut writer, mut supervisor) = (TaskSet::default(), TaskSet::default());
         // A task of its own, so that the reader does not poll it at every wake-up.
         let (encryption, outbox) = (Arc::clone(&self.options.encryption), Arc::clone(&link.outbox));
         supervisor.spawn(async move {
@@ -277,7 +277,7 @@ impl LinksShared {
         };
         let reason = reader.read_all(&mut reading).await;
         if reason == DownReason::ClosedLocally {
-            let _ = timeout(CLOSE_FLUSH_TIMEOUT, writer.join_next()).await;
+            let _ = timeout(CLOSE_FLUSH_TIMEOUT, writer.wait_for_at_most(0)).await;
         }
         tracing::info!(peer = %slot.node, %reason, "link down");
         link.outbox.close(reason);
@@ -285,7 +285,7 @@ impl LinksShared {
     }
 }
 
-async fn write(mut socket: SocketWriteHalf, slot: Arc<LinkSlot>, outbox: Arc<Outbox>) {
+async fn write(mut socket: StreamWriter, slot: Arc<LinkSlot>, outbox: Arc<Outbox>) {
     let written = writer::write_all(&mut socket, &outbox, &slot.counters).await;
     if let Err(error) = written {
         outbox.close(DownReason::Broken(error.kind()));
@@ -315,6 +315,7 @@ async fn connect_loop(shared: Arc<LinksShared>, slot: Arc<LinkSlot>) {
             }
         }
         tokio::select! {
+            biased;
             () = shared.stopped() => return,
             () = sleep(wait.mul_f64(0.5 + fastrand::f64() / 2.0)) => (),
         }
@@ -387,14 +388,14 @@ async fn initiate_handshake(
     shared.activate_link(slot, guard, &remote, &theirs)
 }
 
-async fn accept_loop(shared: Arc<LinksShared>, listener: TcpListener) {
+async fn accept_loop(shared: Arc<LinksShared>, listener: Listener) {
     loop {
         let accepted = tokio::select! {
             biased;
             () = shared.stopped() => return,
             accepted = listener.accept() => accepted,
         };
-        let Ok((socket, from)) = accepted else {
+        let Ok(Accepted { stream, remote: from, .. }) = accepted else {
             sleep(ACCEPT_BACKOFF).await;
             continue;
         };
@@ -404,12 +405,11 @@ async fn accept_loop(shared: Arc<LinksShared>, listener: TcpListener) {
             continue;
         };
         let mut tasks = shared.tasks.lock();
-        while tasks.try_join_next().is_some() {}
         // Checked under the lock with which shutdown takes the tasks, so that none is left behind.
         if *shared.stop.borrow() {
             return;
         }
-        tasks.spawn(accept(Arc::clone(&shared), PeerSocket::new(socket), from, permit));
+        tasks.spawn(accept(Arc::clone(&shared), PeerSocket::new(stream), from, permit));
     }
 }
 

@@ -12,12 +12,12 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
 
-use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
 use crate::base::id::{Boot, NodeId};
+use crate::runtime::lock::Mutex;
+use crate::runtime::time::Instant;
 
 use super::counters::PeerCounters;
 use super::handshake_error::HandshakeError;

@@ -1,12 +1,12 @@
 //! The identity that this node presents in every handshake, on any channel.
 
-use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 
 use crate::base::id::{Boot, NodeId};
 use crate::config::tls::peer::PeerTlsConfig;
+use crate::runtime::host;
 
 use super::encryption::LinkEncryption;
 use super::identity::{ClusterNameHash, HandshakeIdentity, ProofKey};
@@ -23,9 +23,7 @@ struct NonceGenerator {
 
 impl NonceGenerator {
     fn new() -> io::Result<NonceGenerator> {
-        let mut key = [0; 32];
-        File::open("/dev/urandom")?.read_exact(&mut key)?;
-        Ok(NonceGenerator { key, count: AtomicU64::new(0) })
+        Ok(NonceGenerator { key: host::random_key()?, count: AtomicU64::new(0) })
     }
 
     fn next(&self) -> [u8; 32] {

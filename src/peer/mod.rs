@@ -6,7 +6,7 @@
 //! - [`hello`]: mutual authentication, with [`identity`], [`keyring`], [`packet`] and
 //!   [`handshake_error`].
 //! - [`protection`]: which encryption two nodes agree on; [`encryption`]: this node's policy;
-//!   [`tls_session`], [`socket`] and [`negotiation`]: connections with and without TLS.
+//!   [`socket`] and [`negotiation`]: connections with and without TLS.
 //! - [`stream`]: the outgoing replication stream, which outlives links; [`stream_receiver`]: the
 //!   receiving side; [`rate_limiter`]: the rate limit for catching up.
 //! - [`outbox`]: the send queue; [`inbox`]: the node's callbacks for incoming traffic.
@@ -43,5 +43,4 @@ pub mod socket;
 pub mod state;
 pub mod stream;
 pub mod stream_receiver;
-pub mod tls_session;
 pub mod writer;

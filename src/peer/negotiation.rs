@@ -5,31 +5,35 @@
 //! An acceptor declines what it does not offer by closing the connection, as releases without TLS
 //! do. [`super::protection`] says why falling back is safe.
 
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BytesMut;
 use rustls::ClientConnection;
 use rustls::pki_types::ServerName;
 use rustls::server::Acceptor;
-use tokio::io::AsyncWriteExt;
-use tokio::net::{TcpStream, lookup_host};
-use tokio::time::timeout;
+use tokio::io::AsyncReadExt;
 
 use crate::base::id::NodeId;
 use crate::config::tls::peer::{CERTIFICATE_PROTOCOL, TEMPORARY_KEY_PROTOCOL};
+use crate::net::stream::{self, Stream};
+use crate::net::tls_session::{TlsSession, invalid};
+use crate::runtime::time::timeout;
 
 use super::handshake_error::HandshakeError;
 use super::local_identity::LocalIdentity;
 use super::protection::Protection;
-use super::socket::{PeerSocket, read_record};
+use super::socket::PeerSocket;
 use super::state::DownReason;
-use super::tls_session::{TlsSession, invalid};
 
-/// The first byte of a TLS handshake.
-const HANDSHAKE_RECORD: u8 = 0x16;
+/// A TLS record starts with its type, a version and the size of its body.
+const RECORD_HEADER_SIZE: usize = 5;
+
+/// The largest body of a TLS 1.3 record (RFC 8446, section 5.2).
+const RECORD_SIZE_MAX: usize = (16 << 10) + 256;
+
+/// Separates this use of a session's keying material from any other.
+const EXPORTER_LABEL: &[u8] = b"EXPORTER-kvorum-peer-proof";
 
 /// Connects to `peer` at the address `at`, with the best protection that it does not decline.
 /// `limit` applies to each step.
@@ -60,22 +64,19 @@ pub(super) async fn connect(
 }
 
 async fn resolve(at: &str, limit: Duration) -> Result<Vec<SocketAddr>, DownReason> {
-    let why = match timeout(limit, lookup_host(at)).await {
-        Ok(Ok(addresses)) => return Ok(addresses.collect()),
+    let why = match timeout(limit, stream::resolve(at)).await {
+        Ok(Ok(addresses)) => return Ok(addresses),
         Ok(Err(error)) => error.to_string(),
         Err(_) => "the resolver does not answer".to_owned(),
     };
     Err(DownReason::Unresolved(format!("{at}: {why}")))
 }
 
-async fn connect_tcp(addresses: &[SocketAddr], limit: Duration) -> Result<TcpStream, DownReason> {
-    let connected = timeout(limit, TcpStream::connect(addresses)).await;
-    let connected = connected.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()));
-    connected.and_then(|tcp| tcp.set_nodelay(true).map(|()| tcp)).map_err(|error| {
-        match error.kind() {
-            ErrorKind::ConnectionRefused => DownReason::ConnectionRefused,
-            kind => DownReason::Unreachable(kind),
-        }
+async fn connect_tcp(addresses: &[SocketAddr], limit: Duration) -> Result<Stream, DownReason> {
+    let connected = timeout(limit, Stream::connect(addresses)).await;
+    connected.unwrap_or_else(|late| Err(late.into())).map_err(|error| match error.kind() {
+        ErrorKind::ConnectionRefused => DownReason::ConnectionRefused,
+        kind => DownReason::Unreachable(kind),
     })
 }
 
@@ -97,15 +98,12 @@ pub(super) async fn accept(
     socket: &mut PeerSocket,
     identity: &LocalIdentity,
 ) -> Result<(), HandshakeError> {
-    socket.tcp.set_nodelay(true)?;
-    let mut first = [0];
-    socket.tcp.peek(&mut first).await?;
     socket.binding.policy = identity.encryption().policy();
-    if first != [HANDSHAKE_RECORD] {
+    if !socket.stream.starts_with_tls().await? {
         return Ok(());
     }
     // A node's ClientHello is a few hundred bytes, so it is one record.
-    let (record, mut acceptor) = (read_record(&mut socket.tcp).await?, Acceptor::default());
+    let (record, mut acceptor) = (read_record(&mut socket.stream).await?, Acceptor::default());
     let mut unread = &record[..];
     while !unread.is_empty() {
         acceptor.read_tls(&mut unread)?;
@@ -128,22 +126,22 @@ async fn complete_tls(
     tls: TlsSession,
     protection: Protection,
 ) -> Result<(), HandshakeError> {
-    send_pending(&mut socket.tcp, &tls).await?;
-    while tls.is_handshaking() {
-        // TLS allows no data before its handshake ends.
-        let processed = tls.decrypt(&read_record(&mut socket.tcp).await?, &mut BytesMut::new());
-        // After an error this is the alert, which tells the other end the reason.
-        let sent = send_pending(&mut socket.tcp, &tls).await;
-        processed.and(sent)?;
-    }
+    socket.stream.start_tls(tls).await?;
+    let tls = socket.stream.tls().expect("it was started");
     socket.binding.protection = protection;
-    socket.binding.exporter = tls.exporter()?;
-    socket.tls = Some(Arc::new(tls));
+    socket.binding.exporter = tls.exporter(EXPORTER_LABEL)?;
     Ok(())
 }
 
-async fn send_pending(tcp: &mut TcpStream, tls: &TlsSession) -> io::Result<()> {
-    let mut records = BytesMut::new();
-    tls.take_pending(&mut records)?;
-    tcp.write_all(&records).await
+/// Reads exactly one TLS record.
+async fn read_record(stream: &mut Stream) -> Result<Vec<u8>, HandshakeError> {
+    let mut record = vec![0; RECORD_HEADER_SIZE];
+    stream.reader.read_exact(&mut record).await?;
+    let size = usize::from(u16::from_be_bytes([record[3], record[4]]));
+    if size > RECORD_SIZE_MAX {
+        return Err(HandshakeError::TooLarge);
+    }
+    record.resize(RECORD_HEADER_SIZE + size, 0);
+    stream.reader.read_exact(&mut record[RECORD_HEADER_SIZE..]).await?;
+    Ok(record)
 }

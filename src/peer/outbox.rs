@@ -23,14 +23,15 @@ use std::fmt;
 use std::mem;
 use std::ops::Deref;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::BytesMut;
-use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::base::time::MonotonicMs;
 use crate::handoff::rate_control;
+use crate::runtime::lock::{Mutex, MutexGuard};
+use crate::runtime::time::Instant;
 
 use super::frame;
 use super::message::Message;

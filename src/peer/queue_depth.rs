@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::sync::Notify;
-use tokio::time::timeout;
+
+use crate::runtime::time::timeout;
 
 /// How often a waiter rechecks without being woken, since the peer may also be declared dead.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(50);

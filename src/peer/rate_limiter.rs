@@ -4,12 +4,12 @@
 //! It outlives links, since the peer's recent speed stays relevant. Its lock is held only for
 //! arithmetic, and no other lock is taken under it.
 
-use std::time::{Duration, Instant};
-
-use parking_lot::Mutex;
+use std::time::Duration;
 
 use crate::base::time::MonotonicMs;
 use crate::handoff::rate_control::{Options, RateController};
+use crate::runtime::lock::Mutex;
+use crate::runtime::time::Instant;
 
 use super::queue_depth::QueueDepth;
 

@@ -5,23 +5,24 @@
 //! waiting, so a slow handler does not close its own link.
 
 use std::mem;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
-use tokio::time::MissedTickBehavior;
+use tokio::io::AsyncReadExt;
 
 use crate::base::id::NodeId;
+use crate::net::stream::StreamReader;
+use crate::runtime::time::{Instant, Ticker};
 
 use super::counters::PeerCounters;
 use super::frame::{self, MessageBatch};
 use super::inbox::{PeerHandler, PersistFuture};
 use super::message::Message;
 use super::outbox::Outbox;
-use super::socket::SocketReadHalf;
 use super::state::DownReason;
 
 /// Initial size of the read buffer: a busy link's batch fits in one read.
-pub(super) const BUFFER_SIZE: usize = 256 << 10;
+const BUFFER_SIZE: usize = 256 << 10;
 
 /// Minimum free space for a read.
 const READ_SIZE_MIN: usize = 64 << 10;
@@ -49,13 +50,12 @@ pub struct LinkReadHalf<'a> {
 
 impl LinkReadHalf<'_> {
     /// Reads until the link is down, and returns the reason.
-    pub async fn read_all(self, socket: &mut SocketReadHalf) -> DownReason {
+    pub async fn read_all(self, socket: &mut StreamReader) -> DownReason {
         let started_at = Instant::now();
         let mut buffer = BytesMut::with_capacity(BUFFER_SIZE);
         let mut stream_seq = 0;
         let mut idle = IdleTracker::new(self.counters);
-        let mut tick = tokio::time::interval(self.ping_interval);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut tick = Ticker::new(self.ping_interval);
         let closed = self.outbox.wait_for_close();
         tokio::pin!(closed);
         loop {

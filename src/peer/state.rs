@@ -2,9 +2,9 @@
 
 use std::fmt;
 use std::io::ErrorKind;
-use std::time::Instant;
 
 use crate::base::id::Boot;
+use crate::runtime::time::Instant;
 
 use super::frame::FrameError;
 use super::handshake_error::HandshakeError;

@@ -1,15 +1,18 @@
 //! The sending half of a link: drains the outbox into the socket, with one write(2) per flush.
 
 use std::io::{self, IoSlice};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use smallvec::SmallVec;
-use tokio::time::timeout;
+use tokio::io::AsyncWriteExt;
+
+use crate::net::stream::StreamWriter;
+use crate::runtime::task::yield_now;
+use crate::runtime::time::{Instant, timeout};
 
 use super::counters::PeerCounters;
 use super::frame::{self, EnvelopeSplitter, HEADER_SIZE};
 use super::outbox::{Outbox, OutboxPoll};
-use super::socket::SocketWriteHalf;
 use super::stream::SendBuffers;
 
 /// Maximum envelopes per write. Their checksums are computed before the first byte is sent, so this
@@ -21,7 +24,7 @@ const BATCH_DELAY_MAX: Duration = Duration::from_micros(200);
 
 /// Sends what is appended to `outbox` until it is closed or the connection breaks.
 pub async fn write_all(
-    socket: &mut SocketWriteHalf,
+    socket: &mut StreamWriter,
     outbox: &Outbox,
     counters: &PeerCounters,
 ) -> io::Result<()> {
@@ -55,7 +58,7 @@ pub async fn write_all(
 async fn wait_for_batch(outbox: &Outbox) {
     let (started_at, mut before) = (Instant::now(), outbox.runs());
     loop {
-        tokio::task::yield_now().await;
+        yield_now().await;
         let runs = outbox.runs();
         if runs == before || started_at.elapsed() >= BATCH_DELAY_MAX {
             return;
@@ -65,7 +68,7 @@ async fn wait_for_batch(outbox: &Outbox) {
 }
 
 async fn flush(
-    socket: &mut SocketWriteHalf,
+    socket: &mut StreamWriter,
     frames: &[u8],
     counters: &PeerCounters,
 ) -> io::Result<()> {
@@ -82,7 +85,7 @@ async fn flush(
 }
 
 async fn write_envelopes(
-    socket: &mut SocketWriteHalf,
+    socket: &mut StreamWriter,
     runs: &[&[u8]],
     counters: &PeerCounters,
 ) -> io::Result<()> {
@@ -96,6 +99,9 @@ async fn write_envelopes(
     let mut rest = &mut slices[..];
     while !rest.is_empty() {
         let written = socket.write_vectored(rest).await?;
+        if written == 0 {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
         counters.bytes_out.add(written as u64);
         counters.flushes.add(1);
         IoSlice::advance_slices(&mut rest, written);

@@ -4,9 +4,10 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::{Instant, timeout_at};
+
+use crate::runtime::lock::Mutex;
+use crate::runtime::time::{Instant, timeout_at};
 
 use super::client_registry::ClientInfo;
 
@@ -91,7 +92,7 @@ mod tests {
     use super::*;
     use crate::base::time::UnixMs;
     use crate::server::client_registry::ClientRegistry;
-    use crate::server::transport::ConnectionOrigin;
+    use crate::server::origin::ConnectionOrigin;
 
     #[tokio::test]
     async fn overlapping_pauses_keep_longest_time_and_strictest_mode() {

@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU32, AtomicU64, O
 use std::task::{Poll, Waker};
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 
 use crate::base::time::UnixMs;
 use crate::command::acl::user::{DEFAULT_USER, User};
@@ -15,8 +14,9 @@ use crate::node::common::publish_batch::ChannelKind;
 use crate::node::common::reply_queue::ReplyQueue;
 use crate::node::pubsub::tracking::Tracker;
 use crate::ring::database::Database;
+use crate::runtime::lock::Mutex;
 
-use super::transport::{ConnectionOrigin, Endpoint, ListenerRole};
+use super::origin::{ConnectionOrigin, Endpoint, ListenerRole};
 
 /// The reply to a client over the connection limit.
 pub(super) const MAX_CLIENTS_ERROR: &[u8] = b"-ERR max number of clients reached\r\n";

@@ -11,10 +11,11 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsRawFd;
 
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use crate::net::stream::Stream;
 
 /// The limit is never raised above this.
 const LIMIT_MAX: u64 = 1 << 20;
@@ -45,6 +46,7 @@ pub fn raise_limit() {
 
 /// The maximum number of clients, given that `connected` are connected now.
 pub(super) fn clients_max(connected: usize) -> usize {
+    if_simulated!(usize::MAX);
     // Approximate: a few may open or close meanwhile.
     let open = fs::read_dir("/proc/self/fd").map_or(0, |files| files.count());
     let others = open.saturating_sub(connected) as u64;
@@ -53,8 +55,8 @@ pub(super) fn clients_max(connected: usize) -> usize {
 }
 
 /// Whether a new client has a descriptor reserved for the log and the peers.
-pub(super) fn uses_reserved_fd(stream: &impl AsRawFd) -> bool {
-    stream.as_raw_fd() as u64 >= client_fd_limit(limit())
+pub(super) fn uses_reserved_fd(stream: &Stream) -> bool {
+    stream.fd() as u64 >= client_fd_limit(limit())
 }
 
 /// Whether an accept failed for lack of descriptors.

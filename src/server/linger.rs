@@ -15,7 +15,10 @@
 //! several batches are expected meanwhile.
 
 use std::cell::RefCell;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use crate::runtime::thread;
+use crate::runtime::time::Instant;
 
 /// The estimate is renewed after this many batches, or after this long.
 const BATCHES: u32 = 128;
@@ -60,8 +63,8 @@ impl LingerEstimator {
         }
         self.is_fresh = true;
         self.batches += 1;
-        self.inverse_rounds += now.saturating_duration_since(last).as_secs_f32().max(1e-5).recip();
-        let span = now.saturating_duration_since(*self.since.get_or_insert(now));
+        self.inverse_rounds += now.duration_since(last).as_secs_f32().max(1e-5).recip();
+        let span = now.duration_since(*self.since.get_or_insert(now));
         if self.batches < BATCHES && span < SPAN_MAX {
             return;
         }
@@ -96,7 +99,7 @@ pub fn init_thread() {
 pub fn before_sleep() {
     let linger = ESTIMATOR.with_borrow_mut(LingerEstimator::take);
     if !linger.is_zero() {
-        std::thread::sleep(linger);
+        thread::sleep(linger);
     }
 }
 

@@ -3,20 +3,21 @@
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use socket2::{SockRef, TcpKeepalive};
-use tokio::net::{TcpStream, UnixStream};
+use socket2::TcpKeepalive;
 use tokio::sync::watch;
 use tracing::{debug, warn};
 
-use crate::node::common::task::spawn;
+use crate::net::stream::Stream;
+use crate::runtime::task::spawn;
+use crate::runtime::time::{Instant, sleep};
 
 use super::client_registry::MAX_CLIENTS_ERROR;
 use super::fd_limit::{self, SpareFd};
 use super::handlers::{kv_report, sentinel_events};
+use super::origin::ConnectionOrigin;
 use super::sockets::ClientListeners;
-use super::transport::{ConnectionOrigin, Transport};
 use super::{Server, session};
 
 /// Delay after a failed accept.
@@ -50,8 +51,9 @@ impl Server {
         let mut warned_at: Option<Instant> = None;
         loop {
             let accepted = tokio::select! {
-                accepted = listeners.accept() => accepted,
+                biased;
                 () = session::stopped(&mut stop) => break,
+                accepted = listeners.accept() => accepted,
             };
             match accepted {
                 Ok((stream, origin)) => {
@@ -66,9 +68,7 @@ impl Server {
                         }
                         continue;
                     }
-                    if let Some(Err(error)) =
-                        stream.tcp_socket().map(|tcp| self.configure_socket(tcp))
-                    {
+                    if let Err(error) = self.set_keepalive(&stream) {
                         let peer = &origin.remote;
                         debug!(%peer, %error, "cannot set a socket option on a client connection");
                     }
@@ -79,7 +79,7 @@ impl Server {
                 Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
                 Err(error) => {
                     warn!(%error, "cannot accept a client");
-                    tokio::time::sleep(ACCEPT_RETRY).await;
+                    sleep(ACCEPT_RETRY).await;
                     spare.reopen();
                 }
             }
@@ -90,7 +90,7 @@ impl Server {
         self.clients.drain();
         let deadline = Instant::now() + session::DRAIN_TIMEOUT;
         while !self.clients.is_empty() && Instant::now() < deadline {
-            tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+            sleep(DRAIN_POLL_INTERVAL).await;
         }
     }
 
@@ -99,17 +99,17 @@ impl Server {
     pub(crate) fn connect_in_process(
         self: &Arc<Server>,
         mut origin: ConnectionOrigin,
-    ) -> io::Result<UnixStream> {
-        let (client_end, session_end) = UnixStream::pair()?;
+    ) -> io::Result<Stream> {
+        let (client_end, session_end) = Stream::pair()?;
         if fd_limit::uses_reserved_fd(&session_end) {
             return Err(io::Error::other("the node has reached its limit of open files"));
         }
         origin.is_tls = false;
-        spawn(session::run(self.clone(), Transport::Unix(session_end), origin));
+        spawn(session::run(self.clone(), session_end, origin));
         Ok(client_end)
     }
 
-    fn reject(&self, stream: Transport, is_tls: bool) {
+    fn reject(&self, stream: Stream, is_tls: bool) {
         let metrics = self.node.metrics();
         metrics.total_connections_received.bump();
         metrics.rejected_connections.bump();
@@ -119,13 +119,9 @@ impl Server {
         }
     }
 
-    /// Sets the socket options of a new connection. A failure is not fatal.
-    fn configure_socket(&self, stream: &TcpStream) -> io::Result<()> {
-        let kept_alive = match self.settings().tcp_keepalive {
-            None => Ok(()),
-            Some(interval) => SockRef::from(stream).set_tcp_keepalive(&keepalive(interval)),
-        };
-        stream.set_nodelay(true).and(kept_alive)
+    fn set_keepalive(&self, stream: &Stream) -> io::Result<()> {
+        let Some(interval) = self.settings().tcp_keepalive else { return Ok(()) };
+        stream.set_tcp_options(|socket| socket.set_tcp_keepalive(&keepalive(interval)))
     }
 }
 

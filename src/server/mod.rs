@@ -12,19 +12,18 @@ pub(crate) mod handlers;
 mod import_gate;
 pub(crate) mod linger;
 mod listener;
+pub(crate) mod origin;
 pub(crate) mod output_limit;
 mod session;
 mod slot_map_cache;
 pub(crate) mod sockets;
 pub(crate) mod stats;
 pub(crate) mod tls_acceptor;
-pub(crate) mod transport;
 pub(crate) mod user_source;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
-use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 use tracing::warn;
 
@@ -32,6 +31,7 @@ use crate::config::settings::Settings;
 use crate::config::tls::ClientAuth;
 use crate::node::Node;
 use crate::node::cluster::advertised_address::ListenerPorts;
+use crate::runtime::lock::{Mutex, RwLock};
 
 use client_pause::ClientPause;
 use client_registry::ClientRegistry;

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use crate::config::output_limit::SoftLimit;
+use crate::runtime::time::{Instant, sleep};
 
 use super::Server;
 use super::client_registry::CloseRequest;

@@ -8,12 +8,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 
 use crate::command::spec::handler::Cluster;
 use crate::node::cluster::advertised_address::{ClientAddresses, MemberPorts};
 use crate::resp::reply::{Protocol, Reply};
 use crate::ring::topology::Epoch;
+use crate::runtime::lock::Mutex;
 
 /// Maximum number of cached replies: each command in each protocol, for a few local addresses.
 const ENTRIES_MAX: usize = 24;

@@ -1,23 +1,18 @@
 //! Opens the listening sockets: each TCP port on every `bind` address, and the Unix socket.
 
-use std::fs::{self, Permissions};
 use std::future::poll_fn;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
-use std::os::fd::OwnedFd;
-use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use rustix::io::Errno;
-use socket2::{Domain, SockAddr, Socket, Type};
-use tokio::net::{TcpListener, UnixListener, UnixStream};
 
 use crate::config::bind::{BindAddress, BindAddresses};
 use crate::config::settings::Settings;
+use crate::net::listener::{Accepted, Listener, SocketFile};
+use crate::net::stream::Stream;
 
-use super::transport::{ConnectionOrigin, Endpoint, ListenerRole, Transport};
+use super::origin::{ConnectionOrigin, Endpoint, ListenerRole};
 
 /// All sockets on which a node accepts clients.
 #[derive(Debug)]
@@ -29,7 +24,7 @@ pub(crate) struct ClientListeners {
 
 #[derive(Debug)]
 enum ClientListener {
-    Tcp { listener: TcpListener, role: ListenerRole, is_tls: bool },
+    Tcp { listener: Listener, role: ListenerRole, is_tls: bool },
     Unix(SocketFile),
 }
 
@@ -93,7 +88,7 @@ impl ClientListeners {
     }
 
     /// Waits for a connection on any socket; a TLS one still needs its handshake. Cancel-safe.
-    pub(crate) async fn accept(&mut self) -> io::Result<(Transport, ConnectionOrigin)> {
+    pub(crate) async fn accept(&mut self) -> io::Result<(Stream, ConnectionOrigin)> {
         poll_fn(|context| {
             for _ in 0..self.all.len() {
                 let listener = &self.all[self.next];
@@ -112,26 +107,19 @@ impl ClientListener {
     fn poll_accept(
         &self,
         context: &mut Context<'_>,
-    ) -> Poll<io::Result<(Transport, ConnectionOrigin)>> {
-        let (transport, remote, local, role, is_tls) = match self {
+    ) -> Poll<io::Result<(Stream, ConnectionOrigin)>> {
+        let (stream, remote, local, role, is_tls) = match self {
             ClientListener::Tcp { listener, role, is_tls } => {
-                let (stream, remote) = ready!(listener.poll_accept(context))?;
-                let local = stream.local_addr()?;
-                (
-                    Transport::Tcp(stream),
-                    Endpoint::Tcp(remote),
-                    Endpoint::Tcp(local),
-                    *role,
-                    *is_tls,
-                )
+                let Accepted { stream, remote, local } = ready!(listener.poll_accept(context))?;
+                (stream, Endpoint::Tcp(remote), Endpoint::Tcp(local), *role, *is_tls)
             }
             ClientListener::Unix(file) => {
-                let (stream, _) = ready!(file.listener.poll_accept(context))?;
+                let stream = ready!(file.poll_accept(context))?;
                 let endpoint = Endpoint::Unix(file.name.clone());
-                (Transport::Unix(stream), endpoint.clone(), endpoint, ListenerRole::Client, false)
+                (stream, endpoint.clone(), endpoint, ListenerRole::Client, false)
             }
         };
-        Poll::Ready(Ok((transport, ConnectionOrigin::new(remote, local, role, is_tls))))
+        Poll::Ready(Ok((stream, ConnectionOrigin::new(remote, local, role, is_tls))))
     }
 }
 
@@ -141,13 +129,13 @@ pub(crate) fn listen_tcp(
     port: u16,
     flag: &str,
     backlog: i32,
-) -> io::Result<Vec<TcpListener>> {
+) -> io::Result<Vec<Listener>> {
     // `::` would otherwise take the port on the IPv4 addresses too.
     let has_v4 = addresses.iter().any(|address| address.ip.is_ipv4());
     let mut listeners = Vec::new();
     for BindAddress { ip, is_optional, is_v6_only } in addresses.iter() {
         let address = SocketAddr::new(ip, port);
-        match listen_at(address, is_v6_only || has_v4, backlog) {
+        match Listener::bind(address, is_v6_only || has_v4, backlog) {
             Ok(listener) => listeners.push(listener),
             Err(why) if is_optional && is_address_missing(&why) => {
                 tracing::info!("not listening on the optional address {address}: {why}");
@@ -166,18 +154,6 @@ pub(crate) fn listen_tcp(
 /// The setting with the addresses of the port that `port_flag` sets.
 fn bind_flag(port_flag: &str) -> &'static str {
     if port_flag == "admin-port" { "admin-bind" } else { "bind" }
-}
-
-fn listen_at(address: SocketAddr, is_v6_only: bool, backlog: i32) -> io::Result<TcpListener> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
-    socket.set_nonblocking(true)?;
-    socket.set_reuse_address(true)?;
-    if address.is_ipv6() && is_v6_only {
-        socket.set_only_v6(true)?;
-    }
-    socket.bind(&address.into())?;
-    socket.listen(backlog)?;
-    TcpListener::from_std(socket.into())
 }
 
 /// Whether the machine lacks the address, or IPv6 altogether.
@@ -201,56 +177,4 @@ fn explain(error: &io::Error, address: SocketAddr, flag: &str) -> io::Error {
         _ => format!("cannot listen on {address}: {error}"),
     };
     io::Error::new(error.kind(), text)
-}
-
-/// A listening Unix socket. Dropping it removes its file.
-#[derive(Debug)]
-struct SocketFile {
-    listener: UnixListener,
-    path: PathBuf,
-    name: Arc<str>,
-    /// Tells the file from one that another process has since put at the path.
-    inode: u64,
-}
-
-impl SocketFile {
-    /// Listens at `path`. With a `mode` of 0 the umask decides the permissions.
-    async fn listen(path: &Path, mode: u32, backlog: i32) -> io::Result<SocketFile> {
-        remove_stale_socket(path).await?;
-        let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-        socket.set_nonblocking(true)?;
-        socket.bind(&SockAddr::unix(path)?)?;
-        // Before listen(2), so that no client gets in under the wider permissions.
-        if mode != 0 {
-            fs::set_permissions(path, Permissions::from_mode(mode))?;
-        }
-        socket.listen(backlog)?;
-        Ok(SocketFile {
-            listener: UnixListener::from_std(OwnedFd::from(socket).into())?,
-            path: path.to_owned(),
-            name: path.to_string_lossy().into(),
-            inode: fs::symlink_metadata(path)?.ino(),
-        })
-    }
-}
-
-impl Drop for SocketFile {
-    fn drop(&mut self) {
-        if fs::symlink_metadata(&self.path).is_ok_and(|file| file.ino() == self.inode) {
-            let _ = fs::remove_file(&self.path);
-        }
-    }
-}
-
-/// Removes a socket that a killed process has left behind, but never one in use or another file.
-async fn remove_stale_socket(path: &Path) -> io::Result<()> {
-    let Ok(file) = fs::symlink_metadata(path) else { return Ok(()) };
-    if !file.file_type().is_socket() {
-        return Err(io::Error::other("it exists and is not a socket; choose another --unixsocket"));
-    }
-    match UnixStream::connect(path).await {
-        Err(why) if why.kind() == ErrorKind::ConnectionRefused => fs::remove_file(path),
-        Err(why) if why.kind() != ErrorKind::WouldBlock => Err(why),
-        _ => Err(io::Error::other("another program listens on it; choose another --unixsocket")),
-    }
 }

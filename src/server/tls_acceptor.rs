@@ -6,12 +6,11 @@
 use std::fmt;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use parking_lot::{Mutex, RwLock};
 use rustls::{ServerConfig, ServerConnection};
+use tokio::io::AsyncWriteExt;
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
 use crate::config::error::SetupError;
@@ -20,10 +19,14 @@ use crate::config::tls::explain::explain;
 use crate::config::tls::files::ServerFiles;
 use crate::config::tls::peer::PeerTlsConfig;
 use crate::config::tls::{ClientAuth, TlsSettings};
+use crate::net::stream::Stream;
+use crate::net::tls_session::TlsSession;
 use crate::node::common::clock;
+use crate::runtime::lock::{Mutex, RwLock};
+use crate::runtime::thread;
+use crate::runtime::time::{Instant, timeout};
 
-use super::transport::tls_stream::{TlsStream, close_gently};
-use super::transport::{ConnectionOrigin, Transport};
+use super::origin::ConnectionOrigin;
 
 /// Interval at which the files are compared with the loaded ones.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,6 +36,8 @@ const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long a rejected client has to read the reason.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+const PLAINTEXT_ERROR: &[u8] = b"-ERR this port requires TLS\r\n";
 
 /// A valid configuration and what it was built from.
 struct LoadedTls {
@@ -137,9 +142,7 @@ impl TlsAcceptor {
         });
         let watcher = acceptor.clone();
         // A thread, because reading files blocks. It ends with the process.
-        std::thread::Builder::new()
-            .name("kvorum-tls".into())
-            .spawn(move || watcher.reload_loop())?;
+        thread::spawn("kvorum-tls", move || watcher.reload_loop())?;
         Ok(Some(acceptor))
     }
 
@@ -189,38 +192,38 @@ impl TlsAcceptor {
                 warn!("{why}");
             }
             reported = outcome;
-            std::thread::sleep(RELOAD_INTERVAL);
+            thread::sleep(RELOAD_INTERVAL);
         }
     }
 
     /// Runs the handshake if the connection has arrived on a TLS listener. `None` if it has failed.
     pub(crate) async fn secure(
         acceptor: Option<&TlsAcceptor>,
-        transport: Transport,
+        stream: Stream,
         origin: &mut ConnectionOrigin,
-    ) -> Option<Transport> {
-        TlsAcceptor::handshake(acceptor, transport, origin, |loaded| &loaded.config).await
+    ) -> Option<Stream> {
+        TlsAcceptor::handshake(acceptor, stream, origin, |loaded| &loaded.config).await
     }
 
     /// Like [`TlsAcceptor::secure`], but accepts a client without a certificate.
     pub(crate) async fn secure_admin(
         acceptor: Option<&TlsAcceptor>,
-        transport: Transport,
+        stream: Stream,
         origin: &mut ConnectionOrigin,
-    ) -> Option<Transport> {
-        TlsAcceptor::handshake(acceptor, transport, origin, |loaded| &loaded.admin_config).await
+    ) -> Option<Stream> {
+        TlsAcceptor::handshake(acceptor, stream, origin, |loaded| &loaded.admin_config).await
     }
 
     async fn handshake(
         acceptor: Option<&TlsAcceptor>,
-        transport: Transport,
+        mut stream: Stream,
         origin: &mut ConnectionOrigin,
         config_of: fn(&LoadedTls) -> &Arc<ServerConfig>,
-    ) -> Option<Transport> {
+    ) -> Option<Stream> {
         if !origin.is_tls {
-            return Some(transport);
+            return Some(stream);
         }
-        let (Some(acceptor), Transport::Tcp(socket)) = (acceptor, transport) else { return None };
+        let acceptor = acceptor?;
         let fail = |why: &dyn fmt::Display| acceptor.report_failure(origin, why);
         let Ok(_permit) = acceptor.handshakes.try_acquire() else {
             fail(&"too many handshakes are unfinished; see tls-handshakes-max");
@@ -230,30 +233,31 @@ impl TlsAcceptor {
         let connection =
             ServerConnection::new(config_of(&loaded).clone()).inspect_err(|why| fail(why)).ok()?;
         // Boxed, or its state would enlarge the task of every plain connection.
-        let handshake = Box::pin(TlsStream::accept(socket, connection));
-        let mut stream = match timeout(loaded.settings.handshake_timeout, handshake).await {
-            Ok(Ok(stream)) => Box::new(stream),
+        let handshake = Box::pin(accept(&mut stream, connection));
+        match timeout(loaded.settings.handshake_timeout, handshake).await {
+            Ok(Ok(())) => {}
             // A load balancer's health check.
-            Ok(Err((why, _)))
+            Ok(Err(why))
                 if matches!(why.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset) =>
             {
                 return None;
             }
-            Ok(Err((why, socket))) => {
+            Ok(Err(why)) => {
                 fail(&explain(why, "client"));
-                let _ = timeout(CLOSE_TIMEOUT, close_gently(socket)).await;
+                let _ = timeout(CLOSE_TIMEOUT, Box::pin(stream.close_gently())).await;
                 return None;
             }
             Err(_) => {
                 fail(&"it took longer than tls-handshake-timeout");
                 return None;
             }
-        };
-        let certificate =
-            stream.client_certificate().filter(|_| loaded.settings.is_user_from_certificate);
-        origin.certificate_user =
-            certificate.and_then(|der| CertificateInfo::parse(der)?.common_name);
-        Some(Transport::Tls(stream))
+        }
+        if loaded.settings.is_user_from_certificate {
+            let certificate = stream.tls()?.peer_certificate();
+            origin.certificate_user =
+                certificate.and_then(|der| CertificateInfo::parse(&der)?.common_name);
+        }
+        Some(stream)
     }
 
     fn report_failure(&self, origin: &ConnectionOrigin, why: &dyn fmt::Display) {
@@ -265,4 +269,13 @@ impl TlsAcceptor {
             debug!(%client, "TLS handshake failed; connection closed: {why}");
         }
     }
+}
+
+/// Runs the server's side of a handshake. After an error the client has been sent the reason.
+async fn accept(stream: &mut Stream, connection: ServerConnection) -> io::Result<()> {
+    if !stream.starts_with_tls().await? {
+        stream.writer.write_all(PLAINTEXT_ERROR).await?;
+        return Err(io::Error::other("the client does not speak TLS"));
+    }
+    stream.start_tls(TlsSession::new(connection)).await
 }

@@ -1,46 +1,38 @@
-//! Deterministic simulation of whole clusters, in one thread from one seed (tests only).
+//! Deterministic simulation of real nodes (tests only).
 //!
-//! The state machines are the real ones: the CRDT values and their store, quorum coordination,
-//! anti-entropy and its scheduling, and quorum eligibility. The driver around them is thin. The
-//! network, disks, clocks, clients and faults all draw from one random number generator. So the
-//! seed determines the run, and a failure can be replayed step by step with a trace.
+//! Each node is `kvorum server` from its command line on, with simulated time, sockets and disk.
+//! Clients, faults and checks are those of the fault test, whose files are shared.
 //!
 //! ```text
-//!   seed ─► RNG ─► workload ─► driver (coordinate, operations, exchanges) ─► check
-//!            └───► faults ───► net · disk · clock ──────────┘                  │
-//!                                                        violation + trace ◄───┘
+//!  seed ─► scenario ─► harness: clients, faults, checks       tests/blackbox/harness
+//!                         │ RESP, signals, cuts               platform, support
+//!                         ▼
+//!                      cli::serve ─► runtime::simulator · net::simulated · SimDisk
 //! ```
 //!
-//! Next to every replica runs an oracle that only accumulates facts and never merges anything
-//! ([`oracle`]); the replica's data must match its oracle. The invariants are in [`invariants`].
-//! The rules that are disabled to show that the checks detect it are in [`mutants`].
-//!
-//! `SEED=17 cargo test
-//! simulation::tests::seeds` replays one seed and prints its trace; `scripts/sim.sh FROM TO` runs
-//! many.
+//! `scripts/sim.sh FROM TO` runs many seeds, and `scripts/sim.sh SEED` repeats one.
 
-mod absent_peers;
-mod author_progress;
-mod coordinate;
-mod disk;
-mod driver;
-mod exchanges;
-mod faults;
-mod frame;
-mod gc_watermark;
-mod handoff;
-mod handover;
-mod history;
-mod invariants;
-mod mutants;
-mod net;
-mod node;
-mod operations;
-mod oracle;
-mod plan;
-mod run;
-mod streams;
-mod workload;
+mod checkers;
+mod deadlines;
+#[path = "../../tests/blackbox/harness/mod.rs"]
+#[allow(dead_code, reason = "the fault test uses more of it")]
+pub(crate) mod harness;
+mod log;
+pub(crate) mod platform;
+mod scenario;
+mod seeds;
+pub(crate) mod support;
+mod users;
 
-#[cfg(test)]
-mod tests;
+use crate::runtime::simulator::{self, Summary};
+
+/// Runs `test` as the clients' process of a new simulation.
+fn simulate<T: Send + 'static>(
+    seed: u64,
+    test: impl FnOnce() -> T + Send + 'static,
+) -> (T, Summary) {
+    simulator::simulate(seed, || {
+        let _log = log::capture();
+        test()
+    })
+}

@@ -8,9 +8,10 @@ use std::mem;
 
 use crate::resp::value::RespValue;
 
-use super::connection::{Requester, RespConnection, is_temporary, is_uncertain, put_request};
+use super::connection::{Requester, is_temporary, is_uncertain};
 use super::target::{TargetCluster, diverged};
 use super::{describe_key, printable};
+use crate::net::resp_connection::{RespConnection, put_request};
 
 /// A node serves each connection with one thread at a time.
 const CONNECTIONS: usize = 4;

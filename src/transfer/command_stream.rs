@@ -11,7 +11,7 @@ use bytes::Bytes;
 use crate::command::spec::parse::is_keyword;
 use crate::resp::value::RespValue;
 
-use super::connection::FrameReader;
+use crate::net::resp_connection::FrameReader;
 
 /// Maximum length of an annotation, such as `#TS:1700000000`.
 const ANNOTATION_SIZE_MAX: usize = 64 << 10;

@@ -1,19 +1,17 @@
-//! A blocking, pipelining RESP2 connection, and the reader of frames under it.
+//! Logins, transactions and other requests on a connection to Redis or to a node.
 
 use std::fmt;
-use std::io::{self, BufRead, ErrorKind, Read};
-use std::net::{TcpStream, ToSocketAddrs};
+use std::io::{self, ErrorKind};
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use crate::command::spec::error::EXEC_ABORT_PREFIX;
 use crate::config::tls::connector::TlsConnector;
-use crate::resp::decode::ReplyDecoder;
-use crate::resp::reply::Protocol;
+use crate::net::blocking::{BlockingStream, Timeout};
+use crate::net::resp_connection::RespConnection;
 use crate::resp::value::RespValue;
 
-use super::socket::ServerSocket;
 use super::{about, printable};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -23,8 +21,6 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a server may be silent. A primary pings its replicas every ten seconds.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(120);
-
-const READ_SIZE: usize = 64 << 10;
 
 /// The most databases that are looked for.
 const DATABASES_MAX: u64 = 1 << 16;
@@ -53,117 +49,6 @@ pub struct Credentials {
     pub password: Option<Vec<u8>>,
     /// `None` connects in the clear.
     pub tls: Option<TlsConnector>,
-}
-
-/// Splits a byte stream into RESP frames. Its buffer grows only with the bytes that arrive.
-pub(super) struct FrameReader<R> {
-    reader: R,
-    /// `buffer[start..end]` is unread.
-    buffer: Vec<u8>,
-    start: usize,
-    end: usize,
-    decoder: ReplyDecoder,
-    consumed: u64,
-}
-
-impl<R: Read> FrameReader<R> {
-    pub(super) fn new(reader: R) -> FrameReader<R> {
-        let (buffer, decoder) = (vec![0; READ_SIZE], ReplyDecoder::default());
-        FrameReader { reader, buffer, start: 0, end: 0, decoder, consumed: 0 }
-    }
-
-    /// The number of bytes that were returned.
-    pub(super) fn consumed(&self) -> u64 {
-        self.consumed
-    }
-
-    /// The bytes that have arrived, but were not returned.
-    pub(super) fn buffered(&self) -> &[u8] {
-        &self.buffer[self.start..self.end]
-    }
-
-    /// Reads once more. Returns `false` at the end of the input.
-    pub(super) fn read_more(&mut self) -> io::Result<bool> {
-        if self.start > 0 {
-            self.buffer.copy_within(self.start..self.end, 0);
-            (self.start, self.end) = (0, self.end - self.start);
-        }
-        if self.end == self.buffer.len() {
-            self.buffer.resize(self.end + self.end / 2, 0);
-        }
-        loop {
-            match self.reader.read(&mut self.buffer[self.end..]) {
-                Err(why) if why.kind() == ErrorKind::Interrupted => {}
-                count => {
-                    let count = count?;
-                    self.end += count;
-                    return Ok(count > 0);
-                }
-            }
-        }
-    }
-
-    /// The next frame; `None` if the input ends before it does. It may be called again then.
-    pub(super) fn next_frame(&mut self) -> io::Result<Option<RespValue>> {
-        const OK: &[u8] = b"+OK\r\n";
-        loop {
-            let unread = &self.buffer[self.start..self.end];
-            // Nearly every reply of an import.
-            if unread.starts_with(OK) {
-                self.consume(OK.len());
-                return Ok(Some(RespValue::Simple(Bytes::from_static(b"OK"))));
-            }
-            let decoded = self.decoder.decode(unread, Protocol::Resp2);
-            let decoded = decoded.map_err(|why| io::Error::new(ErrorKind::InvalidData, why))?;
-            if let Some((frame, size)) = decoded {
-                self.consume(size);
-                return Ok(Some(frame));
-            }
-            if !self.read_more()? {
-                return Ok(None);
-            }
-        }
-    }
-}
-
-impl<R: Read> Read for FrameReader<R> {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let count = self.fill_buf()?.read(out)?;
-        self.consume(count);
-        Ok(count)
-    }
-}
-
-impl<R: Read> BufRead for FrameReader<R> {
-    #[inline]
-    fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        if self.start == self.end {
-            self.read_more()?;
-        }
-        Ok(self.buffered())
-    }
-
-    #[inline]
-    fn consume(&mut self, count: usize) {
-        self.start += count;
-        self.consumed += count as u64;
-    }
-}
-
-/// Appends a request to `out`.
-pub(super) fn put_request(out: &mut Vec<u8>, args: &[impl AsRef<[u8]>]) {
-    let mut digits = itoa::Buffer::new();
-    let mut put_header = |out: &mut Vec<u8>, tag: u8, count: usize| {
-        out.push(tag);
-        out.extend_from_slice(digits.format(count).as_bytes());
-        out.extend_from_slice(b"\r\n");
-    };
-    put_header(out, b'*', args.len());
-    for arg in args.iter().map(AsRef::as_ref) {
-        put_header(out, b'$', arg.len());
-        out.extend_from_slice(arg);
-        out.extend_from_slice(b"\r\n");
-    }
 }
 
 /// Something that answers requests in order.
@@ -249,13 +134,6 @@ pub(super) struct TransactionRejection {
     pub(super) request: Option<usize>,
 }
 
-/// A connection to Redis or to a node.
-pub struct RespConnection {
-    pub(super) frames: FrameReader<ServerSocket>,
-    /// Requests that have not been written.
-    unsent: Vec<u8>,
-}
-
 impl RespConnection {
     /// Connects, and authenticates if there is a user or a password.
     pub(super) fn open(
@@ -264,29 +142,17 @@ impl RespConnection {
     ) -> io::Result<RespConnection> {
         let tls =
             credentials.tls.as_ref().map(|tls| tls.connection_to(&address.host)).transpose()?;
-        let mut connected = Err(io::Error::new(ErrorKind::NotFound, "the host has no address"));
-        for resolved in (address.host.as_str(), address.port).to_socket_addrs()? {
-            connected =
-                connected.or_else(|_| TcpStream::connect_timeout(&resolved, CONNECT_TIMEOUT));
-        }
-        let stream = connected?;
-        stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
-        stream.set_write_timeout(Some(SILENCE_MAX))?;
-        let mut socket = ServerSocket::new(stream, tls);
-        socket.send(&[])?;
-        socket.tcp().set_read_timeout(Some(SILENCE_MAX))?;
-        let mut connection =
-            RespConnection { frames: FrameReader::new(socket), unsent: Vec::new() };
+        let at = (address.host.as_str(), address.port);
+        let mut stream = BlockingStream::connect(at, tls, Timeout::Each(CONNECT_TIMEOUT))?;
+        stream.timeout = Timeout::Each(HANDSHAKE_TIMEOUT);
+        stream.send(&[])?;
+        stream.timeout = Timeout::Each(SILENCE_MAX);
+        let mut connection = RespConnection::new(stream);
         let Credentials { user, password, .. } = credentials;
         if user.is_some() || password.is_some() {
             connection.authenticate(user.as_deref(), password.as_deref().unwrap_or_default())?;
         }
         Ok(connection)
-    }
-
-    pub(super) fn socket(&self) -> &TcpStream {
-        self.frames.reader.tcp()
     }
 
     /// Sends AUTH. The error omits the reply, which may quote the password.
@@ -300,18 +166,6 @@ impl RespConnection {
             }
             _ => Ok(()),
         }
-    }
-
-    /// Queues requests that are already encoded.
-    pub(super) fn send_encoded(&mut self, requests: &[u8]) {
-        self.unsent.extend_from_slice(requests);
-    }
-
-    /// Writes the queued requests.
-    pub(super) fn flush(&mut self) -> io::Result<()> {
-        let written = self.frames.reader.send(&self.unsent);
-        self.unsent.clear();
-        written.map_err(explain_silence)
     }
 
     /// Queues a transaction of encoded requests.
@@ -344,14 +198,11 @@ impl RespConnection {
 
 impl Requester for RespConnection {
     fn send(&mut self, args: &[&[u8]]) {
-        put_request(&mut self.unsent, args);
+        self.send_request(args);
     }
 
     fn receive(&mut self) -> io::Result<RespValue> {
-        if !self.unsent.is_empty() {
-            self.flush()?;
-        }
-        self.frames.next_frame().map_err(explain_silence)?.ok_or_else(closed)
+        self.receive_reply()
     }
 }
 
@@ -360,16 +211,4 @@ pub(super) const TLS_REQUIRED: &str = "ERR this port requires TLS";
 
 pub(super) fn tls_required() -> io::Error {
     io::Error::other("this port requires TLS: use --tls for the cluster, rediss:// for a source")
-}
-
-pub(super) fn closed() -> io::Error {
-    io::Error::new(ErrorKind::UnexpectedEof, "the connection was closed")
-}
-
-/// Rewords a timeout, which the system reports as an unavailable resource.
-pub(super) fn explain_silence(why: io::Error) -> io::Error {
-    match why.kind() {
-        ErrorKind::WouldBlock => io::Error::new(ErrorKind::TimedOut, "the server does not answer"),
-        _ => why,
-    }
 }

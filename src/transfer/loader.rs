@@ -16,15 +16,14 @@ use crate::rdb::{Dialect, payload};
 use crate::resp::value::RespValue;
 
 use super::bulk_writer::BulkWriter;
-use super::connection::{
-    Requester, RespConnection, is_temporary, is_uncertain, put_request, successful,
-};
+use super::connection::{Requester, is_temporary, is_uncertain, successful};
 use super::deadline::{HeldDeadlines, hold};
 use super::key_scan::DumpedKey;
 use super::report::TransferReport;
 use super::source::SlotRanges;
 use super::target::{TargetCluster, diverged, key_misfit};
 use super::{about, describe_key, now_ms, parse_number, printable};
+use crate::net::resp_connection::{RespConnection, put_request};
 
 /// The size at which a piece of a collection is sent.
 const PIECE_SIZE: usize = 1 << 20;

@@ -23,7 +23,6 @@ mod receiver;
 mod replay;
 pub mod report;
 mod scope_map;
-mod socket;
 pub mod source;
 mod source_check;
 mod source_info;

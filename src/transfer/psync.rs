@@ -9,8 +9,9 @@
 
 use std::io::{self, BufRead, Read, Write};
 
-use super::connection::{Requester, RespConnection, closed, explain_silence};
+use super::connection::Requester;
 use super::{parse_number, printable};
+use crate::net::resp_connection::{RespConnection, closed};
 
 const LINE_SIZE_MAX: u64 = 1 << 10;
 const MARK_SIZE: usize = 40;
@@ -61,7 +62,7 @@ pub(super) fn request_sync(
 fn read_line(connection: &mut RespConnection) -> io::Result<Vec<u8>> {
     loop {
         let (mut line, mut limited) = (Vec::new(), (&mut connection.frames).take(LINE_SIZE_MAX));
-        if limited.read_until(b'\n', &mut line).map_err(explain_silence)? == 0 {
+        if limited.read_until(b'\n', &mut line)? == 0 {
             return Err(closed());
         }
         if !line.trim_ascii().is_empty() {
@@ -95,7 +96,7 @@ pub(super) fn copy_snapshot(
     // Nothing follows the mark until the replica acknowledges it.
     let mut tail = Vec::new();
     while tail != *mark {
-        let bytes = connection.frames.fill_buf().map_err(explain_silence)?;
+        let bytes = connection.frames.fill_buf()?;
         let count = Some(bytes.len()).filter(|count| *count > 0).ok_or_else(closed)?;
         out.write_all(bytes)?;
         tail.extend_from_slice(&bytes[count.saturating_sub(MARK_SIZE)..]);

@@ -3,20 +3,24 @@
 
 use std::fs::File;
 use std::io::{self, BufRead, ErrorKind, Write};
-use std::net::{Shutdown, TcpStream};
+use std::net::Shutdown;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::Sender;
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use socket2::Socket;
+
+use crate::net::blocking::Timeout;
 
 use super::about;
-use super::connection::{RespConnection, SILENCE_MAX, closed, explain_silence};
+use super::connection::SILENCE_MAX;
 use super::psync::{SyncAnswer, acknowledge, await_snapshot, copy_snapshot, request_sync};
 use super::source::{LiveSource, SlotRanges};
 use super::spool::{SegmentWriter, SpoolDir};
 use super::target::diverged;
+use crate::net::resp_connection::{RespConnection, closed};
 
 const ACK_INTERVAL: Duration = Duration::from_millis(100);
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
@@ -51,7 +55,7 @@ pub(super) struct ReceiverStatus {
     pub(super) received: AtomicU64,
     pub(super) is_attached: AtomicBool,
     is_stopped: AtomicBool,
-    socket: Mutex<Option<TcpStream>>,
+    socket: Mutex<Option<Socket>>,
 }
 
 impl ReceiverStatus {
@@ -150,7 +154,7 @@ impl StreamReceiver<'_> {
 
     fn attach(&mut self) -> Result<(), LinkError> {
         let mut connection = self.source.connect_to_primary(&self.slots)?;
-        *self.status.socket.lock() = Some(connection.socket().try_clone()?);
+        *self.status.socket.lock() = Some(connection.stream().clone_socket()?);
         if self.status.is_stopped() {
             return Ok(());
         }
@@ -204,14 +208,14 @@ impl StreamReceiver<'_> {
 
     fn spool_stream(&mut self, connection: &mut RespConnection) -> Result<(), LinkError> {
         let Some((_, writer)) = &mut self.stream else { return Ok(()) };
-        connection.socket().set_read_timeout(Some(ACK_INTERVAL))?;
+        connection.stream().timeout = Timeout::Each(ACK_INTERVAL);
         let (mut acknowledged_at, mut heard_at) = (None::<Instant>, Instant::now());
         while !self.status.is_stopped() {
             if acknowledged_at.is_none_or(|at| at.elapsed() >= ACK_INTERVAL) {
                 acknowledge(connection, writer.end())?;
                 acknowledged_at = Some(Instant::now());
             }
-            let bytes = match connection.frames.fill_buf().map_err(explain_silence) {
+            let bytes = match connection.frames.fill_buf() {
                 Ok([]) => return Err(closed().into()),
                 Ok(bytes) => bytes,
                 Err(why)

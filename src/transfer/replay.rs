@@ -20,7 +20,7 @@ use crate::resp::value::RespValue;
 use super::bulk_writer::BulkWriter;
 use super::command_split::{CommandPart, ScratchCopy, split_command};
 use super::command_stream::StreamedCommand;
-use super::connection::{RespConnection, is_temporary, is_uncertain, put_request, successful};
+use super::connection::{is_temporary, is_uncertain, successful};
 use super::deadline::HeldDeadlines;
 use super::key_scan::for_each_page;
 use super::progress_marker::{parse_marker, read_markers};
@@ -30,6 +30,7 @@ use super::source::SlotRanges;
 use super::source_check::slots_moved;
 use super::target::{DIVERGED, RetryTimer, TargetCluster, diverged, key_misfit};
 use super::{about, describe_key, now_ms, parse_number, printable};
+use crate::net::resp_connection::{RespConnection, put_request};
 
 const BATCH_COMMANDS_MIN: usize = 16;
 const BATCH_COMMANDS_MAX: usize = 1_024;

@@ -10,10 +10,9 @@ use crate::resp::value::RespValue;
 use crate::ring::slot::slot_of;
 
 use super::about;
-use super::connection::{
-    Credentials, Requester, RespConnection, ServerAddress, TLS_REQUIRED, tls_required,
-};
+use super::connection::{Credentials, Requester, ServerAddress, TLS_REQUIRED, tls_required};
 use super::source_info::SourceInfo;
+use crate::net::resp_connection::RespConnection;
 
 /// Sorted ranges of hash slots, with both ends included.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]

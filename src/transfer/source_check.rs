@@ -8,12 +8,13 @@ use std::fmt::Display;
 use std::io::{self, ErrorKind};
 
 use super::about;
-use super::connection::{Requester, RespConnection, ServerAddress};
+use super::connection::{Requester, ServerAddress};
 use super::psync::{SyncAnswer, request_sync};
 use super::report::TransferReport;
 use super::source::{ClusterNode, LiveSource, Shard, cluster_nodes};
 use super::source_info::{SourceInfo, StreamEnd};
 use super::target::{OUTAGE_MAX, RetryTimer};
+use crate::net::resp_connection::RespConnection;
 
 /// The longest chain of replicas that is followed to its primary.
 const CHAIN_LENGTH_MAX: usize = 16;

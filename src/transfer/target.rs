@@ -12,12 +12,13 @@ use crate::ring::database::HEADER_SIZE;
 
 use super::about;
 use super::connection::{
-    Credentials, Requester, RespConnection, ServerAddress, TLS_REQUIRED, is_temporary,
-    is_uncertain, successful, tls_required,
+    Credentials, Requester, ServerAddress, TLS_REQUIRED, is_temporary, is_uncertain, successful,
+    tls_required,
 };
 use super::key_scan::call_patiently;
 use super::report::{TransferReport, counted};
 use super::source::cluster_nodes;
+use crate::net::resp_connection::RespConnection;
 
 /// How long a transfer waits for an unavailable cluster, unless it is told otherwise.
 pub(super) const OUTAGE_MAX: Duration = Duration::from_secs(60);
@@ -102,7 +103,7 @@ impl TargetCluster {
             _ => {}
         }
         self.databases = connection.count_databases()?;
-        let is_local = connection.socket().peer_addr()?.ip().is_loopback();
+        let is_local = connection.stream().is_local();
         let is_reachable = |host: &str| {
             is_local
                 || host != "localhost" && !host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())

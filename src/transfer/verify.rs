@@ -17,7 +17,7 @@ use crate::rdb::value::{RdbConsumer, RdbGroup, RdbValue};
 use crate::rdb::{Dialect, payload};
 use crate::resp::value::RespValue;
 
-use super::connection::{Requester, RespConnection, successful};
+use super::connection::{Requester, successful};
 use super::deadline::release;
 use super::key_scan::{
     DumpedKey, PAGE_KEYS_MAX, ask_each, dump_keys, for_each_page, libraries, source_libraries,
@@ -28,6 +28,7 @@ use super::source::{LiveSource, Shard};
 use super::source_check::read_completely;
 use super::target::{TargetCluster, key_misfit};
 use super::{about, describe_key, now_ms};
+use crate::net::resp_connection::RespConnection;
 
 /// A key that differs is compared this often again, in case a command was on its way.
 const RECHECKS: usize = 10;

@@ -1,9 +1,11 @@
 //! Architecture tests: the layers, the sans-I/O modules and the form of source files.
 //!
 //! They read the sources as text, and use only std. `source.rs` strips comments and literals,
-//! `rules.rs` checks what remains, and `sublayers.rs` checks the layers inside a module.
+//! `rules.rs` checks what remains, `sublayers.rs` checks the layers inside a module, and
+//! `determinism.rs` that a node can be simulated.
 
 mod dependencies;
+mod determinism;
 mod packages;
 mod rules;
 mod source;
@@ -39,6 +41,7 @@ fn all_sources_follow_the_rules() {
         let text = fs::read_to_string(&path).expect("sources are UTF-8");
         let name = path.strip_prefix(src()).expect("it is below src").to_string_lossy();
         violations.extend(rules::violations(&name, &text));
+        violations.extend(determinism::violations(&name, &text));
         violations.extend(sublayers::violations(&name, &text));
     }
     assert!(violations.is_empty(), "\n{}\n", violations.join("\n"));

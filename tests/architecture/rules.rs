@@ -22,6 +22,7 @@ const DOES_IO: bool = false;
 pub(crate) const MODULES: &[Module] = &[
     module(1, "base", SANS_IO),
     module(1, "metrics", SANS_IO),
+    module(1, "runtime", DOES_IO),
     module(2, "causality", SANS_IO),
     module(2, "membership", SANS_IO),
     module(2, "raft", SANS_IO),
@@ -32,6 +33,7 @@ pub(crate) const MODULES: &[Module] = &[
     module(3, "config", DOES_IO),
     module(3, "meta", SANS_IO),
     module(3, "script", SANS_IO),
+    module(4, "net", DOES_IO),
     module(4, "value", SANS_IO),
     module(5, "command", SANS_IO),
     module(5, "coordinator", SANS_IO),
@@ -41,10 +43,11 @@ pub(crate) const MODULES: &[Module] = &[
     module(6, "peer", DOES_IO),
     module(6, "transfer", DOES_IO),
     module(7, "node", DOES_IO),
-    module(7, "simulation", SANS_IO),
+    module(7, "model", SANS_IO),
     module(8, "server", DOES_IO),
     module(9, "admin", DOES_IO),
     module(10, "cli", DOES_IO),
+    module(11, "simulation", DOES_IO),
 ];
 
 /// Names that a sans-I/O module must not use. They match whole words: `brand::` is not `rand::`.
@@ -166,7 +169,7 @@ fn io_uses(path: &str, module: &str, code: &str, lines: &[Line<'_>]) -> Vec<Stri
     uses.into_iter().filter(|(line, _)| !line.is_test).map(message).collect()
 }
 
-fn contains_word(code: &str, word: &str) -> bool {
+pub(crate) fn contains_word(code: &str, word: &str) -> bool {
     code.match_indices(word).any(|(at, _)| {
         let starts = !word.starts_with(is_word) || !code[..at].ends_with(is_word);
         let ends = !word.ends_with(is_word) || !code[at + word.len()..].starts_with(is_word);

@@ -44,10 +44,7 @@ const SUBLAYERS: &[(&str, &[&str])] = &[
             PARENT,
         ],
     ),
-    (
-        "server",
-        &["transport", "client_registry", "stats", PARENT, "session", "handlers", "listener"],
-    ),
+    ("server", &["origin", "client_registry", "stats", PARENT, "session", "handlers", "listener"]),
     ("storage", &["log", "node_state", "store", "load", "compaction", PARENT]),
 ];
 

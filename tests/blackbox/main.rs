@@ -5,9 +5,11 @@
 mod commands;
 mod durability;
 mod faults;
+mod harness;
 mod linear;
 mod moving;
 mod operations;
+mod platform;
 mod released;
 mod replication;
 mod support;

@@ -12,7 +12,7 @@ mod client;
 #[allow(dead_code, reason = "the black-box tests use more of it")]
 mod transcript;
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpStream};
 use std::process::ExitCode;
 
 use client::{Client, Value};

@@ -13,6 +13,8 @@ mod store;
 #[allow(dead_code, reason = "the black-box tests use more of it")]
 mod transcript;
 
+use std::net::TcpStream;
+
 use transcript::NodeChoice;
 
 #[test]

@@ -9,9 +9,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tracing::error;
 use tracing_subscriber::fmt::format::Writer;
@@ -23,6 +22,8 @@ use crate::metrics::counters::Metrics;
 use crate::node::common::command_trace::redacted_args;
 use crate::ring::member::Member;
 use crate::ring::topology::Topology;
+use crate::runtime::lock::Mutex;
+use crate::runtime::time::Instant;
 
 use super::denial_log::{DenialReason, DeniedAccess, shortened};
 

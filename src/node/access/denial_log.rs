@@ -3,11 +3,10 @@
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use parking_lot::Mutex;
-
 use crate::base::time::UnixMs;
 use crate::command::acl::denial::Denial;
 use crate::command::spec::Spec;
+use crate::runtime::lock::Mutex;
 
 /// A denial is counted with an equal one among this many latest entries, if that is recent.
 const GROUPED_AMONG: usize = 10;

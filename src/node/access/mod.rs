@@ -16,12 +16,12 @@ pub(crate) mod user_table;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::command::acl::user::PasswordHash;
 use crate::meta::users::UserDocument;
 use crate::metrics::counters::Metrics;
+use crate::runtime::lock::Mutex;
 
 use super::common::clock;
 use audit_log::AuditLog;

@@ -15,7 +15,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use parking_lot::Mutex;
 use tracing::info;
 
 use crate::base::id::NodeId;
@@ -24,6 +23,7 @@ use crate::peer::address_book::AddressHint;
 use crate::peer::identity::RemoteIdentity;
 use crate::ring::member::{Address, Endpoints};
 use crate::ring::topology::{Epoch, Topology, decode_text};
+use crate::runtime::lock::Mutex;
 use crate::storage::node_state::peer_addresses::{AddressChange, AddressChangeMap};
 
 use super::Cluster;

@@ -7,10 +7,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use parking_lot::RwLock;
-
 use crate::base::id::NodeId;
 use crate::ring::member::Address;
+use crate::runtime::lock::RwLock;
 
 use super::Cluster;
 

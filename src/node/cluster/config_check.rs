@@ -11,7 +11,6 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tracing::{error, info};
 
@@ -20,6 +19,7 @@ use crate::base::id::{MemberIndex, NodeId};
 use crate::peer::inbox::LinkRejection;
 use crate::ring::contract::Contract;
 use crate::ring::topology::{Epoch, MEMBERS_MAX};
+use crate::runtime::lock::Mutex;
 use crate::storage::node_state::NodeState;
 
 use super::Cluster;

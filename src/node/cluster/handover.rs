@@ -6,7 +6,6 @@
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tracing::warn;
 
 use crate::base::id::{MemberIndex, NodeId};
@@ -15,6 +14,8 @@ use crate::base::wire::Cursor;
 use crate::coordinator::handover::{CoordinatorHandover, DeathVote};
 use crate::node::engine::Engine;
 use crate::ring::topology::{Epoch, MEMBERS_MAX};
+use crate::runtime::lock::Mutex;
+use crate::runtime::thread;
 
 use super::Cluster;
 
@@ -267,7 +268,7 @@ impl Cluster {
             if !self.has_undetected_pause(self.monotonic_now()) {
                 return;
             }
-            std::thread::sleep(Duration::from_millis(1));
+            thread::sleep(Duration::from_millis(1));
         }
     }
 

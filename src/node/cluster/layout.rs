@@ -7,7 +7,6 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tracing::{info, warn};
 
@@ -15,6 +14,7 @@ use crate::base::id::{NodeId, VnodeId};
 use crate::meta::layout::LayoutFacts;
 use crate::ring::layout::{Layout, SPREAD_COMMAND, SPREAD_RESTRICTS};
 use crate::ring::topology::Topology;
+use crate::runtime::lock::Mutex;
 
 use super::Cluster;
 

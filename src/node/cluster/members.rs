@@ -14,10 +14,8 @@
 //! lock is taken before any member's lock, never after.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use parking_lot::Mutex;
-use rustix::time::{ClockId, clock_gettime};
 use smallvec::SmallVec;
 use tracing::info;
 
@@ -31,6 +29,9 @@ use crate::membership::heartbeat::GossipReport;
 use crate::membership::peer_state::{PeerStateMachine, PeerStatus, RECONNECT_TIMEOUT_MS};
 use crate::node::engine::Engine;
 use crate::ring::topology::MEMBERS_MAX;
+use crate::runtime::host;
+use crate::runtime::lock::Mutex;
+use crate::runtime::time::{Instant, sleep};
 
 use super::Cluster;
 
@@ -105,12 +106,6 @@ impl MemberEntry {
     }
 }
 
-/// CPU time used by this process, in nanoseconds.
-fn cpu_time_ns() -> u64 {
-    let time = clock_gettime(ClockId::ProcessCPUTime);
-    time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
-}
-
 impl MemberTable {
     pub(in crate::node) fn new(me: NodeId, members: &[NodeId], started: UnixMs) -> MemberTable {
         let seed = started.0 ^ u64::from(me.0) << 48;
@@ -148,7 +143,7 @@ impl LoadSample {
         if elapsed_ms < LOAD_EVERY_MS {
             return;
         }
-        let processor_ns = cpu_time_ns();
+        let processor_ns = host::process_cpu_time().as_nanos() as u64;
         let taken_ms = processor_ns.saturating_sub(self.cpu_time_ns) / 1_000_000;
         let ran = commands.saturating_sub(self.commands);
         self.percent = u16::try_from(taken_ms * 100 / elapsed_ms).unwrap_or(u16::MAX);
@@ -188,11 +183,11 @@ impl Cluster {
 
     /// Waits briefly for peers that have not responded yet.
     pub(in crate::node) async fn wait_for_peer_contact(&self) {
-        let deadline = tokio::time::Instant::now() + STARTUP_CONTACT_WAIT;
+        let deadline = Instant::now() + STARTUP_CONTACT_WAIT;
         let is_contacted =
             |peer: MemberIndex| self.members.contacted[usize::from(peer)].load(Ordering::Acquire);
-        while !self.peers().all(is_contacted) && tokio::time::Instant::now() < deadline {
-            tokio::time::sleep(Duration::from_millis(5)).await;
+        while !self.peers().all(is_contacted) && Instant::now() < deadline {
+            sleep(Duration::from_millis(5)).await;
         }
     }
 

@@ -21,8 +21,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use parking_lot::{Mutex, RwLock};
-
 use crate::base::hash::HashSeed;
 use crate::base::id::{MemberIndex, NodeId, Slot, VnodeId};
 use crate::command::spec::keyspec::KeyPositions;
@@ -39,6 +37,7 @@ use crate::ring::database::{name_of, vnode_of_key};
 use crate::ring::layout::Layout;
 use crate::ring::slot::slot_of;
 use crate::ring::topology::Topology;
+use crate::runtime::lock::{Mutex, RwLock};
 use crate::storage::node_state::NodeState;
 
 use active_contracts::ActiveContracts;

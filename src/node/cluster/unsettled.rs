@@ -6,8 +6,6 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::Mutex;
-
 use crate::anti_entropy::ownership::{Ownership, VnodeQuorums};
 use crate::anti_entropy::pending_sync::{Effect, PendingSync};
 use crate::anti_entropy::recovery::{ABSENCE_TIMEOUT_MS, Recovery};
@@ -16,6 +14,7 @@ use crate::coordinator::contract_table::ContractTable;
 use crate::coordinator::routing_table::RoutingTable;
 use crate::ring::slot::vnode_capacity;
 use crate::ring::topology::{MigrationStage, Placement, Topology};
+use crate::runtime::lock::Mutex;
 
 use super::Cluster;
 

@@ -4,8 +4,6 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use parking_lot::Mutex;
-
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::command::args::blocking::is_null_reply;
 use crate::coordinator::blocked_queue::{
@@ -13,6 +11,7 @@ use crate::coordinator::blocked_queue::{
 };
 use crate::peer::message::FwdStatus;
 use crate::ring::topology::groups::GroupId;
+use crate::runtime::lock::Mutex;
 
 use super::OwnedRequest;
 use super::batch::{Batch, ReplyTo};

@@ -1,11 +1,10 @@
 //! The wall clock. The sans-I/O layers take its value as an argument.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use crate::base::time::UnixMs;
+use crate::runtime::time::unix_time;
 
 /// The current time.
 pub fn now() -> UnixMs {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since = unix_time();
     UnixMs(since.as_millis() as u64)
 }

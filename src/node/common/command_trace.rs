@@ -5,12 +5,13 @@
 //! ```
 
 use std::fmt::{Display, Write};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::command::spec::parse::is_keyword;
 use crate::config::descriptor::find_setting;
 use crate::ring::database::Database;
+use crate::runtime::time::unix_time;
 
 /// Longer arguments are truncated.
 const ARGUMENT_SIZE_MAX: usize = 128;
@@ -78,7 +79,7 @@ fn quote(arg: &[u8], line: &mut String) {
 
 /// The MONITOR line for a command that `client` sends now.
 pub fn monitor_line(database: Database, client: impl Display, args: &[&[u8]]) -> Vec<u8> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = unix_time();
     let mut line = format!("+{}.{:06} [{database} {client}]", now.as_secs(), now.subsec_micros());
     let start = wrapped_command_start(args);
     for (at, arg) in args.iter().enumerate() {

@@ -16,12 +16,11 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use parking_lot::Mutex;
-
 use crate::base::id::VnodeId;
 use crate::base::limits::VNODES_MAX;
 use crate::base::time::UnixMs;
 use crate::base::wire::{Cursor, WireError, WireWrite};
+use crate::runtime::lock::Mutex;
 
 /// How long an announced key is remembered if no watermark passes it.
 const REMEMBER_MS_MAX: u64 = 60_000;

@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 
 use crate::base::hash::Digest;
 use crate::base::time::MonotonicMs;
@@ -17,6 +16,7 @@ use crate::resp::decode::decode;
 use crate::resp::reply::Protocol;
 use crate::resp::value::RespValue;
 use crate::ring::database::{Database, StoredKey};
+use crate::runtime::lock::Mutex;
 use crate::script::libraries::FunctionLibraries;
 use crate::script::library::FunctionLibrary;
 use crate::script::source::ScriptSha;

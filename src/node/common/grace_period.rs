@@ -13,7 +13,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use parking_lot::Mutex;
+use crate::runtime::lock::Mutex;
 
 /// Number of counter shards over which batches are spread.
 const SHARDS: usize = 16;

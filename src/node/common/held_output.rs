@@ -11,14 +11,14 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
-use std::time::Instant;
 
-use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::base::time::{MonotonicMs, UnixMs};
 use crate::peer::message::FwdStatus;
 use crate::raft::log::{LogIndex, Term};
+use crate::runtime::lock::Mutex;
+use crate::runtime::time::Instant;
 
 use super::OwnedRequest;
 use super::batch::ReplyTo;

@@ -20,7 +20,6 @@ pub(super) mod run_replies;
 pub(super) mod scatter_gather;
 pub mod script_cache;
 pub(super) mod slab;
-pub(crate) mod task;
 pub mod watched_keys;
 
 use smallvec::SmallVec;

@@ -12,10 +12,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use parking_lot::RwLock;
 use smallvec::SmallVec;
 
 use crate::resp::reply::{Protocol, Reply};
+use crate::runtime::lock::RwLock;
 
 use super::reply_queue::ReplyQueue;
 use crate::base::id::MemberIndex;

@@ -13,13 +13,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::{Bytes, BytesMut};
-use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::sync::Notify;
 
 use crate::base::wire::WireWrite;
 use crate::coordinator::blocked_queue::UnblockReason;
 use crate::resp::reply::Protocol;
+use crate::runtime::lock::Mutex;
 
 use super::blocked_clients::BlockedAt;
 use super::command_trace::{SlowCommand, SlowCommandSink};

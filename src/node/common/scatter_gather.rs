@@ -2,12 +2,12 @@
 
 use std::fmt;
 
-use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use crate::command::spec::ReplyMerge;
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::{Protocol, Reply};
+use crate::runtime::lock::Mutex;
 
 use super::batch::ReplyTo;
 use super::column_merge::ColumnMerge;

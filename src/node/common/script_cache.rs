@@ -12,11 +12,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
 
 use crate::base::hash::IdentityHasher;
 use crate::command::spec::handler::AtomicCommand;
+use crate::runtime::lock::{Mutex, RwLock};
 use crate::script::source::{ScriptSha, ScriptSource};
 use crate::value::number::parse_strict_integer;
 

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use parking_lot::Mutex;
-
 use crate::base::hash::Digest;
+use crate::runtime::lock::Mutex;
 
 use super::reply_queue::ReplyBytes;
 

@@ -10,6 +10,7 @@ use crate::command::spec::ExecKind;
 use crate::command::spec::flags::Flag;
 use crate::node::common::batch::Batch;
 use crate::node::common::{ColdKeys, Request, keys_of};
+use crate::runtime::task::block_in_place;
 use crate::storage::store::cold_read::{LoadOutcome, ReadMode, Tier};
 
 use super::Engine;
@@ -112,7 +113,7 @@ impl Engine {
                 Err(cold) => cold,
             };
             // Move the runtime's other tasks to another thread meanwhile.
-            tokio::task::block_in_place(|| self.load_blocking(batch, &cold))?;
+            block_in_place(|| self.load_blocking(batch, &cold))?;
         }
     }
 

@@ -4,10 +4,9 @@
 
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-
 use crate::base::time::UnixMs;
 use crate::node::common::clock::now;
+use crate::runtime::lock::Mutex;
 
 /// Statistics of one kind of job.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

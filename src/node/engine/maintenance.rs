@@ -6,21 +6,23 @@
 //!                             ▲ BGREWRITEAOF               ▲ BGSAVE: hard links, no copies
 //! ```
 
-use std::fs;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use parking_lot::Mutex;
 use tracing::{error, info, warn};
 
 use crate::anti_entropy::recovery::LossExtent;
 use crate::base::fsync::FsyncPolicy;
 use crate::base::id::VnodeId;
 use crate::node::common::clock;
+use crate::runtime::host;
+use crate::runtime::lock::Mutex;
+use crate::runtime::task::{block_in_place, yield_now};
+use crate::runtime::thread::{self, Thread};
+use crate::runtime::time::{Instant, sleep};
 use crate::storage::compaction::snapshot::replace_snapshot;
 use crate::storage::compaction::{CompactionHandle, Compactor, compaction_loop};
 use crate::storage::load::recover;
@@ -51,7 +53,7 @@ const SHRINK_SIZE_MIN: u64 = 256 << 10;
 #[derive(Debug, Default)]
 pub(super) struct Maintenance {
     compaction: Arc<CompactionHandle>,
-    thread: Mutex<Option<JoinHandle<()>>>,
+    thread: Mutex<Option<Thread>>,
     /// The totals already added to the node's counters.
     reported: ReportedTotals,
     idle: Mutex<LogIdleState>,
@@ -82,7 +84,7 @@ fn growth(reported: &AtomicU64, total: u64) -> u64 {
 
 /// The resident set size of the process, in bytes; 0 if unknown.
 pub(super) fn resident_bytes() -> u64 {
-    let text = fs::read_to_string("/proc/self/statm").unwrap_or_default();
+    let text = host::read_proc("self/statm");
     let pages: Option<u64> = text.split(' ').nth(1).and_then(|pages| pages.parse().ok());
     pages.unwrap_or(0) * rustix::param::page_size() as u64
 }
@@ -97,11 +99,11 @@ impl Engine {
     /// Frees the memory of flushed keys, forever, yielding to clients.
     pub(in crate::node) async fn lazy_free_loop(&self) {
         loop {
-            tokio::time::sleep(FREE_EVERY).await;
+            sleep(FREE_EVERY).await;
             let groups = self.attached();
             for store in groups.iter().map(|group| &group.store).chain([&self.store]) {
                 while store.free_batch() {
-                    tokio::task::yield_now().await;
+                    yield_now().await;
                 }
             }
         }
@@ -110,7 +112,7 @@ impl Engine {
     /// Compresses the patched strings and the chunks of sequences that have rested, forever.
     pub(in crate::node) async fn compress_loop(&self) {
         loop {
-            tokio::time::sleep(COMPRESS_EVERY).await;
+            sleep(COMPRESS_EVERY).await;
             let groups = self.attached();
             for engine in groups.iter().map(|group| &**group).chain([self]) {
                 let store = &engine.store;
@@ -123,7 +125,7 @@ impl Engine {
                         store.compress_rested_strings(vnode, clock::now());
                         store.compress_rested_chunks(vnode, clock::now());
                     };
-                    tokio::task::block_in_place(|| due.iter().for_each(compress));
+                    block_in_place(|| due.iter().for_each(compress));
                 }
             }
         }
@@ -216,8 +218,7 @@ impl Engine {
         let Some(log) = &self.log else { return Ok(()) };
         let (shared, size) = (self.maintenance.compaction.clone(), self.segment_size);
         let compactor = Compactor::new(log.clone(), self.store.clone(), shared, size);
-        let thread = thread::Builder::new().name("compaction".to_owned());
-        let thread = thread.spawn(move || compaction_loop(compactor))?;
+        let thread = thread::spawn("compaction", move || compaction_loop(compactor))?;
         *self.maintenance.thread.lock() = Some(thread);
         Ok(())
     }
@@ -293,7 +294,7 @@ impl Engine {
         let compaction = self.maintenance.compaction();
         compaction.request();
         while compaction.status().requested {
-            if self.maintenance.thread.lock().as_ref().is_none_or(JoinHandle::is_finished) {
+            if self.maintenance.thread.lock().as_ref().is_none_or(Thread::is_finished) {
                 return Err(io::Error::other("the node is shutting down"));
             }
             thread::sleep(POLL_INTERVAL);

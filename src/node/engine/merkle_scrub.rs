@@ -10,6 +10,7 @@ use std::time::Duration;
 use tracing::error;
 
 use crate::base::id::VnodeId;
+use crate::runtime::time::sleep;
 
 use super::Engine;
 
@@ -24,7 +25,7 @@ impl Engine {
                 self.scrub_tree(vnode).await;
             }
             // Also pause when the node stores no vnode.
-            tokio::time::sleep(CHECK_EVERY).await;
+            sleep(CHECK_EVERY).await;
         }
     }
 
@@ -40,7 +41,7 @@ impl Engine {
                     "Merkle tree was inconsistent and has been repaired"
                 );
             }
-            tokio::time::sleep(CHECK_EVERY).await;
+            sleep(CHECK_EVERY).await;
         }
     }
 }

@@ -17,9 +17,7 @@ mod usage;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
-
-use parking_lot::Mutex;
+use std::time::Duration;
 
 use crate::base::eviction_policy::EvictionPolicy;
 use crate::base::fsync::FsyncPolicy;
@@ -30,6 +28,8 @@ use crate::coordinator::data_limits::DataLimits;
 use crate::membership::usage::MemberUsage;
 use crate::metrics::counters::Metrics;
 use crate::node::common::clock::now;
+use crate::runtime::lock::{Mutex, RwLock};
+use crate::runtime::time::Instant;
 use crate::storage::load::RecoveryProgress;
 use crate::storage::log::Log;
 use crate::storage::node_state::NodeState;
@@ -164,7 +164,7 @@ pub struct Engine {
     pub(super) loading: AtomicBool,
     maintenance: Maintenance,
     /// The engines of the `linear` groups that have a replica on this node.
-    attached: parking_lot::RwLock<Vec<Arc<Engine>>>,
+    attached: RwLock<Vec<Arc<Engine>>>,
 }
 
 impl Engine {

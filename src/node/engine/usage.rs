@@ -3,21 +3,18 @@
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
-use rustix::fs::statvfs;
-
 use crate::config::memory_limit::memory_limit;
 use crate::coordinator::data_limits::disk_claim;
 use crate::membership::usage::{MemberUsage, ResourceUsage};
+use crate::storage::log::disk::{DiskSpace, local_disk};
 
 use super::Engine;
 use super::maintenance::resident_bytes;
 
-/// Usage of the file system of `dir` as `df` counts it: blocks reserved for root are not available.
+/// Usage of the file system of `dir`.
 fn disk_usage(dir: &Path) -> ResourceUsage {
-    let Ok(stats) = statvfs(dir) else { return ResourceUsage::default() };
-    let used = stats.f_blocks.saturating_sub(stats.f_bfree);
-    let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
-    ResourceUsage { used: bytes(used), limit: bytes(used + stats.f_bavail) }
+    let DiskSpace { used, free } = local_disk().space(dir).unwrap_or_default();
+    ResourceUsage { used, limit: used.saturating_add(free) }
 }
 
 impl Engine {

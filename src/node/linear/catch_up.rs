@@ -7,26 +7,23 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::fs::{self, OpenOptions};
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
-use tokio::time::timeout;
 use tracing::{info, warn};
 
 use crate::base::id::NodeId;
 use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::linear::lane::{LanePosition, StoredEntries};
-use crate::node::common::task::{spawn, spawn_blocking};
 use crate::raft::log::{LogId, LogIndex, Term};
 use crate::raft::message::{decode_log_id, put_log_id};
 use crate::ring::topology::groups::GroupId;
+use crate::runtime::task::{Task, spawn, spawn_blocking};
+use crate::runtime::time::timeout;
 use crate::storage::log::Log;
-use crate::storage::log::disk::DiskFile;
+use crate::storage::log::disk::{DiskFile, FileMode, local_disk};
 use crate::storage::log::entries::SegmentPart;
 use crate::storage::log::position::pack_position;
 use crate::storage::log::segment::{lane_dir, segment_name};
@@ -151,7 +148,7 @@ pub(super) struct LaneCopies {
     sources: BTreeMap<NodeId, CopySource>,
     fetch: Option<CopyFetch>,
     /// The last task that writes to the directory of a fetch. Each waits for the one before.
-    task: Option<JoinHandle<()>>,
+    task: Option<Task<()>>,
 }
 
 impl LaneCopies {
@@ -308,12 +305,12 @@ async fn fetch_files(
         let is_done = is_file_done && at.file + 1 >= chunk.files;
         let dir = dir.clone();
         spawn_blocking(move || {
-            fs::create_dir_all(&dir)?;
-            let path = dir.join(segment_name(chunk.segment));
-            let file = OpenOptions::new().create(true).write(true).truncate(false).open(path)?;
-            file.write_all_at(&chunk.bytes, chunk.at.offset)?;
+            let (path, disk) = (dir.join(segment_name(chunk.segment)), local_disk());
+            disk.create_dir(&dir)?;
+            let file = disk.open_or_create(&path, FileMode::Normal)?;
+            file.write_at(chunk.at.offset, &chunk.bytes)?;
             if is_file_done {
-                file.sync_all()?;
+                file.sync()?;
             }
             dir.ancestors().take(if is_done { 2 } else { 0 }).try_for_each(sync_dir)
         })

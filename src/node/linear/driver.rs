@@ -13,10 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{error, info};
 
 use crate::base::fsync::FsyncPolicy;
@@ -31,9 +28,11 @@ use crate::linear::replica::{
 use crate::node::common::batch::Batch;
 use crate::node::common::clock;
 use crate::node::common::held_output::HeldOutput;
-use crate::node::common::task::{spawn, spawn_blocking};
 use crate::raft::log::Term;
 use crate::raft::state_machine::RaftTiming;
+use crate::runtime::lock::Mutex;
+use crate::runtime::task::{Task, consume_budget, spawn, spawn_blocking};
+use crate::runtime::time::{Instant, sleep, sleep_until};
 use crate::storage::log::disk::is_disk_full;
 use crate::storage::log::group_commit::yield_to_queue;
 
@@ -130,7 +129,7 @@ struct GroupDriver {
     replica: Replica<HeldOutput>,
     store: Option<GroupStore>,
     /// The task that is changing or loading the WAL.
-    loading: Option<JoinHandle<()>>,
+    loading: Option<Task<()>>,
     state: ReplicaState,
     /// Whether the last write of the state has failed.
     has_state_error: bool,
@@ -191,7 +190,7 @@ pub(super) async fn drive_group(handle: Arc<DriverHandle>, links: Arc<GroupLinks
 impl GroupDriver {
     async fn run(&mut self) {
         let inbox = self.handle.loader.group.inbox.clone();
-        let mut timer = std::pin::pin!(sleep_until(Instant::now()));
+        let (mut timer, mut timer_at) = (std::pin::pin!(sleep_until(Instant::now())), None);
         while !self.handle.is_stopped.load(Ordering::Acquire) {
             self.take_inputs();
             let effects = self.replica.take_effects();
@@ -207,7 +206,7 @@ impl GroupDriver {
                 synced != self.progress.1 || written != self.progress.0 && !self.must_sync
             };
             if progress.is_some_and(|progress| progress.is_none_or(is_news)) {
-                tokio::task::consume_budget().await;
+                consume_budget().await;
                 continue;
             }
             // A failed write is retried in the background, and noticed at a tick.
@@ -220,15 +219,16 @@ impl GroupDriver {
                 }
             };
             let deadline = self.replica.deadline(inbox.now()).min(self.next_tick_at);
-            let deadline = Instant::from_std(inbox.origin) + Duration::from_millis(deadline.0);
-            if timer.deadline() != deadline {
-                timer.as_mut().reset(deadline);
+            let deadline = inbox.origin + Duration::from_millis(deadline.0);
+            if timer_at != Some(deadline) {
+                timer_at = Some(deadline);
+                timer.set(sleep_until(deadline));
             }
             tokio::select! {
                 biased;
                 () = inbox.wake.notified() => {}
                 () = synced => {}
-                () = &mut timer => {}
+                () = &mut timer => timer_at = None,
             }
             if self.route == GroupRoute::Serve {
                 // Let the sessions that are ready add their commands to this entry.

@@ -14,7 +14,6 @@
 //! The boot id is that of the machine while the replica acknowledges entries before they are synced.
 //! If it differs at the next start, the machine has restarted and may have lost some.
 
-use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
@@ -25,7 +24,9 @@ use crate::node::common::clock;
 use crate::raft::log::Term;
 use crate::raft::state_machine::HardState;
 use crate::ring::topology::groups::GroupId;
-use crate::storage::node_state::{GROUPS_DIR, machine_boot_id, replace};
+use crate::runtime::host;
+use crate::storage::log::disk::{if_exists, local_disk};
+use crate::storage::node_state::{GROUPS_DIR, replace};
 
 const MAGIC: &[u8] = b"KVGROUP";
 const FORMAT: u16 = 1;
@@ -64,14 +65,11 @@ fn decode_state(bytes: &[u8]) -> Result<(ReplicaState, &[u8]), WireError> {
 
 /// Removes a directory; succeeds if it does not exist.
 fn remove_dir(path: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    if_exists(local_disk().remove_dir(path)).map(drop)
 }
 
 pub(super) fn sync_dir(path: &Path) -> io::Result<()> {
-    File::open(path)?.sync_all()
+    local_disk().sync_dir(path)
 }
 
 impl GroupFiles {
@@ -81,8 +79,8 @@ impl GroupFiles {
 
     /// The groups that have a directory.
     pub(super) fn list(data_dir: &Path) -> Vec<GroupId> {
-        let entries = fs::read_dir(data_dir.join(GROUPS_DIR)).into_iter().flatten().flatten();
-        entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok().map(GroupId)).collect()
+        let names = local_disk().list(&data_dir.join(GROUPS_DIR)).unwrap_or_default();
+        names.iter().filter_map(|name| name.parse().ok().map(GroupId)).collect()
     }
 
     pub(super) fn log_dir(&self) -> PathBuf {
@@ -91,12 +89,12 @@ impl GroupFiles {
 
     /// Whether there is a WAL, or a copy that is about to become it.
     pub(super) fn has_log(&self) -> bool {
-        self.dir.join("copy").exists() || self.log_dir().exists()
+        [self.dir.join("copy"), self.log_dir()].iter().any(|dir| local_disk().exists(dir))
     }
 
     fn create(&self) -> io::Result<()> {
-        if !self.dir.exists() {
-            fs::create_dir_all(&self.dir)?;
+        if !local_disk().exists(&self.dir) {
+            local_disk().create_dir(&self.dir)?;
             self.dir.ancestors().skip(1).take(2).try_for_each(sync_dir)?;
         }
         Ok(())
@@ -107,19 +105,19 @@ impl GroupFiles {
     /// # Errors
     /// The disk fails.
     pub(super) fn read_state(&self) -> io::Result<ReplicaState> {
-        let bytes = match fs::read(self.dir.join("state")) {
+        let bytes = match local_disk().read(&self.dir.join("state")) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(ReplicaState::default()),
             read => read?,
         };
         let (mut state, boot_id) = decode_state(&bytes).unwrap_or_default();
         // Without a boot id from the system, "-" is stored, which never matches.
-        state.has_amnesia |= !boot_id.is_empty() && boot_id != machine_boot_id().as_bytes();
+        state.has_amnesia |= !boot_id.is_empty() && boot_id != host::boot_id().as_bytes();
         Ok(state)
     }
 
     /// Durably replaces the state. `is_unsynced`: entries may be acknowledged before they are synced.
     pub(super) fn write_state(&self, state: ReplicaState, is_unsynced: bool) -> io::Result<()> {
-        let boot_id = match is_unsynced.then(machine_boot_id) {
+        let boot_id = match is_unsynced.then(host::boot_id) {
             Some(id) if id.is_empty() => "-".to_owned(),
             id => id.unwrap_or_default(),
         };
@@ -132,7 +130,7 @@ impl GroupFiles {
         let part = self.dir.join("copy.part");
         self.create()?;
         remove_dir(&part)?;
-        fs::create_dir(&part).map(|()| part)
+        local_disk().create_dir(&part).map(|()| part)
     }
 
     /// Removes that directory, since it will not be committed.
@@ -142,7 +140,7 @@ impl GroupFiles {
 
     /// Commits that WAL, which is durable, as the replacement of the current one.
     pub(super) fn commit_copy(&self) -> io::Result<()> {
-        match fs::rename(self.dir.join("copy.part"), self.dir.join("copy")) {
+        match local_disk().rename(&self.dir.join("copy.part"), &self.dir.join("copy")) {
             // An earlier attempt has done it.
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             renamed => renamed.and_then(|()| sync_dir(&self.dir)),
@@ -152,9 +150,9 @@ impl GroupFiles {
     /// Puts a committed copy in place, and removes what an interrupted step has left.
     pub(super) fn tidy(&self) -> io::Result<()> {
         let copy = self.dir.join("copy");
-        if copy.exists() {
+        if local_disk().exists(&copy) {
             self.remove_log()?;
-            fs::rename(copy, self.log_dir())?;
+            local_disk().rename(&copy, &self.log_dir())?;
             sync_dir(&self.dir)?;
         }
         remove_dir(&self.dir.join("removed"))
@@ -175,7 +173,7 @@ impl GroupFiles {
     }
 
     fn move_log(&self, to: &Path) -> io::Result<()> {
-        match fs::rename(self.log_dir(), to) {
+        match local_disk().rename(&self.log_dir(), to) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             renamed => renamed.and_then(|()| sync_dir(&self.dir)),
         }
@@ -183,8 +181,11 @@ impl GroupFiles {
 
     /// Whether a WAL was set aside.
     pub(super) fn has_log_aside(&self) -> bool {
-        let mut entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
-        entries.any(|entry| entry.file_name().to_string_lossy().starts_with(SET_ASIDE))
+        local_disk()
+            .list(&self.dir)
+            .unwrap_or_default()
+            .iter()
+            .any(|name| name.starts_with(SET_ASIDE))
     }
 
     /// Writes this group of a snapshot: its WAL by `write_log`, and its state.

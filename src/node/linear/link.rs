@@ -10,10 +10,8 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
 
 use bytes::BytesMut;
-use parking_lot::Mutex;
 
 use crate::base::id::NodeId;
 use crate::base::time::MonotonicMs;
@@ -23,6 +21,8 @@ use crate::node::cluster::capabilities::Capability;
 use crate::node::replication::Replication;
 use crate::peer::message::Message;
 use crate::ring::topology::groups::GroupId;
+use crate::runtime::lock::Mutex;
+use crate::runtime::time::Instant;
 
 /// Longer messages are sent in parts, since an entry may exceed the frame size.
 const PART_SIZE: usize = 16 << 20;

@@ -17,19 +17,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Mutex, RwLock};
 use tokio::sync::oneshot;
-use tokio::task::JoinHandle;
-use tokio::time::{Instant, MissedTickBehavior, sleep};
 use tracing::{debug, warn};
 
 use crate::base::id::NodeId;
 use crate::linear::message::Message;
 use crate::linear::replica::GroupRoute;
 use crate::meta::document::TopologyDocument;
-use crate::node::common::task::{spawn, spawn_blocking};
 use crate::ring::topology::Topology;
 use crate::ring::topology::groups::GroupId;
+use crate::runtime::lock::{Mutex, RwLock};
+use crate::runtime::task::{Task, TaskSet, spawn, spawn_blocking};
+use crate::runtime::time::{Instant, Ticker, sleep};
 
 use super::common::options::Options;
 use super::request::Executor;
@@ -55,7 +54,7 @@ pub(crate) struct LinearService {
     options: Arc<Options>,
     links: Arc<GroupLinks>,
     drivers: RwLock<BTreeMap<GroupId, Arc<DriverHandle>>>,
-    tasks: Mutex<BTreeMap<GroupId, JoinHandle<()>>>,
+    tasks: Mutex<BTreeMap<GroupId, Task<()>>>,
     is_leaving: AtomicBool,
 }
 
@@ -155,8 +154,7 @@ impl LinearService {
         let Some(links) = self.executor.replication.running() else { return };
         let service = Arc::downgrade(self);
         links.gossip().runtime().spawn(async move {
-            let mut ticks = tokio::time::interval(Duration::from_millis(TIMING.heartbeat_ms));
-            ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            let mut ticks = Ticker::new(Duration::from_millis(TIMING.heartbeat_ms));
             while let (_, Some(service)) = (ticks.tick().await, service.upgrade()) {
                 let (cluster, now, views) =
                     (&service.executor.cluster, service.links.now(), service.views());
@@ -272,12 +270,13 @@ impl LinearService {
     /// Hands over the leadership of all groups. Requests go on to the new leaders.
     pub(super) async fn leave(self: &Arc<Self>) {
         self.is_leaving.store(true, Ordering::Release);
-        let mut transfers = tokio::task::JoinSet::new();
+        let mut transfers = TaskSet::default();
         for driver in self.all() {
             let service = self.clone();
-            transfers.spawn(async move { service.transfer(driver.loader.group.spec.id).await });
+            transfers
+                .spawn(async move { drop(service.transfer(driver.loader.group.spec.id).await) });
         }
-        transfers.join_all().await;
+        transfers.wait_for_at_most(0).await;
     }
 
     /// Stops all groups and closes their logs.

@@ -2,8 +2,10 @@
 
 use std::io;
 use std::path::Path;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use crate::runtime::thread;
+use crate::runtime::time::Instant;
 
 use super::files::GroupFiles;
 use super::store::StoreLoader;

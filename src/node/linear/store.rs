@@ -23,7 +23,7 @@ use crate::node::request::group::LinearGroup;
 use crate::raft::config::RaftConfig;
 use crate::raft::log::Term;
 use crate::storage::load::remove_torn_tail;
-use crate::storage::log::disk::RealDisk;
+use crate::storage::log::disk::local_disk;
 use crate::storage::log::{self, Log, LogLayout};
 use crate::storage::node_state::LastShutdown;
 use crate::storage::store::Store;
@@ -165,7 +165,7 @@ impl StoreLoader {
         // The driver asks for earlier fsyncs itself.
         let options =
             log::Options { segment_size: self.options.segment_size, fsync: FsyncPolicy::Everysec };
-        let log = Log::open(Arc::new(RealDisk), dir, layout, options)?;
+        let log = Log::open(local_disk(), dir, layout, options)?;
         log.enable_entries();
         Ok(log)
     }
@@ -195,7 +195,7 @@ impl StoreLoader {
             _ => {}
         }
         self.files.tidy()?;
-        if self.files.log_dir().exists() {
+        if local_disk().exists(&self.files.log_dir()) {
             match self.load(if let Effect::Reload(keep) = effect { *keep } else { Keep::All }) {
                 Err(why) if why.kind() == ErrorKind::InvalidData => {
                     let path = self.files.set_log_aside()?;

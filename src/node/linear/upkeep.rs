@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout};
-
 use crate::base::time::UnixMs;
 use crate::linear::replica::GroupRoute;
 use crate::node::common::batch::Batch;
+use crate::runtime::task::yield_now;
+use crate::runtime::time::{Instant, timeout};
 
 use super::driver::{DriverHandle, TIMING};
 use super::link::GroupLinks;
@@ -80,6 +80,6 @@ async fn expire(StoreLoader { node, group, .. }: &StoreLoader, batch: &mut Batch
         if has_more != Some(true) {
             return;
         }
-        tokio::task::yield_now().await;
+        yield_now().await;
     }
 }

@@ -24,11 +24,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
 use crate::peer::message::{Message, PUBLISH_TO_ALL};
 use crate::ring::topology::MEMBERS_MAX;
+use crate::runtime::lock::{Mutex, RwLock};
 
 use super::cluster::Cluster;
 use super::common::batch::Batch;

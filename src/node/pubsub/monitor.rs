@@ -13,7 +13,6 @@ use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use parking_lot::Mutex;
 
 use crate::base::id::MemberIndex;
 use crate::node::common::batch::{Batch, ReplyTo};
@@ -22,6 +21,7 @@ use crate::node::common::reply_queue::ReplyQueue;
 use crate::peer::message::Message;
 use crate::ring::database::Database;
 use crate::ring::topology::MEMBERS_MAX;
+use crate::runtime::lock::Mutex;
 
 use super::PubSub;
 

@@ -5,10 +5,9 @@
 
 use std::sync::atomic::{AtomicU16, Ordering};
 
-use parking_lot::Mutex;
-
 use crate::base::events::EventClassSet;
 use crate::base::time::UnixMs;
+use crate::runtime::lock::Mutex;
 
 use super::PubSub;
 

@@ -15,7 +15,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use tokio::time::timeout;
 
 use crate::base::events::EventClassSet;
 use crate::base::id::MemberIndex;
@@ -25,6 +24,7 @@ use crate::coordinator::reachability::Reachability;
 use crate::node::common::batch::Batch;
 use crate::node::common::publish_batch::ChannelKind;
 use crate::peer::message::Message;
+use crate::runtime::time::timeout;
 
 use super::PubSub;
 

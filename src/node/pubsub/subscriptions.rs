@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::RwLock;
 use smallvec::SmallVec;
 
 use crate::base::id::MemberIndex;
@@ -14,6 +13,7 @@ use crate::command::args::glob;
 use crate::coordinator::member_set::MemberSet;
 use crate::node::common::publish_batch::{ChannelKind, Subscribers, Topic};
 use crate::node::common::reply_queue::ReplyQueue;
+use crate::runtime::lock::RwLock;
 
 /// Approximate memory overhead of one subscribed name.
 const NAME_COST: usize = 160;

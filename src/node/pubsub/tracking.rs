@@ -20,7 +20,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use bytes::{Bytes, BytesMut};
-use parking_lot::{Mutex, MutexGuard, RwLock};
 use smallvec::SmallVec;
 
 use crate::base::id::MemberIndex;
@@ -34,6 +33,7 @@ use crate::node::common::slab::SlabKey;
 use crate::peer::message::Message;
 use crate::resp::reply::{Protocol, Reply};
 use crate::ring::database::name_of;
+use crate::runtime::lock::{Mutex, MutexGuard, RwLock};
 
 use super::PubSub;
 

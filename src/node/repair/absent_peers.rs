@@ -24,10 +24,10 @@ use crate::membership::incarnation::IncarnationTable;
 use crate::node::common::batch::{Batch, ReplyTo};
 use crate::node::common::reply_queue::ReplyBytes;
 use crate::node::common::scatter_gather::{MergeRule, ScatterGather};
-use crate::node::common::task::spawn_blocking;
 use crate::node::common::{DONE, Request, RequestOutcome, reply_error};
 use crate::node::engine::data_loss::DataLoss;
 use crate::resp::reply::Reply;
+use crate::runtime::task::{block_in_place, spawn_blocking};
 
 use super::RepairService;
 
@@ -240,9 +240,7 @@ impl RepairService {
             + usize::from(is_meta_waiting);
         if waits {
             // This writes to disk, so move the runtime's other tasks to another thread.
-            if let Err(why) =
-                tokio::task::block_in_place(|| self.engine.node_state.record_declared_dead(gone))
-            {
+            if let Err(why) = block_in_place(|| self.engine.node_state.record_declared_dead(gone)) {
                 return reply_error(
                     out,
                     format!("ERR cannot persist the decision, so nothing was done: {why}"),

@@ -6,8 +6,6 @@
 
 use std::time::Duration;
 
-use tokio::task::block_in_place;
-use tokio::time::sleep;
 use tracing::{error, warn};
 
 use crate::anti_entropy::author_progress::ProgressReport;
@@ -18,6 +16,8 @@ use crate::causality::watermark::Watermark;
 use crate::node::cluster::capabilities::Capability;
 use crate::node::common::clock;
 use crate::peer::message::Message;
+use crate::runtime::task::block_in_place;
+use crate::runtime::time::sleep;
 
 use super::RepairService;
 

@@ -14,8 +14,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-
 use crate::anti_entropy::exchange::ExchangeOutcome;
 use crate::base::id::{MemberIndex, NodeId, VnodeId};
 use crate::base::time::{Hlc, UnixMs};
@@ -27,6 +25,7 @@ use crate::node::common::scatter_gather::{MergeRule, ScatterGather};
 use crate::node::common::{DONE, Request, RequestOutcome, reply_error};
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::{Protocol, Reply};
+use crate::runtime::lock::Mutex;
 
 use super::RepairService;
 use super::gc_watermark::TombstoneBacklog;

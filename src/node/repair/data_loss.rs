@@ -17,8 +17,8 @@ use std::sync::atomic::Ordering;
 use tracing::{error, info, warn};
 
 use crate::base::id::VnodeId;
-use crate::node::common::task::spawn_blocking;
 use crate::node::engine::data_loss::DataLoss;
+use crate::runtime::task::spawn_blocking;
 
 use super::RepairService;
 

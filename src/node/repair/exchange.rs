@@ -11,13 +11,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::thread::available_parallelism;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::task::yield_now;
-use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, warn};
 
 use crate::anti_entropy::cpu_budget::CpuBudget;
@@ -38,10 +34,13 @@ use crate::base::id::{MemberIndex, NodeId, VnodeId};
 use crate::base::time::{MonotonicMs, UnixMs};
 use crate::causality::watermark::Watermark;
 use crate::node::common::clock;
-use crate::node::common::task::spawn;
 use crate::peer::outbox::Outbox;
 use crate::peer::state::DownReason;
 use crate::ring::topology::MEMBERS_MAX;
+use crate::runtime::host;
+use crate::runtime::lock::Mutex;
+use crate::runtime::task::{spawn, yield_now};
+use crate::runtime::time::{Instant, sleep, timeout};
 use crate::storage::store::vnode_read::VnodeRead;
 
 use super::RepairService;
@@ -131,7 +130,7 @@ impl ExchangeState {
             started_at: Instant::now(),
             schedule: Mutex::new(ExchangeSchedule::new(interval_ms, fastrand::u64(..))),
             budget: Mutex::new(TokenBucket::new(rate)),
-            cpu_budget: Mutex::new(CpuBudget::new(available_parallelism().map_or(1, usize::from))),
+            cpu_budget: Mutex::new(CpuBudget::new(host::cpu_count())),
             repair: Mutex::default(),
             locks: Mutex::new(ExchangeLocks::new(me, LOCK_TIMEOUTS)),
             mailboxes: (0..MEMBERS_MAX).map(|_| ExchangeMailbox::default()).collect(),

@@ -16,9 +16,7 @@
 //! the GC watermark unseen, so it revisits them when it starts to announce.
 
 use std::collections::HashSet;
-use std::time::{Duration, Instant};
-
-use tokio::time::sleep;
+use std::time::Duration;
 
 use crate::base::id::VnodeId;
 use crate::base::limits::VNODES_MAX;
@@ -26,6 +24,7 @@ use crate::base::time::UnixMs;
 use crate::node::common::batch::Batch;
 use crate::node::common::keyspace_events::KeyspaceEvents;
 use crate::node::request::Executor;
+use crate::runtime::time::{Instant, Ticker, sleep};
 use crate::storage::store::expire::ExpireOutcome;
 use crate::storage::store::vnode_write::VnodeWrite;
 use crate::value::entry::Entry;
@@ -88,7 +87,7 @@ fn notify_collected(
 impl Executor {
     pub(in crate::node) async fn expire_loop(&self) {
         let mut batch = self.batch();
-        let mut sweeps = tokio::time::interval(SWEEP_INTERVAL);
+        let mut sweeps = Ticker::new(SWEEP_INTERVAL);
         // Per vnode: whether the last sweep announced its expiries.
         let mut announced = vec![false; usize::from(VNODES_MAX)];
         loop {

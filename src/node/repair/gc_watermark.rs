@@ -15,9 +15,6 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
-use tokio::task::yield_now;
-use tokio::time::{Instant, sleep, sleep_until};
 use tracing::error;
 
 use crate::anti_entropy::author_progress::AuthorProgress;
@@ -33,6 +30,9 @@ use crate::node::common::batch::Batch;
 use crate::node::common::clock;
 use crate::node::common::grace_period::GraceToken;
 use crate::peer::message::Message;
+use crate::runtime::lock::{Mutex, MutexGuard};
+use crate::runtime::task::yield_now;
+use crate::runtime::time::{Instant, sleep, sleep_until};
 use crate::storage::store::merge::MergeOutcome;
 use crate::value::entry::Entry;
 use crate::value::record::{Record, encode_full_state};

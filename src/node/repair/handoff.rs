@@ -17,12 +17,10 @@
 //! Each round does little work and then pauses, so that client requests come first.
 
 use std::ops::Range;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::BytesMut;
-use parking_lot::Mutex;
 use smallvec::SmallVec;
-use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::base::id::{MemberIndex, NodeId, VnodeId};
@@ -33,6 +31,8 @@ use crate::node::common::batch::Batch;
 use crate::node::replication::pending_rpc::{PendingRpc, SentHint};
 use crate::peer::message::Message;
 use crate::ring::topology::Epoch;
+use crate::runtime::lock::Mutex;
+use crate::runtime::time::{Instant, sleep};
 
 use super::RepairService;
 

@@ -17,10 +17,9 @@ pub(super) mod transfer;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use parking_lot::Mutex;
-
 use crate::metrics::counters::Metrics;
 use crate::node::common::options::Options;
+use crate::runtime::lock::Mutex;
 
 use super::cluster::Cluster;
 use super::engine::Engine;

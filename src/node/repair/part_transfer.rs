@@ -7,8 +7,6 @@
 use std::time::Duration;
 
 use bytes::BytesMut;
-use tokio::task::block_in_place;
-use tokio::time::sleep;
 
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
@@ -17,6 +15,8 @@ use crate::handoff::rate_control;
 use crate::node::common::slab::SlabKey;
 use crate::node::replication::pending_rpc::PendingRpc;
 use crate::peer::message::{Message as Frame, PUT_FROM_EXCHANGE};
+use crate::runtime::task::{block_in_place, yield_now};
+use crate::runtime::time::sleep;
 use crate::value::entry::Entry;
 use crate::value::state_part::PartEncoder;
 
@@ -52,7 +52,7 @@ impl RepairService {
             if is_end {
                 break SlabKey::of(id & !PUT_FROM_EXCHANGE);
             }
-            tokio::task::yield_now().await;
+            yield_now().await;
         };
         block_in_place(|| drop(entry));
         self.metrics.exchange_entries_sent.add(1);

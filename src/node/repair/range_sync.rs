@@ -22,6 +22,7 @@ use crate::causality::context::CausalContext;
 use crate::node::common::clock;
 use crate::peer::message::Message as Frame;
 use crate::peer::state::DownReason;
+use crate::runtime::task::yield_now;
 use crate::value::range_delta::RangeDelta;
 use crate::value::record::encode_range_delta;
 use crate::value::view::ValueKind;
@@ -261,7 +262,7 @@ impl RepairService {
             summed += count;
             if summed >= SUMMED_AT_ONCE {
                 summed = 0;
-                tokio::task::yield_now().await;
+                yield_now().await;
             }
         }
         Some(RangeSyncMessage::Differ { context, pieces: differ })
@@ -300,7 +301,7 @@ impl RepairService {
                 summed += scan.count;
                 if summed >= SUMMED_AT_ONCE {
                     summed = 0;
-                    tokio::task::yield_now().await;
+                    yield_now().await;
                 }
             }
         }

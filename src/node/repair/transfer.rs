@@ -6,7 +6,7 @@
 //! and neither waits for something that will not arrive.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::BytesMut;
 use tracing::{error, warn};
@@ -21,10 +21,11 @@ use crate::base::time::UnixMs;
 use crate::causality::watermark::Watermark;
 use crate::handoff::rate_control;
 use crate::node::common::clock;
-use crate::node::common::task::spawn_blocking;
 use crate::node::replication::pending_rpc::{PendingRpc, SentEntries};
 use crate::peer::message::{Message as Frame, PUT_FROM_EXCHANGE, PUT_NO_ACK};
 use crate::peer::state::DownReason;
+use crate::runtime::task::spawn_blocking;
+use crate::runtime::time::Instant;
 use crate::storage::store::cold_read::ColdRecord;
 use crate::value::entry::Entry;
 

@@ -6,7 +6,6 @@
 use std::collections::{HashSet, VecDeque};
 use std::sync::atomic::Ordering;
 
-use parking_lot::{Mutex, MutexGuard};
 use smallvec::SmallVec;
 
 use crate::base::id::MemberIndex;
@@ -15,6 +14,7 @@ use crate::node::common::batch::{AckWaiter, OutgoingFrames};
 use crate::node::common::slab::SlabKey;
 use crate::peer::outbox::OutboxError;
 use crate::peer::stream::{BacklogLimits, ReplicationStream};
+use crate::runtime::lock::{Mutex, MutexGuard};
 use crate::value::record::LARGE_RECORD_SIZE;
 
 use super::Replication;

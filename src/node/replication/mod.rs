@@ -13,8 +13,6 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use parking_lot::{Mutex, RwLock};
-
 use crate::base::id::{MemberIndex, NodeId};
 use crate::coordinator::handover::DeathVote;
 use crate::metrics::counters::Metrics;
@@ -26,6 +24,7 @@ use crate::peer::state::{DownReason, LinkState};
 use crate::peer::stream::BacklogLimits;
 use crate::peer::stream_receiver::StreamReceiver;
 use crate::ring::topology::MEMBERS_MAX;
+use crate::runtime::lock::{Mutex, RwLock};
 use crate::storage::store::dependent_write::PeerFormats;
 
 use super::cluster::Cluster;

@@ -1,7 +1,5 @@
 //! RPCs that peers have not answered yet.
 
-use std::time::Instant;
-
 use crate::anti_entropy::pending_sync::SyncSeq;
 use crate::base::hash::Digest;
 use crate::base::id::{MemberIndex, VnodeId};
@@ -9,6 +7,7 @@ use crate::base::time::{MonotonicMs, UnixMs};
 use crate::coordinator::operation::ReplicaRequest;
 use crate::node::common::slab::SlabKey;
 use crate::peer::message::PUT_FROM_EXCHANGE;
+use crate::runtime::time::Instant;
 
 use super::Replication;
 

@@ -22,8 +22,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::time::Instant;
-
 use super::local::LocalExecutor;
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::time::MonotonicMs;
@@ -42,6 +40,7 @@ use crate::node::common::{OwnedRequest, Request, RequestOutcome, VnodeRequest, r
 use crate::node::pubsub::monitor::RequestOrigin;
 use crate::peer::message::{FwdStatus, Message};
 use crate::resp::reply::{Protocol, Reply};
+use crate::runtime::time::{Instant, sleep};
 use crate::value::stream::id::StreamId;
 use crate::value::view::KeyReader;
 
@@ -400,7 +399,7 @@ impl Executor {
         self.coordinator.flush(&mut batch);
         let deadline = Instant::now() + RELEASE_WAIT;
         while !self.local.blocked.table.lock().released.is_empty() && Instant::now() < deadline {
-            tokio::time::sleep(Duration::from_millis(1)).await;
+            sleep(Duration::from_millis(1)).await;
         }
     }
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use tracing::error;
 
 use crate::node::common::batch::Batch;
-use crate::node::common::task::spawn;
+use crate::runtime::task::spawn;
 use crate::storage::log::LogError;
 
 use super::Executor;

@@ -27,6 +27,7 @@ use crate::node::request::run_detached;
 use crate::resp::reply::Reply;
 use crate::ring::database::Database;
 use crate::ring::layout::Layout;
+use crate::runtime::task::block_in_place;
 use crate::storage::store::vnode_write::VnodeWrite;
 use crate::value::mutation::Mutation;
 use crate::value::view::KeyReader;
@@ -301,7 +302,7 @@ impl QuorumCoordinator {
         };
         let mut waiting: Vec<(VnodeId, QuorumPlan, CommandRecords)> = Vec::new();
         // Move the runtime's other tasks to another thread meanwhile.
-        tokio::task::block_in_place(|| {
+        block_in_place(|| {
             for (&vnode, plan) in vnodes.iter().zip(plans) {
                 if only.is_some_and(|database| self.has_nothing_to_flush(vnode, database)) {
                     // The delete that emptied it may not be in the WAL yet.

@@ -14,10 +14,8 @@
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{mem, ptr};
-
-use parking_lot::Mutex;
 
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::time::MonotonicMs;
@@ -28,11 +26,13 @@ use crate::node::cluster::handover::StatusMessage;
 use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo, take_once};
 use crate::node::common::blocked_clients::{BlockedAt, session_of};
 use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
-use crate::node::common::task::spawn;
 use crate::node::common::{OwnedRequest, RequestOutcome, VnodeRequest};
 use crate::node::pubsub::monitor::RequestOrigin;
 use crate::peer::message::{ForwardMode, FwdStatus};
 use crate::resp::reply::Reply;
+use crate::runtime::lock::Mutex;
+use crate::runtime::task::spawn;
+use crate::runtime::time::{Instant, sleep};
 
 use super::blocking::reply_unblocked;
 use super::router::Router;
@@ -403,11 +403,11 @@ impl Executor {
         let mut before = loop {
             match self.grace_periods.start_grace_period() {
                 Some(before) => break before,
-                None => tokio::time::sleep(POLL_INTERVAL).await,
+                None => sleep(POLL_INTERVAL).await,
             }
         };
         while !self.grace_periods.has_elapsed(&mut before) {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -417,7 +417,7 @@ impl Executor {
         let mut writes = self.inflight.pending_writes.lock().keys_where(|_| true);
         let mut operations = self.coordinator.operations.0.lock().keys_where(|_| true);
         while !writes.is_empty() || !operations.is_empty() {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
             writes.retain(|&key| self.inflight.pending_writes.lock().find(key).is_some());
             operations.retain(|&key| self.coordinator.operations.0.lock().find(key).is_some());
         }
@@ -457,7 +457,7 @@ impl Executor {
         let mut quiet_since = Instant::now();
         let deadline = quiet_since + Duration::from_millis(self.local.request_timeout_ms.into());
         while quiet_since.elapsed() < QUIET_PERIOD && Instant::now() < deadline {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
             if self.inflight.has_pending_replies() {
                 quiet_since = Instant::now();
             }

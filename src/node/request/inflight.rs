@@ -5,7 +5,6 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use crate::base::id::MemberIndex;
@@ -21,6 +20,7 @@ use crate::node::common::slab::{Slab, SlabKey};
 use crate::node::replication::ack_waiters::{AckOutcomes, AckTarget};
 use crate::peer::frame::MessageBatch;
 use crate::peer::message::{FwdStatus, Message};
+use crate::runtime::lock::Mutex;
 
 use super::Executor;
 use super::forward::Forwarder;

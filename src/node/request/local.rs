@@ -4,8 +4,6 @@
 
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
 use crate::command::spec::ExecKind;
@@ -19,6 +17,7 @@ use crate::node::engine::Engine;
 use crate::node::pubsub::PubSub;
 use crate::resp::reply::Reply;
 use crate::ring::slot::slot_of;
+use crate::runtime::lock::Mutex;
 
 use super::group::GroupScope;
 use super::parked::ColdRequests;

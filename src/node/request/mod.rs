@@ -42,10 +42,9 @@ pub use txn::function_library as library;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
-use parking_lot::Mutex;
-
 use crate::metrics::counters::Metrics;
 use crate::resp::reply::{Protocol, Reply};
+use crate::runtime::lock::Mutex;
 
 use self::forward::Forwarder;
 use self::group::LinearGroups;

@@ -26,6 +26,7 @@ use crate::node::common::batch::Batch;
 use crate::node::common::hit_stats::{CountingViews, HitStats};
 use crate::node::common::{ColdKeys, Request, VnodeRequest, keys_of};
 use crate::resp::reply::Reply;
+use crate::runtime::task::block_in_place;
 use crate::storage::store::vnode_read::VnodeRead;
 use crate::value::view::{KeyReader, KeyView, ViewValue};
 
@@ -120,7 +121,7 @@ impl LocalExecutor {
             return None;
         }
         // Whichever thread runs this, move the runtime's other tasks to another one.
-        tokio::task::block_in_place(|| {
+        block_in_place(|| {
             let mark = out.bytes.len();
             for _ in 0..OFF_LOCK_ATTEMPTS {
                 match self.try_off_lock(batch, request, out) {

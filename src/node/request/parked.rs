@@ -22,14 +22,12 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use super::local::LocalExecutor;
 use crate::base::id::VnodeId;
 use crate::base::time::MonotonicMs;
 use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo};
-use crate::node::common::task::{spawn, spawn_blocking};
 use crate::node::common::{
     ColdKeys, OwnedRequest, Request, RequestOutcome, VnodeRequest, keys_of, reply_error,
 };
@@ -40,6 +38,8 @@ use crate::node::request::inflight::error_reply;
 use crate::node::request::txn::is_single_read;
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::Reply;
+use crate::runtime::lock::Mutex;
+use crate::runtime::task::{spawn, spawn_blocking};
 use crate::storage::store::vnode_write::VnodeWrite;
 use crate::value::mutation::Mutation;
 

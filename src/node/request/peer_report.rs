@@ -8,8 +8,9 @@ use crate::command::txn::specs;
 use crate::node::common::batch::ReplyTo;
 use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
 use crate::node::common::script_cache::{PeerLookup, PeerReplies};
-use crate::node::common::task::spawn;
 use crate::peer::message::{ForwardMode, ForwardOptions, FwdStatus};
+use crate::runtime::task::spawn;
+use crate::runtime::time;
 
 use super::Executor;
 use super::forward::request_of;
@@ -62,7 +63,7 @@ impl Executor {
         }
         // On failure the peers are not asked, and their reports are missing.
         let _ = self.commit_batch(&mut batch).await;
-        let _ = tokio::time::timeout(timeout, done.ready()).await;
+        let _ = time::timeout(timeout, done.ready()).await;
         collected.replies()
     }
 

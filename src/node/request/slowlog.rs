@@ -1,7 +1,7 @@
 //! SLOWLOG for commands that the client's session cannot time: forwarded, parked and quorum
 //! requests, and the commands of a transaction.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use smallvec::SmallVec;
 
@@ -15,6 +15,7 @@ use crate::node::common::batch::Batch;
 use crate::node::common::command_trace::SlowCommand;
 use crate::node::pubsub::monitor::RequestOrigin;
 use crate::ring::database::name_of;
+use crate::runtime::time::Instant;
 
 use super::txn::TxnExecutor;
 use super::txn::script::ScriptArgs;

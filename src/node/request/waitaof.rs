@@ -16,7 +16,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use smallvec::SmallVec;
-use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::base::fsync::FsyncPolicy;
 use crate::base::id::{MemberIndex, VnodeId};
@@ -26,12 +25,13 @@ use crate::coordinator::reachability::Reachability;
 use crate::node::common::batch::ReplyTo;
 use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
 use crate::node::common::script_cache::{PeerLookup, PeerReplies};
-use crate::node::common::task::{spawn, spawn_blocking};
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::{Protocol, Reply};
 use crate::ring::contract::majority;
 use crate::ring::topology::Epoch;
 use crate::ring::topology::groups::GroupSpec;
+use crate::runtime::task::{spawn, spawn_blocking};
+use crate::runtime::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::Executor;
 
@@ -103,7 +103,7 @@ impl Executor {
             match until.filter(|_| is_late) {
                 None => sleep(RETRY_PAUSE).await,
                 Some(until) => {
-                    tokio::time::sleep_until(until).await;
+                    sleep_until(until).await;
                     return disks;
                 }
             }

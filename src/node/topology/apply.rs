@@ -13,7 +13,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tracing::{debug, error, info, warn};
 
@@ -21,11 +21,12 @@ use crate::anti_entropy::ownership::Ownership;
 use crate::anti_entropy::pending_sync::PendingSync;
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::wire::Cursor;
-use crate::node::common::task::spawn;
 use crate::peer::message::Message;
 use crate::ring::layout::Layout;
 use crate::ring::prefix_move::PrefixMove;
 use crate::ring::topology::{Epoch, Topology};
+use crate::runtime::task::{block_in_place, spawn};
+use crate::runtime::time::{Instant, sleep, timeout};
 use crate::storage::store::dependent_write::PeerFormats;
 
 use crate::node::Node;
@@ -67,7 +68,7 @@ impl Node {
             links.retain_members(&members).await;
         }
         // This writes to disk, so move the runtime's other tasks to another thread.
-        let changed = tokio::task::block_in_place(|| self.install_topology(topology));
+        let changed = block_in_place(|| self.install_topology(topology));
         if let Some(links) = self.replication.running() {
             links.add_members(&peer_addresses(&self.cluster.topology()));
         }
@@ -94,7 +95,7 @@ impl Node {
             // of the previous coordinator are here: they came before its status on the same link.
             let deadline = Instant::now() + SWITCH_WAIT_MAX;
             while self.cluster.fenced() < epoch && Instant::now() < deadline {
-                tokio::time::sleep(Duration::from_millis(1)).await;
+                sleep(Duration::from_millis(1)).await;
             }
         }
         self.executor.resume();
@@ -122,7 +123,7 @@ impl Node {
 
     /// Waits for a topology that is being applied, and blocks all further ones.
     pub(in crate::node) async fn stop_applying_topologies(&self) {
-        if let Ok(last) = tokio::time::timeout(SHUTDOWN_WAIT_MAX, self.apply_lock.lock()).await {
+        if let Ok(last) = timeout(SHUTDOWN_WAIT_MAX, self.apply_lock.lock()).await {
             // Leak the guard: later callers wait until the process exits.
             std::mem::forget(last);
         }

@@ -29,12 +29,13 @@ use crate::command::spec::parse::{is_keyword, parse_i64};
 use crate::config::members::{parse_member, zone};
 use crate::meta::change_plan::{PlanError, TopologyOp};
 use crate::meta::message::{MetaRequest, MetaResponse};
-use crate::node::common::task::spawn;
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::{Protocol, Reply};
 use crate::ring::layout::Layout;
 use crate::ring::member::Member;
 use crate::ring::topology::{Epoch, Topology};
+use crate::runtime::task::spawn;
+use crate::runtime::time::{Instant, sleep};
 
 use super::join_settings::JoinSettings;
 use super::meta_driver::{MetaView, REMOVED_ERROR};
@@ -370,13 +371,13 @@ impl Node {
 
     /// Returns this node's topology once it has reached `epoch`, or `None` on timeout.
     pub(in crate::node) async fn wait_for_topology(&self, epoch: Epoch) -> Option<Arc<Topology>> {
-        let deadline = tokio::time::Instant::now() + APPLY_WAIT_MAX;
-        while tokio::time::Instant::now() < deadline {
+        let deadline = Instant::now() + APPLY_WAIT_MAX;
+        while Instant::now() < deadline {
             let topology = self.cluster.topology();
             if topology.epoch() >= epoch {
                 return Some(topology);
             }
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            sleep(Duration::from_millis(20)).await;
         }
         None
     }

@@ -15,12 +15,12 @@ use crate::command::spec::parse::is_keyword;
 use crate::coordinator::quorum::Quorum;
 use crate::meta::contract_change::ContractReport;
 use crate::meta::message::MetaRequest;
-use crate::node::common::task::spawn;
 use crate::resp::reply::Reply;
 use crate::ring::contract::{ConsistencyLevel, Contract};
 use crate::ring::keyspace_ring::{KeyspaceRing, Ring};
 use crate::ring::layout::Layout;
 use crate::ring::prefix_move::MoveFailure;
+use crate::runtime::task::spawn;
 
 use super::commands::with_error_code;
 use crate::node::Node;

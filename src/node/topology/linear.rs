@@ -5,10 +5,10 @@ use std::sync::Arc;
 use crate::command::spec::parse::is_keyword;
 use crate::node::Node;
 use crate::node::common::batch::ReplyTo;
-use crate::node::common::task::spawn;
 use crate::node::common::{Request, RequestOutcome, reply_error};
 use crate::node::linear::view::GroupView;
 use crate::resp::reply::Reply;
+use crate::runtime::task::spawn;
 
 use super::commands::with_error_code;
 

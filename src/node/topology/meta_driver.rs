@@ -15,9 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::MissedTickBehavior;
 use tracing::{debug, error, info, warn};
 
 use crate::anti_entropy::pending_sync::Effect;
@@ -29,11 +27,13 @@ use crate::meta::document::TopologyDocument;
 use crate::meta::group::{MetaGroup, Ready};
 use crate::meta::message::{MetaMessage, MetaRequest, MetaResponse};
 use crate::meta::persistent_state::PersistentState;
-use crate::node::common::task::{spawn, spawn_blocking};
 use crate::peer::message::Message;
 use crate::raft::state_machine::RaftTiming;
 use crate::ring::contract::Contract;
 use crate::ring::topology::{Epoch, MEMBERS_MAX};
+use crate::runtime::lock::Mutex;
+use crate::runtime::task::{spawn, spawn_blocking};
+use crate::runtime::time::{Instant, Ticker, sleep, timeout};
 use crate::storage::node_state::require_together;
 
 use crate::node::Node;
@@ -193,14 +193,14 @@ impl Node {
         propose: impl Fn() -> F,
     ) -> MetaResponse {
         let wait = if self.can_elect_missing_leader() { ELECTION_WAIT_MAX } else { Duration::ZERO };
-        let deadline = tokio::time::Instant::now() + wait;
+        let deadline = Instant::now() + wait;
         loop {
             let response = propose().await;
             let may_retry = response.as_ref().is_err_and(|why| why.starts_with("TRYAGAIN "));
-            if !may_retry || tokio::time::Instant::now() >= deadline {
+            if !may_retry || Instant::now() >= deadline {
                 return response;
             }
-            tokio::time::sleep(TICK).await;
+            sleep(TICK).await;
         }
     }
 
@@ -234,7 +234,7 @@ impl Node {
         if self.meta.events.send(event(sender)).await.is_err() {
             return Err("this node is shutting down, nothing was done".to_owned());
         }
-        match tokio::time::timeout(PROPOSAL_TIMEOUT, answer).await {
+        match timeout(PROPOSAL_TIMEOUT, answer).await {
             Ok(Ok(answer)) => answer,
             _ => unknown(),
         }
@@ -248,9 +248,9 @@ impl Node {
                 .is_some_and(|view| view.leader == Some(self.cluster.id()) && view.voters.len() > 1)
         };
         if leads() && self.meta.events.try_send(MetaEvent::Resign).is_ok() {
-            let deadline = tokio::time::Instant::now() + 2 * TICK;
-            while leads() && tokio::time::Instant::now() < deadline {
-                tokio::time::sleep(TICK / 10).await;
+            let deadline = Instant::now() + 2 * TICK;
+            while leads() && Instant::now() < deadline {
+                sleep(TICK / 10).await;
             }
         }
     }
@@ -331,7 +331,7 @@ impl Node {
                 let has_failed = node.engine.node_state.incarnation().start == start;
                 drop(node);
                 if has_failed {
-                    tokio::time::sleep(DISK_RETRY_PAUSE).await;
+                    sleep(DISK_RETRY_PAUSE).await;
                 }
             }
         });
@@ -372,8 +372,7 @@ impl Node {
         start: u32,
         receiver: &mut mpsc::Receiver<MetaEvent>,
     ) {
-        let mut ticks = tokio::time::interval(TICK);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = Ticker::new(TICK);
         let (mut waiting, mut unreachable) =
             (HashMap::<u64, oneshot::Sender<MetaResponse>>::new(), UnreachableMembers::default());
         let mut stored = None;
@@ -381,6 +380,9 @@ impl Node {
         loop {
             let mut out = Ready::default();
             tokio::select! {
+                biased;
+                () = ticks.tick() => self.tick_meta_group(&mut group, &mut unreachable, &mut out),
+                () = self.cluster.together_newly_required() => self.publish_together_required().await,
                 event = receiver.recv() => {
                     let now = self.cluster.monotonic_now();
                     group.on_layout(self.cluster.layout_facts());
@@ -423,8 +425,6 @@ impl Node {
                         None => return,
                     }
                 }
-                () = self.cluster.together_newly_required() => self.publish_together_required().await,
-                _ = ticks.tick() => self.tick_meta_group(&mut group, &mut unreachable, &mut out),
             }
             if out.must_persist {
                 let (node_state, next) = (self.engine.node_state.clone(), group.persistent_state());
@@ -435,7 +435,7 @@ impl Node {
                     node_state.persist_raft_state_of(start, &next, before.as_ref())
                 })
                 .await;
-                if let Err(why) = state.unwrap_or_else(|why| Err(io::Error::other(why))) {
+                if let Err(why) = state.unwrap_or_else(Err) {
                     warn!(%why, "cannot persist the metadata group state; retrying");
                     return;
                 }

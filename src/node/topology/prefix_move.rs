@@ -5,18 +5,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
-
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
 use crate::meta::contract_change::PrefixCheck;
 use crate::node::common::clock;
-use crate::node::common::task::spawn_blocking;
 use crate::ring::contract::Contract;
 use crate::ring::database::{Database, name_of};
 use crate::ring::prefix_move::MovePhase;
 use crate::ring::topology::{Epoch, Topology};
+use crate::runtime::lock::Mutex;
+use crate::runtime::task::spawn_blocking;
+use crate::runtime::time::{Instant, sleep};
 
 use crate::node::Node;
 

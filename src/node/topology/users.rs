@@ -15,8 +15,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use crate::base::id::NodeId;
@@ -28,8 +26,10 @@ use crate::node::access::user_change::{UserChange, has_same_users};
 use crate::node::cluster::capabilities::Capability;
 use crate::node::common::batch::ReplyTo;
 use crate::node::common::reply_queue::ReplyQueue;
-use crate::node::common::task::{spawn, spawn_blocking};
 use crate::resp::reply::{Protocol, Reply};
+use crate::runtime::lock::Mutex;
+use crate::runtime::task::{spawn, spawn_blocking};
+use crate::runtime::time::{Instant, sleep, timeout};
 use crate::storage::node_state::user_files::UserFile;
 
 use super::commands::with_error_code;

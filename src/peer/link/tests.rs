@@ -2,10 +2,9 @@
 //! sleeps.
 
 use std::collections::VecDeque;
-use std::time::Instant;
 
 use bytes::BytesMut;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, Join, join};
 use tokio::net::TcpStream;
 
 use crate::base::id::VnodeId;
@@ -20,8 +19,11 @@ use crate::peer::message::Message;
 use crate::peer::options::ClusterSecret;
 use crate::peer::outbox::OutboxError;
 use crate::peer::protection::ChannelBinding;
+use crate::runtime::time::Instant;
 
 use super::*;
+
+type RawSocket = Join<crate::net::stream::StreamReader, StreamWriter>;
 
 /// A callback that the handler received.
 #[derive(Clone, PartialEq, Debug)]
@@ -149,17 +151,21 @@ async fn until(what: &str, mut done: impl FnMut() -> bool) {
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
 
+fn listen(address: &str) -> io::Result<Listener> {
+    Listener::bind(address.parse().expect("an address"), false, 128)
+}
+
 /// Two reserved loopback addresses.
 struct NodePair {
     members: BTreeMap<NodeId, String>,
-    listeners: BTreeMap<NodeId, TcpListener>,
+    listeners: BTreeMap<NodeId, Listener>,
 }
 
 impl NodePair {
     async fn bind() -> NodePair {
         let (mut members, mut listeners) = (BTreeMap::new(), BTreeMap::new());
         for node in [A, B] {
-            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+            let listener = listen("127.0.0.1:0").expect("a free port");
             members.insert(node, listener.local_addr().expect("bound").to_string());
             listeners.insert(node, listener);
         }
@@ -176,7 +182,7 @@ impl NodePair {
         let node = options.node;
         let listener = match self.listeners.remove(&node) {
             Some(listener) => listener,
-            None => TcpListener::bind(&self.members[&node]).await.expect("the port is free again"),
+            None => listen(&self.members[&node]).expect("the port is free again"),
         };
         let handler = Arc::new(RecordingHandler::default());
         let links = PeerLinks::start(options, handler.clone(), [listener]).expect("randomness");
@@ -248,7 +254,7 @@ async fn many_frames_arrive_in_few_reads() {
 async fn concurrent_appends_keep_per_task_order() {
     let (_pair, [(a, _), (_b, events_b)]) = NodePair::both().await;
     let outbox = a.outbox(B).expect("up");
-    let mut tasks = JoinSet::new();
+    let mut tasks = tokio::task::JoinSet::new();
     for task in 0..4u8 {
         let outbox = Arc::clone(&outbox);
         tasks.spawn(async move {
@@ -400,7 +406,7 @@ async fn link_rejected_by_handler_is_retried() {
 }
 
 /// Connects to B as A without a link manager, and runs the handshake.
-async fn raw_connect(pair: &NodePair, run: u64, boot: Boot) -> Result<TcpStream, HandshakeError> {
+async fn raw_connect(pair: &NodePair, run: u64, boot: Boot) -> Result<RawSocket, HandshakeError> {
     raw_connect_for(LinkChannel::Data, pair, run, boot).await
 }
 
@@ -409,9 +415,9 @@ async fn raw_connect_for(
     pair: &NodePair,
     run_id: u64,
     boot: Boot,
-) -> Result<TcpStream, HandshakeError> {
+) -> Result<RawSocket, HandshakeError> {
     let tcp = TcpStream::connect(&pair.members[&B]).await.expect("B listens");
-    let mut socket = PeerSocket::new(tcp);
+    let mut socket = PeerSocket::new(tcp.into());
     let me = HandshakeIdentity {
         cluster: ClusterNameHash::from_name("test"),
         node: A,
@@ -422,11 +428,11 @@ async fn raw_connect_for(
         binding: ChannelBinding::default(),
     };
     handshake::initiate(&mut socket, &me, B, channel, [run_id as u8; 32], b"by hand").await?;
-    Ok(socket.tcp)
+    Ok(join(socket.stream.reader, socket.stream.writer))
 }
 
 /// Waits until the other end closes, discarding any data.
-async fn wait_for_close(socket: &mut TcpStream) {
+async fn wait_for_close(socket: &mut (impl AsyncRead + Unpin)) {
     let mut received = Vec::new();
     let end = timeout(Duration::from_secs(20), socket.read_to_end(&mut received)).await;
     let _ = end.expect("the other end closes");
@@ -642,7 +648,7 @@ async fn gossip_arrives_while_main_runtime_is_blocked() {
 }
 
 /// Sends a gossip message on a raw socket.
-async fn send_gossip(socket: &mut TcpStream, body: &[u8]) -> io::Result<()> {
+async fn send_gossip(socket: &mut RawSocket, body: &[u8]) -> io::Result<()> {
     let mut round = BytesMut::new();
     Message::Gossip { body }.encode(&mut round);
     socket.write_all(&[&frame::envelope_header(&round)[..], &round].concat()).await
@@ -675,9 +681,9 @@ async fn duplicate_process_cannot_gossip_for_linked_member() {
 }
 
 /// Accepts one gossip connection at B's address, and does not read from it.
-async fn accept_gossip(listener: &TcpListener) -> TcpStream {
+async fn accept_gossip(listener: &Listener) -> RawSocket {
     loop {
-        let mut socket = PeerSocket::new(listener.accept().await.expect("a connection").0);
+        let mut socket = PeerSocket::new(listener.accept().await.expect("a connection").stream);
         let me = HandshakeIdentity {
             cluster: ClusterNameHash::from_name("test"),
             node: B,
@@ -692,7 +698,7 @@ async fn accept_gossip(listener: &TcpListener) -> TcpStream {
         };
         if proved.remote.channel == LinkChannel::Gossip {
             proved.accept(&mut socket, &[]).await.expect("proved");
-            return socket.tcp;
+            return join(socket.stream.reader, socket.stream.writer);
         }
     }
 }

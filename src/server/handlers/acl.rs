@@ -16,6 +16,7 @@ use crate::node::access::denial_log::DenialEntry;
 use crate::node::access::user_change::{UserChange, document_of};
 use crate::node::common::Submitted;
 use crate::resp::reply::Reply;
+use crate::runtime::task::{RuntimeHandle, block_in_place};
 
 use super::ErrorLine;
 use crate::server::Server;
@@ -89,12 +90,12 @@ fn try_run(
             submit(server, session, UserChange::Delete(names))?;
         }
         (Acl::Load, _) => {
-            let file = tokio::task::block_in_place(|| read_users(&session.settings));
+            let file = block_in_place(|| read_users(&session.settings));
             let file = file.map_err(|why| format!("ERR {why}; nothing was changed"))?;
             submit(server, session, UserChange::Replace(file.ok_or(NO_FILE)?))?;
         }
         (Acl::Save, _) => {
-            tokio::task::block_in_place(|| save(server, session))?;
+            block_in_place(|| save(server, session))?;
             out.ok();
         }
         _ => {
@@ -138,7 +139,7 @@ fn save(server: &Server, session: &Session) -> Result<(), ErrorLine> {
     write_acl_file(path, &text)
         .map_err(|why| format!("ERR cannot write {}: {why}", path.display()))?;
     let saved = document_of(users.all().map(|user| &**user));
-    tokio::runtime::Handle::current().block_on(server.node.record_saved_file(saved));
+    RuntimeHandle::current().block_on(server.node.record_saved_file(saved));
     Ok(())
 }
 

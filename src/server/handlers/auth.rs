@@ -17,8 +17,8 @@ use crate::value::number::parse_strict_integer;
 use super::client::{INVALID_NAME, is_valid_name};
 use super::cluster;
 use crate::server::Server;
+use crate::server::origin::ListenerRole;
 use crate::server::session::Session;
-use crate::server::transport::ListenerRole;
 
 const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 

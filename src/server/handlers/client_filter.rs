@@ -228,7 +228,7 @@ mod tests {
 
     use super::*;
     use crate::server::client_registry::ClientRegistry;
-    use crate::server::transport::ConnectionOrigin;
+    use crate::server::origin::ConnectionOrigin;
 
     fn parse(filters: &str) -> Result<ClientFilter<'_>, String> {
         let words: Vec<&[u8]> = filters.split(' ').map(str::as_bytes).collect();

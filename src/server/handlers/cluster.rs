@@ -3,8 +3,6 @@
 //! These commands change nothing but the connection; the topology is changed with `KV.CLUSTER`. No
 //! node ever replies MOVED, because each forwards requests to their coordinator.
 
-use std::time::Instant;
-
 use crate::base::id::{NodeId, Slot};
 use crate::base::limits::SLOTS;
 use crate::command::spec::error::CommandError;
@@ -17,6 +15,7 @@ use crate::resp::value;
 use crate::ring::layout::Layout;
 use crate::ring::slot::slot_of;
 use crate::ring::topology::Topology;
+use crate::runtime::time::Instant;
 
 use super::slot_map::{ClientViewpoint, SlotMap};
 use crate::server::Server;
@@ -133,7 +132,7 @@ fn write_links(server: &Server, out: &mut Reply) {
         .collect();
     out.array(up.len());
     for (peer, since, outbox) in up {
-        let age_ms = Instant::now().saturating_duration_since(since).as_millis() as u64;
+        let age_ms = Instant::now().duration_since(since).as_millis() as u64;
         let created = clock::now().0.saturating_sub(age_ms);
         let queued = outbox.queued_bytes() as i64;
         out.map(6);

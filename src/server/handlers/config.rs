@@ -20,6 +20,7 @@ use crate::config::settings::{SETTINGS, Settings};
 use crate::config::tls::TlsSettings;
 use crate::config::tuning::{TUNING, TuningParameter};
 use crate::resp::reply::Reply;
+use crate::runtime::task::block_in_place;
 use crate::value::number::parse_strict_integer;
 
 use super::info::write_count;
@@ -77,7 +78,7 @@ fn current_settings(server: &Server) -> Settings {
 /// Writes the settings that CONFIG SET has set into the configuration file.
 fn rewrite_file(server: &Server) -> Result<(), String> {
     // The disk may be slow, and of two rewrites the later must read the later settings.
-    tokio::task::block_in_place(|| {
+    block_in_place(|| {
         let _one = server.config_file_lock.lock();
         let settings = current_settings(server);
         let path =
@@ -247,8 +248,7 @@ fn set(server: &Server, pairs: &[&[u8]]) -> Result<(), Vec<u8>> {
             let _ = apply(&changes, &mut tried);
             *tls = tried.tls;
         };
-        tokio::task::block_in_place(|| acceptor.reload(change))
-            .map_err(|why| failed(name, &why))?;
+        block_in_place(|| acceptor.reload(change)).map_err(|why| failed(name, &why))?;
     }
     // Validated on a copy, so this cannot fail. A concurrent CONFIG SET keeps its changes.
     server.update_settings(|next| {

@@ -14,8 +14,8 @@ use crate::ring::database::Database;
 
 use super::{auth, parse_timeout, persistence};
 use crate::server::Server;
+use crate::server::origin::ListenerRole;
 use crate::server::session::{ReplyMode, Session};
-use crate::server::transport::ListenerRole;
 
 const NO_SWAP: &str = "ERR SWAPDB is not supported: no two nodes could exchange databases at the same \
      moment, nothing was done";

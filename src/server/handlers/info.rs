@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
 use std::sync::atomic::Ordering;
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use crate::base::id::{NodeId, VnodeId};
 use crate::base::time::UnixMs;
@@ -26,6 +25,8 @@ use crate::peer::protection::Protection;
 use crate::peer::state::LinkState;
 use crate::resp::reply::Reply;
 use crate::ring::database::Database;
+use crate::runtime::host;
+use crate::runtime::time::{Instant, unix_time};
 use crate::storage::store::KeyCounts;
 
 use super::cluster;
@@ -34,8 +35,8 @@ use super::sentinel;
 use super::slot_map::replication_offset;
 use crate::server::Server;
 use crate::server::client_registry::ClientInfo;
+use crate::server::origin::ListenerRole;
 use crate::server::stats::process;
-use crate::server::transport::ListenerRole;
 
 /// Runs one of this module's commands.
 pub(in crate::server) fn run(
@@ -79,7 +80,7 @@ fn lolwut(args: &[&[u8]], out: &mut Reply) {
 }
 
 fn time(out: &mut Reply) {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since = unix_time();
     out.array(2);
     out.bulk(since.as_secs().to_string().as_bytes());
     out.bulk(since.subsec_micros().to_string().as_bytes());
@@ -284,7 +285,7 @@ fn run_id(server: &Server) -> String {
         node.cluster.topology().redis_id(node.cluster.id()),
         node.engine.boot().0,
         node.engine.started().0,
-        std::process::id()
+        host::process_id()
     );
     blake3::hash(process.as_bytes()).to_hex()[..40].to_owned()
 }
@@ -318,7 +319,7 @@ fn write_server(server: &Server, text: &mut InfoWriter) {
     text.field("os", process::system());
     text.field("arch_bits", usize::BITS);
     text.field("multiplexing_api", "epoll");
-    text.field("process_id", std::process::id());
+    text.field("process_id", host::process_id());
     text.field("run_id", run_id(server));
     text.field("tcp_port", settings.open_port());
     if let Some(tls) = &server.tls {
@@ -696,7 +697,7 @@ fn write_peers(server: &Server, text: &mut InfoWriter) {
 }
 
 fn seconds(since: Instant) -> u64 {
-    Instant::now().saturating_duration_since(since).as_secs()
+    Instant::now().duration_since(since).as_secs()
 }
 
 /// The counts of the keys that this node holds as a replica, whichever node coordinates them.

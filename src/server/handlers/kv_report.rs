@@ -4,19 +4,20 @@
 //! have waited for one share it, so many consoles cost no more than one.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::base::id::VnodeId;
 use crate::command::spec::handler::Report;
 use crate::metrics::exposition::MetricSet;
 use crate::metrics::latency_buckets::{BOUNDS_NS, LatencyBuckets};
 use crate::node::common::reply_queue::ReplyBytes;
-use crate::node::common::task::{spawn, spawn_blocking};
 use crate::node::common::{Submitted, clock};
 use crate::resp::decode::decode;
 use crate::resp::reply::{Protocol, Reply};
 use crate::resp::value::{self, RespValue};
 use crate::ring::database::{Database, name_of};
+use crate::runtime::task::{spawn, spawn_blocking};
+use crate::runtime::time::Instant;
 
 use super::info_metrics;
 use crate::server::Server;

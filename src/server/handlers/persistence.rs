@@ -9,15 +9,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::time::Instant;
-
 use crate::command::spec::error::CommandError;
 use crate::command::spec::handler::PersistenceCommand;
 use crate::command::spec::parse::{is_keyword, parse_i64};
 use crate::node::common::Submitted;
 use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
-use crate::node::common::task::spawn;
 use crate::resp::reply::{Protocol, Reply};
+use crate::runtime::task::spawn;
+use crate::runtime::time::Instant;
 use crate::value::number::parse_strict_integer;
 
 use super::info::write_count;

@@ -13,8 +13,8 @@ use crate::resp::reply::Reply;
 
 use super::sentinel_events::is_event_topic;
 use crate::server::Server;
+use crate::server::origin::ListenerRole;
 use crate::server::session::Session;
-use crate::server::transport::ListenerRole;
 
 /// Maximum subscriptions of a connection to the Sentinel port, which no other limit covers.
 const SENTINEL_SUBSCRIPTIONS_MAX: usize = 64;

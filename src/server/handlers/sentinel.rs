@@ -18,7 +18,7 @@ use crate::ring::member::Address;
 use super::slot_map::{ClientViewpoint, replication_offset};
 use crate::server::Server;
 use crate::server::client_registry::ClientInfo;
-use crate::server::transport::ListenerRole;
+use crate::server::origin::ListenerRole;
 
 /// Which members are up, and which is the master.
 #[derive(Clone, PartialEq, Eq, Debug)]

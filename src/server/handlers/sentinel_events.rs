@@ -11,11 +11,12 @@ use crate::command::args::glob;
 use crate::node::common::publish_batch::ChannelKind;
 use crate::resp::reply::Reply;
 use crate::ring::member::Address;
+use crate::runtime::time::sleep;
 
 use super::sentinel::{MemberRoles, SentinelView};
 use crate::server::Server;
 use crate::server::client_registry::ClientInfo;
-use crate::server::transport::ListenerRole;
+use crate::server::origin::ListenerRole;
 
 /// Interval at which the members' state is compared with the last.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -60,7 +61,7 @@ pub(in crate::server) async fn publish_loop(server: Arc<Server>) {
     // A removed master is no longer in the topology when its successor is announced.
     let mut topology = server.node.cluster.topology();
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
         let mut now = MemberRoles::read(&server);
         // A time without a master ends with a switch from the last one.
         now.master = now.master.or(before.master);

@@ -11,11 +11,9 @@
 use std::collections::VecDeque;
 use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
-use std::thread;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use tokio::runtime::Handle;
 use tracing::warn;
 
 use crate::command::key::database::KeyRewrite;
@@ -32,6 +30,8 @@ use crate::resp::reply::{Protocol, Reply};
 use crate::resp::value::RespValue;
 use crate::ring::database::Database;
 use crate::ring::layout::Layout;
+use crate::runtime::task::RuntimeHandle;
+use crate::runtime::thread;
 use crate::server::Server;
 use crate::server::client_registry::CloseRequest;
 use crate::server::session::{Session, SyncOptions};
@@ -81,8 +81,8 @@ pub(super) fn sync(server: &Server, session: &mut Session, out: &mut Reply) {
     };
     let node = LocalRequester::new(server.node.clone(), session.databases(server), libraries);
     let client = session.client.clone();
-    let spawned = thread::Builder::new().name("kvorum-export".into()).spawn(move || {
-        if let Err(error) = send_export(node, &client.replies) {
+    let spawned = thread::spawn("kvorum-export", move || {
+        if let Err(error) = node.runtime.clone().enter(|| send_export(node, &client.replies)) {
             warn!(client = client.id, %error, "export for SYNC failed; closing the connection");
             client.request_close(CloseRequest::Kill);
         }
@@ -97,8 +97,6 @@ pub(super) fn sync(server: &Server, session: &mut Session, out: &mut Reply) {
 }
 
 fn send_export(node: LocalRequester, replies: &ReplyQueue) -> io::Result<()> {
-    let runtime = node.runtime.clone();
-    let _context = runtime.enter();
     let mark = format!("{:032x}{:08x}", fastrand::u128(..), fastrand::u32(..));
     let mut out = BufWriter::with_capacity(CHUNK_SIZE, PushWriter(replies));
     write!(out, "$EOF:{mark}\r\n")?;
@@ -144,7 +142,7 @@ impl Write for PushWriter<'_> {
 /// Runs the export's requests on this node, without a socket.
 struct LocalRequester {
     node: Arc<Node>,
-    runtime: Handle,
+    runtime: RuntimeHandle,
     databases: u16,
     database: Database,
     /// The payload of FUNCTION DUMP.
@@ -155,7 +153,7 @@ struct LocalRequester {
 
 impl LocalRequester {
     fn new(node: Arc<Node>, databases: u16, libraries: Vec<u8>) -> LocalRequester {
-        let (runtime, database) = (Handle::current(), Database::FIRST);
+        let (runtime, database) = (RuntimeHandle::current(), Database::FIRST);
         let (unsent, answered) = (Vec::new(), VecDeque::new());
         LocalRequester { node, runtime, databases, database, libraries, unsent, answered }
     }

@@ -7,7 +7,7 @@ use crate::command::spec::handler::{Client, Connection, Info, Pubsub, SessionCom
 use crate::command::spec::{ExecKind, Spec};
 use crate::resp::reply::Reply;
 use crate::server::Server;
-use crate::server::transport::ListenerRole;
+use crate::server::origin::ListenerRole;
 
 use super::Session;
 

@@ -10,7 +10,7 @@
 //! is timed on its own.
 
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::command::spec::Spec;
 use crate::command::spec::flags::Flag;
@@ -18,6 +18,7 @@ use crate::command::table::error::LookupError;
 use crate::metrics::commands::MeasuredCalls;
 use crate::metrics::thread_slot::thread_slot;
 use crate::node::common::command_trace::{SlowCommand, SlowCommandSink};
+use crate::runtime::time::Instant;
 
 use super::Session;
 use crate::server::client_registry::ClientInfo;
@@ -111,7 +112,7 @@ impl Session {
     fn end_measurement(&mut self, server: &Server, spec: &'static Spec, args: &[&[u8]]) {
         let slow = self.settings.slowlog_log_slower_than;
         let (now, calls) = (Instant::now(), std::mem::take(&mut self.timer.calls));
-        let took = now.saturating_duration_since(self.timer.since);
+        let took = now.duration_since(self.timer.since);
         self.timer.since = now;
         self.record_calls(server, (spec.name, calls, Some(took)));
         server.hot_keys.record(self.database, spec, args, calls);

@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use tokio::time::Instant;
 use tracing::warn;
 
 use crate::base::branch_hint::cold_path;
@@ -28,6 +27,7 @@ use crate::node::request::run::{ReplyState, RunRequest};
 use crate::node::request::txn::TxnBody;
 use crate::resp::reply::Reply;
 use crate::ring::key_placement::KeyPlacement;
+use crate::runtime::time::Instant;
 
 use super::flow_control::ExpectedReply;
 use super::key_order::OrderedRequest;

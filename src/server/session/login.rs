@@ -16,7 +16,7 @@ use crate::node::access::denial_log::{DenialOrigin, DeniedAccess};
 use crate::node::access::user_table::UserTable;
 use crate::node::common::publish_batch::ChannelKind;
 use crate::server::Server;
-use crate::server::transport::ListenerRole;
+use crate::server::origin::ListenerRole;
 
 use super::Session;
 

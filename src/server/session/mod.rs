@@ -31,7 +31,6 @@ pub(super) mod tracking;
 
 use std::future::poll_fn;
 use std::io;
-use std::os::fd::AsRawFd;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -39,15 +38,15 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
 use tracing::{debug, warn};
 
 use crate::command::args::blocking::is_null_reply;
 use crate::config::settings::Settings;
 use crate::coordinator::blocked_queue::UnblockReason;
 use crate::coordinator::quorum::QuorumOverride;
+use crate::net::stream::{Stream, StreamWriter};
 use crate::node::common::batch::Batch;
 use crate::node::common::clock;
 use crate::node::common::reply_queue::ReplyQueue;
@@ -55,12 +54,13 @@ use crate::node::request::run::Run;
 use crate::resp::reply::{Protocol, Reply};
 use crate::resp::scanner::{RequestLimits, RequestScanner};
 use crate::ring::database::Database;
+use crate::runtime::time::{self, Instant, sleep, timeout};
 
 use super::Server;
 use super::client_pause::PauseMode;
 use super::client_registry::{ClientInfo, CloseRequest, MAX_CLIENTS_ERROR};
+use super::origin::{ConnectionOrigin, DENIED_ERROR, ListenerRole};
 use super::tls_acceptor::TlsAcceptor;
-use super::transport::{ConnectionOrigin, DENIED_ERROR, ListenerRole, Transport, TransportWriter};
 use command_stats::CommandTimer;
 use flow_control::FlowWindow;
 use key_order::KeyOrder;
@@ -203,7 +203,7 @@ enum SessionEvent {
     Rested,
 }
 
-pub(super) async fn run(server: Arc<Server>, stream: Transport, mut origin: ConnectionOrigin) {
+pub(super) async fn run(server: Arc<Server>, stream: Stream, mut origin: ConnectionOrigin) {
     let metrics = server.node.metrics();
     metrics.total_connections_received.bump();
     let Some(mut stream) = TlsAcceptor::secure(server.tls.as_deref(), stream, &mut origin).await
@@ -219,7 +219,7 @@ pub(super) async fn run(server: Arc<Server>, stream: Transport, mut origin: Conn
         return stream.reject(DENIED_ERROR);
     }
     let certificate_user = origin.certificate_user.take();
-    let client = server.clients.register(origin, stream.as_raw_fd(), clock::now());
+    let client = server.clients.register(origin, stream.fd(), clock::now());
     metrics.connected_clients.add(1);
     let _place = ClientGuard { server: &server, client: client.id };
     let mut session = Session::new(&server, client.clone());
@@ -254,13 +254,13 @@ impl Drop for ClientGuard<'_> {
 
 async fn sleep_until(deadline: Option<Instant>) {
     if let Some(deadline) = deadline {
-        tokio::time::sleep_until(deadline).await;
+        time::sleep_until(deadline).await;
     }
 }
 
 async fn idle_for(limit: Option<Duration>) {
     if let Some(limit) = limit {
-        tokio::time::sleep(limit).await;
+        sleep(limit).await;
     }
 }
 
@@ -359,8 +359,8 @@ impl Session {
         self.role != ListenerRole::Sentinel && self.login.is_logged_in()
     }
 
-    async fn run_loop(&mut self, server: &Server, stream: &mut Transport) -> io::Result<()> {
-        let (mut reader, mut writer) = stream.split();
+    async fn run_loop(&mut self, server: &Server, stream: &mut Stream) -> io::Result<()> {
+        let Stream { reader, writer } = stream;
         let mut input = BytesMut::with_capacity(READ_SIZE);
         let mut scanner = RequestScanner::new();
         let mut out = Reply::new(Protocol::Resp2);
@@ -369,7 +369,7 @@ impl Session {
         let mut reason = StopReason::Drained;
         loop {
             if !self.refresh_user(server) {
-                return self.close_revoked(&mut writer, &mut out).await;
+                return self.close_revoked(writer, &mut out).await;
             }
             if self.can_resume(server, reason, input.len(), out.bytes.len()) {
                 let input_size = input.len();
@@ -390,7 +390,7 @@ impl Session {
                     server.node.pubsub.wait_until_synced(change).await;
                 }
                 if self.pending == 0 || !self.should_coalesce(&out) {
-                    self.write(server, &writer, &mut out)?;
+                    self.write(server, writer, &mut out)?;
                 }
                 if reason == StopReason::Drained && self.exceeds_query_buffer(input.len()) {
                     reason = StopReason::Close;
@@ -432,12 +432,12 @@ impl Session {
                     Some(_) => SessionEvent::BlockTimeout,
                     None => SessionEvent::Writable,
                 },
-                () = close_requested(&client) => return self.finish(&mut writer, &mut out).await,
+                () = close_requested(&client) => return self.finish(writer, &mut out).await,
                 () = idle_for(idle), if idle.is_some() => return Ok(()),
                 () = idle_for(rest), if rest.is_some() => SessionEvent::Rested,
             };
             if !self.refresh_user(server) {
-                return self.close_revoked(&mut writer, &mut out).await;
+                return self.close_revoked(writer, &mut out).await;
             }
             match event {
                 SessionEvent::Resumed => {}
@@ -448,7 +448,7 @@ impl Session {
                     self.buffer_size_max = 0;
                 }
                 SessionEvent::Writable => {
-                    self.write(server, &writer, &mut out)?;
+                    self.write(server, writer, &mut out)?;
                     if out.bytes.is_empty() {
                         replies.resume();
                     }
@@ -486,7 +486,7 @@ impl Session {
                         scanner = RequestScanner::new();
                     }
                     if self.replies.is_lost() {
-                        return self.flush_and_close(&mut writer, &out).await;
+                        return self.flush_and_close(writer, &out).await;
                     }
                     if self.accepts_pushes && self.replies.is_over_limit() {
                         warn!(
@@ -497,7 +497,7 @@ impl Session {
                     }
                     let resumes = reason == StopReason::AwaitReplies && self.pending == 0;
                     if !resumes || !self.should_coalesce(&out) {
-                        self.write(server, &writer, &mut out)?;
+                        self.write(server, writer, &mut out)?;
                     }
                     if out.bytes.is_empty() {
                         replies.resume();
@@ -576,7 +576,7 @@ impl Session {
     fn write(
         &mut self,
         server: &Server,
-        writer: &TransportWriter<'_>,
+        writer: &mut StreamWriter,
         out: &mut Reply,
     ) -> io::Result<()> {
         let size = out.bytes.len();
@@ -620,7 +620,7 @@ impl Session {
     /// the reply.
     async fn close_revoked(
         &mut self,
-        writer: &mut TransportWriter<'_>,
+        writer: &mut StreamWriter,
         out: &mut Reply,
     ) -> io::Result<()> {
         debug!(client = self.client.id, "the user's access was revoked; closing the connection");
@@ -628,11 +628,7 @@ impl Session {
     }
 
     /// On shutdown: answers the in-flight requests, within a timeout.
-    async fn finish(
-        &mut self,
-        writer: &mut TransportWriter<'_>,
-        out: &mut Reply,
-    ) -> io::Result<()> {
+    async fn finish(&mut self, writer: &mut StreamWriter, out: &mut Reply) -> io::Result<()> {
         let _ = timeout(DRAIN_TIMEOUT, async {
             // Do not wait for a blocking command.
             while self.pending > usize::from(self.blocked.is_some()) && !self.replies.is_lost() {
@@ -645,11 +641,7 @@ impl Session {
     }
 
     /// Writes the remaining replies and closes the connection.
-    async fn flush_and_close(
-        &self,
-        writer: &mut TransportWriter<'_>,
-        out: &Reply,
-    ) -> io::Result<()> {
+    async fn flush_and_close(&self, writer: &mut StreamWriter, out: &Reply) -> io::Result<()> {
         match timeout(DRAIN_TIMEOUT, writer.write_all(&out.bytes)).await {
             Ok(written) => written?,
             // The client is not reading.

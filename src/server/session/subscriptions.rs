@@ -15,7 +15,7 @@ use crate::resp::reply::Protocol;
 
 use super::Session;
 use crate::server::Server;
-use crate::server::transport::{Endpoint, ListenerRole};
+use crate::server::origin::{Endpoint, ListenerRole};
 
 /// The error for a monitoring client that accesses keys.
 pub(in crate::server) const MONITOR_ONLY_ERROR: &str =

@@ -7,10 +7,10 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
-
 use crate::command::spec::Spec;
 use crate::ring::database::Database;
+use crate::runtime::lock::Mutex;
+use crate::runtime::thread;
 
 /// With more keys than this, the less used half is dropped.
 const KEYS_MAX: usize = 4_096;
@@ -58,7 +58,7 @@ impl HotKeySampler {
     /// Only one sample may be taken at a time.
     pub(in crate::server) fn sample(&self, duration: Duration) -> Vec<((Database, Vec<u8>), u64)> {
         self.is_sampling.store(true, Ordering::Relaxed);
-        std::thread::sleep(duration);
+        thread::sleep(duration);
         self.is_sampling.store(false, Ordering::Relaxed);
         let mut all: Vec<_> = std::mem::take(&mut *self.counts.lock()).into_iter().collect();
         all.sort_by_key(|(_, count)| Reverse(*count));

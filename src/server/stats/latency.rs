@@ -1,9 +1,10 @@
 //! The latency monitor: spikes of at least `latency-monitor-threshold` milliseconds, by event.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
-use parking_lot::Mutex;
+use crate::runtime::lock::Mutex;
+use crate::runtime::time::unix_time;
 
 /// Samples kept per event: the longest spike of each second.
 pub(in crate::server) const SAMPLES_MAX: usize = 160;
@@ -31,7 +32,7 @@ pub(in crate::server) struct LatencyMonitor(
 
 /// The current time in Unix seconds.
 pub(in crate::server) fn seconds_now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+    unix_time().as_secs()
 }
 
 impl LatencySeries {

@@ -2,7 +2,7 @@
 //!
 //! Anything that cannot be read is 0 or `unknown`: a request does not fail over a statistic.
 
-use std::fs;
+use crate::runtime::host;
 
 /// Clock ticks per second in `/proc/self/stat`. Linux guarantees this rate to programs, whatever
 /// its internal one is.
@@ -10,7 +10,7 @@ const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Reads a `Name:   number kB` line from a `/proc` file, as bytes.
 fn kilobytes(file: &str, name: &str) -> u64 {
-    let text = fs::read_to_string(file).unwrap_or_default();
+    let text = host::read_proc(file);
     field(&text, name).unwrap_or(0) * 1_024
 }
 
@@ -21,22 +21,22 @@ fn field(text: &str, name: &str) -> Option<u64> {
 
 /// The resident set size, in bytes.
 pub(in crate::server) fn resident() -> u64 {
-    kilobytes("/proc/self/status", "VmRSS")
+    kilobytes("self/status", "VmRSS")
 }
 
 /// The peak of [`resident`].
 pub(in crate::server) fn resident_peak() -> u64 {
-    kilobytes("/proc/self/status", "VmHWM")
+    kilobytes("self/status", "VmHWM")
 }
 
 /// The machine's total memory, in bytes.
 pub(in crate::server) fn machine_memory() -> u64 {
-    kilobytes("/proc/meminfo", "MemTotal")
+    kilobytes("meminfo", "MemTotal")
 }
 
 /// The process's system and user CPU time, in seconds.
 pub(in crate::server) fn cpu_time() -> (f64, f64) {
-    let text = fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    let text = host::read_proc("self/stat");
     ticks(&text).map_or((0.0, 0.0), |(user, system)| {
         (system as f64 / TICKS_PER_SECOND, user as f64 / TICKS_PER_SECOND)
     })
@@ -52,7 +52,7 @@ fn ticks(stat: &str) -> Option<(u64, u64)> {
 
 /// The system's name and version, as `uname -srm` prints them.
 pub(in crate::server) fn system() -> String {
-    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    let release = host::read_proc("sys/kernel/osrelease");
     let release = match release.trim() {
         "" => "unknown",
         release => release,

@@ -1,11 +1,11 @@
 //! Recent client throughput: `instantaneous_ops_per_sec` and the related INFO fields.
 
 use std::collections::VecDeque;
-use std::time::{Duration, Instant};
-
-use parking_lot::Mutex;
+use std::time::Duration;
 
 use crate::metrics::counters::Metrics;
+use crate::runtime::lock::Mutex;
+use crate::runtime::time::{Instant, Ticker};
 
 /// The sampling interval, as in Redis.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
@@ -41,7 +41,7 @@ impl ThroughputSampler {
             &metrics.total_net_input_bytes,
             &metrics.total_net_output_bytes,
         ];
-        let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
+        let mut ticks = Ticker::new(SAMPLE_INTERVAL);
         loop {
             ticks.tick().await;
             self.sample(Instant::now(), counters.map(|counter| counter.value()));
@@ -54,7 +54,7 @@ impl ThroughputSampler {
         let (Some((began, first)), Some((ended, last))) = (samples.front(), samples.back()) else {
             return Throughput::default();
         };
-        let seconds = ended.saturating_duration_since(*began).as_secs_f64();
+        let seconds = ended.duration_since(*began).as_secs_f64();
         // CONFIG RESETSTAT resets the counters.
         let rate = |nth: usize| last[nth].saturating_sub(first[nth]) as f64 / seconds.max(0.001);
         Throughput { commands: rate(0), input_bytes: rate(1), output_bytes: rate(2) }

@@ -4,12 +4,12 @@
 //! nodes.
 
 use std::collections::VecDeque;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
-
-use parking_lot::Mutex;
+use std::time::Duration;
 
 use crate::node::common::command_trace::SlowCommand;
 use crate::resp::reply::Reply;
+use crate::runtime::lock::Mutex;
+use crate::runtime::time::unix_time;
 use crate::server::client_registry::ClientInfo;
 
 #[derive(Debug)]
@@ -32,7 +32,7 @@ impl Slowlog {
         let (next, entries) = &mut *log;
         let entry = SlowlogEntry {
             id: *next,
-            at: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
+            at: unix_time(),
             slow,
             address: client.address.to_string(),
             name: client.attributes.lock().name.clone(),

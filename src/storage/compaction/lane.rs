@@ -1,7 +1,6 @@
 //! Per-lane compaction state: the estimate of live bytes and the work in progress.
 
-use std::time::Instant;
-
+use crate::runtime::time::Instant;
 use crate::storage::log::compaction_policy::smoothed_live_bytes;
 
 use super::generations::Generations;
@@ -56,7 +55,7 @@ impl LaneCompaction {
     /// Updates and returns the smoothed live bytes that determine the rate.
     pub(super) fn smoothed_live(&mut self, now: Instant) -> u64 {
         let (before, since) = self.smoothed.unwrap_or((self.live, now));
-        let live = smoothed_live_bytes(before, self.live, now.saturating_duration_since(since));
+        let live = smoothed_live_bytes(before, self.live, now.duration_since(since));
         self.smoothed = Some((live, now));
         live
     }

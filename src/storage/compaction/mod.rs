@@ -49,10 +49,10 @@ use std::fmt;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex};
+use crate::runtime::lock::{Condvar, Mutex};
+use crate::runtime::time::Instant;
 
 use super::load::key_file::key_file_name;
 use super::log::compaction_policy::{
@@ -237,7 +237,7 @@ impl CompactionHandle {
     fn sleep(&self, time: Duration) {
         let mut bell = self.signals.lock();
         if !bell.stop && !bell.requested {
-            self.wakeup.wait_for(&mut bell, time);
+            self.wakeup.wait_until(&mut bell, Instant::after(time));
         }
     }
 
@@ -503,7 +503,7 @@ impl Compactor {
     /// Whether `bytes` can be appended to a lane before any space is reclaimed.
     fn has_space(&self, lane: usize, bytes: u64) -> bool {
         let segment = self.segment_size(lane);
-        let free = || self.log.disk().free_space(self.log.dir()).unwrap_or(0);
+        let free = || self.log.disk().space(self.log.dir()).unwrap_or_default().free;
         self.log.write_error().is_none() && free() > bytes + 2 * u64::from(segment)
     }
 
@@ -729,7 +729,7 @@ struct PanicReporter(Arc<CompactionHandle>);
 
 impl Drop for PanicReporter {
     fn drop(&mut self) {
-        if thread::panicking() {
+        if std::thread::panicking() {
             let mut status = self.0.status.lock();
             (status.panicked, status.running, status.requested, status.last_failed) =
                 (true, false, false, true);
@@ -755,7 +755,7 @@ pub fn compaction_loop(mut compactor: Compactor) {
                 due = due.max(Instant::now() - IDLE_PAUSE);
                 due +=
                     Duration::from_secs_f64(bytes as f64 / compactor.rate(Instant::now()) as f64);
-                let ahead = due.saturating_duration_since(Instant::now());
+                let ahead = due.duration_since(Instant::now());
                 if ahead > Duration::from_millis(1) {
                     shared.sleep(ahead);
                 }

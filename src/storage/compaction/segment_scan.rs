@@ -14,13 +14,14 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use smallvec::SmallVec;
 
 use crate::base::id::VnodeId;
 use crate::base::prefetch::prefetch;
 use crate::base::time::UnixMs;
+use crate::runtime::time::{Instant, unix_time};
 use crate::storage::load::replay::KeyFrame;
 use crate::storage::log::frame::{FrameKind, HEADER_SIZE, WalFrameHeader};
 use crate::storage::log::position::LogPosition;
@@ -363,6 +364,6 @@ impl SegmentScan {
 }
 
 fn now() -> UnixMs {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since = unix_time();
     UnixMs(since.as_millis() as u64)
 }

@@ -29,16 +29,15 @@
 //! ahead: the original may have had more incarnations in the meantime, and no two may share a
 //! number.
 
-use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::time::Instant;
 
 use bytes::BytesMut;
 
 use crate::base::id::{Boot, VnodeId};
+use crate::runtime::time::Instant;
 use crate::storage::load::key_file::key_file_name;
-use crate::storage::log::disk::copy;
+use crate::storage::log::disk::{copy, local_disk};
 use crate::storage::log::frame::{self, FrameKind};
 use crate::storage::log::position::unpack_position;
 use crate::storage::log::segment::{durable_mark, lane_dir, length_mark, segment_name};
@@ -80,15 +79,15 @@ pub fn snapshot(
     add_groups: impl FnOnce(&Path) -> io::Result<()>,
 ) -> io::Result<SnapshotSummary> {
     let began = Instant::now();
-    let parent = parent_of(target);
-    fs::create_dir_all(parent)?;
-    if target.exists() {
+    let (parent, disk) = (parent_of(target), local_disk());
+    disk.create_dir(parent)?;
+    if disk.exists(target) {
         let why = format!("{} already exists", target.display());
         return Err(io::Error::new(ErrorKind::AlreadyExists, why));
     }
     let part = with_suffix(target, ".part");
-    if part.exists() {
-        fs::remove_dir_all(&part)?;
+    if disk.exists(&part) {
+        disk.remove_dir(&part)?;
     }
     let mut summary = link_segments(log, compaction, &part)?;
     add_groups(&part)?;
@@ -96,7 +95,7 @@ pub fn snapshot(
     node_state::user_files::copy(parent_of(log.dir()), &part)?;
     node_state::peer_keys::copy(parent_of(log.dir()), &part)?;
     node_state::write(&part, &restored_state(state))?;
-    fs::rename(&part, target)?;
+    disk.rename(&part, target)?;
     log.disk().sync_dir(parent)?;
     summary.seconds = began.elapsed().as_secs_f64();
     Ok(summary)
@@ -120,25 +119,26 @@ pub fn replace_snapshot(
     target: &Path,
     add_groups: impl FnOnce(&Path) -> io::Result<()>,
 ) -> io::Result<SnapshotSummary> {
+    let disk = local_disk();
     let (fresh, old) = (with_suffix(target, ".new"), with_suffix(target, ".old"));
-    if !target.exists()
-        && let Some(left) = [&fresh, &old].into_iter().find(|left| left.exists())
+    if !disk.exists(target)
+        && let Some(left) = [&fresh, &old].into_iter().find(|left| disk.exists(left))
     {
-        fs::rename(left, target)?;
+        disk.rename(left, target)?;
     }
     for left in [&fresh, &old] {
-        if left.exists() {
-            fs::remove_dir_all(left)?;
+        if disk.exists(left) {
+            disk.remove_dir(left)?;
         }
     }
     let summary = snapshot(log, compaction, state, &fresh, add_groups)?;
-    if target.exists() {
-        fs::rename(target, &old)?;
+    if disk.exists(target) {
+        disk.rename(target, &old)?;
     }
-    fs::rename(&fresh, target)?;
+    disk.rename(&fresh, target)?;
     log.disk().sync_dir(parent_of(target))?;
-    if old.exists() {
-        fs::remove_dir_all(&old)?;
+    if disk.exists(&old) {
+        disk.remove_dir(&old)?;
     }
     Ok(summary)
 }

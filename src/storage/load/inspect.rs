@@ -116,7 +116,7 @@ impl LogInspector {
         let is_log = !dir.join("log").is_dir() && dir.join("lane-00").is_dir();
         let log = if is_log { dir.to_owned() } else { dir.join("log") };
         let data = if is_log { dir.join("..") } else { dir.to_owned() };
-        let in_use = node_state::is_in_use(&data);
+        let in_use = node_state::dir_lock::is_in_use(&data);
         let state = node_state::read(&data)?;
         let segments = list(&log)?;
         let made = state.as_ref().and_then(|state| state.layout);
@@ -143,7 +143,7 @@ impl LogInspector {
             false => Vec::new(),
         };
         numbers.sort_unstable();
-        let in_use = node_state::is_in_use(dir);
+        let in_use = node_state::dir_lock::is_in_use(dir);
         let dirs = numbers.into_iter().map(|number| groups.join(number.to_string()));
         // A member without a replica has no log.
         dirs.filter(|group| group.join("log").is_dir())

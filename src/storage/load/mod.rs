@@ -32,16 +32,16 @@ use std::ops::Range;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::thread;
-use std::time::{Duration, Instant};
-
-use parking_lot::Mutex;
+use std::time::Duration;
 
 use crate::base::id::VnodeId;
 use crate::base::size::format_thousands;
 use crate::base::time::Hlc;
 use crate::base::wire::WireError;
 use crate::ring::slot::vnode_capacity;
+use crate::runtime::host;
+use crate::runtime::lock::Mutex;
+use crate::runtime::time::Instant;
 
 use super::log::scan::{
     AffectedVnodes, FrameScanner, LaneIdentity, ScanItem, SegmentPrefix, was_closed,
@@ -237,7 +237,7 @@ pub fn recover(
 ) -> io::Result<RecoveryReport> {
     let bytes: u64 = (0..log.lanes()).map(|lane| log.lane_bytes(lane)).sum();
     let useful = usize::try_from(bytes / BYTES_PER_THREAD_MIN).unwrap_or(usize::MAX);
-    let threads = thread::available_parallelism().map_or(1, usize::from).min(useful);
+    let threads = host::cpu_count().min(useful);
     recover_with_threads(threads.max(1), log, store, last_shutdown, progress)
 }
 
@@ -289,7 +289,7 @@ pub(super) fn recover_with_threads(
     let keys: u64 = parallel_map(threads, &lanes, of_lane)?.iter().sum();
     store.expect_keys(keys);
     let _ = progress.started_at.set(Instant::now());
-    let parts = thread::scope(|scope| {
+    let parts = std::thread::scope(|scope| {
         let (done, done_receiver) = channel();
         if report.bytes >= BYTES_PER_THREAD_MIN {
             scope.spawn(move || report_progress(store, layout, progress, &done_receiver));
@@ -329,7 +329,7 @@ fn parallel_map<I: Sync, T: Send>(
             results.lock().push((index, result));
         }
     };
-    thread::scope(|scope| {
+    std::thread::scope(|scope| {
         for _ in 1..threads.min(items.len()) {
             scope.spawn(one);
         }

@@ -1,5 +1,5 @@
-//! A minimal file system interface, so that tests can substitute a disk that loses and tears
-//! writes.
+//! A minimal file system interface for all that is in the data directory, so that tests can
+//! substitute a disk that loses and tears writes.
 //!
 //! The engine may rely on these guarantees and no others:
 //! * written bytes can be read back by this process immediately;
@@ -12,7 +12,7 @@
 use std::fmt;
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -33,16 +33,56 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
     /// Opens an existing file for reading and writing.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
-    /// Renames a file, replacing any file at the new path.
+    /// Opens a file for reading and writing. If it is missing, creates it with this mode.
+    fn open_or_create(&self, path: &Path, mode: FileMode) -> io::Result<Arc<dyn DiskFile>>;
+    /// The content of a file, which need not be writable.
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
+    /// Whether there is a file or directory at `path`.
+    fn exists(&self, path: &Path) -> bool;
+    /// Renames a file or directory, replacing any file at the new path.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Creates a hard link.
     fn link(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Unlinks a file.
     fn remove(&self, path: &Path) -> io::Result<()>;
+    /// Removes a directory and all that it contains.
+    fn remove_dir(&self, dir: &Path) -> io::Result<()>;
     /// Makes a directory's entries durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Bytes available for files in a directory.
-    fn free_space(&self, dir: &Path) -> io::Result<u64>;
+    /// The space of the file system that a directory is on.
+    fn space(&self, dir: &Path) -> io::Result<DiskSpace>;
+}
+
+/// Who may read a new file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FileMode {
+    /// The umask decides.
+    Normal = 0o666,
+    /// Only its owner, because it has keys or password hashes.
+    Private = 0o600,
+}
+
+/// Bytes of a file system as `df` counts them: those reserved for root are not free.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct DiskSpace {
+    /// Bytes in files.
+    pub used: u64,
+    /// Bytes available for more.
+    pub free: u64,
+}
+
+/// The file system of the machine that this process runs on.
+pub(crate) fn local_disk() -> Arc<dyn Disk> {
+    if_simulated!(Arc::new(super::tests::sim_disk::SimDisk::of_current_machine()));
+    Arc::new(RealDisk)
+}
+
+/// `None` in place of the error that a file or directory does not exist.
+pub(crate) fn if_exists<T>(outcome: io::Result<T>) -> io::Result<Option<T>> {
+    match outcome {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        outcome => outcome.map(Some),
+    }
 }
 
 /// An open file.
@@ -69,10 +109,7 @@ pub trait DiskFile: fmt::Debug + Send + Sync + 'static {
 
 /// Removes a file; succeeds if it does not exist.
 pub(in crate::storage) fn remove_if_exists(disk: &dyn Disk, path: &Path) -> io::Result<()> {
-    match disk.remove(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    if_exists(disk.remove(path)).map(drop)
 }
 
 /// The operating system's file system.
@@ -132,19 +169,12 @@ pub(crate) fn is_disk_full(error: &io::Error) -> bool {
 ///
 /// # Errors
 /// The directory cannot be read, or a file cannot be opened.
-pub(in crate::storage) fn trim_all(dir: &Path) -> io::Result<()> {
-    let entries = match fs::read_dir(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        entries => entries.map_err(|error| with_path(dir, error))?,
-    };
-    for entry in entries {
-        let path = entry?.path();
-        if path.is_dir() {
-            trim_all(&path)?;
-        } else {
-            let file = OpenOptions::new().write(true).open(&path);
-            let file = file.map_err(|error| with_path(&path, error))?;
-            file.set_len(file.metadata()?.len())?;
+pub(in crate::storage) fn trim_all(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+    for path in if_exists(disk.list(dir))?.into_iter().flatten().map(|name| dir.join(name)) {
+        match disk.open(&path) {
+            Ok(file) => file.set_len(file.len()?)?,
+            Err(error) if error.kind() == io::ErrorKind::IsADirectory => trim_all(disk, &path)?,
+            Err(error) => return Err(error),
         }
     }
     Ok(())
@@ -177,6 +207,20 @@ impl Disk for RealDisk {
         Ok(Arc::new(RealFile(file.map_err(|error| with_path(path, error))?)))
     }
 
+    fn open_or_create(&self, path: &Path, mode: FileMode) -> io::Result<Arc<dyn DiskFile>> {
+        let mut options = OpenOptions::new();
+        let file = options.read(true).write(true).create(true).mode(mode as u32).open(path);
+        Ok(Arc::new(RealFile(file.map_err(|error| with_path(path, error))?)))
+    }
+
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        fs::read(path).map_err(|error| with_path(path, error))
+    }
+
+    fn exists(&self, path: &Path) -> bool {
+        path.exists()
+    }
+
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         fs::rename(from, to).map_err(|error| with_path(from, error))
     }
@@ -189,14 +233,20 @@ impl Disk for RealDisk {
         fs::remove_file(path).map_err(|error| with_path(path, error))
     }
 
+    fn remove_dir(&self, dir: &Path) -> io::Result<()> {
+        fs::remove_dir_all(dir).map_err(|error| with_path(dir, error))
+    }
+
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let synced = File::open(dir).and_then(|dir| dir.sync_all());
         synced.map_err(|error| with_path(dir, error))
     }
 
-    fn free_space(&self, dir: &Path) -> io::Result<u64> {
+    fn space(&self, dir: &Path) -> io::Result<DiskSpace> {
         let stats = statvfs(dir).map_err(|error| with_path(dir, error.into()))?;
-        Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
+        let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
+        let used = stats.f_blocks.saturating_sub(stats.f_bfree);
+        Ok(DiskSpace { used: bytes(used), free: bytes(stats.f_bavail) })
     }
 }
 

@@ -14,6 +14,7 @@ use bytes::BytesMut;
 
 use crate::base::id::VnodeId;
 use crate::base::wire::WireWrite;
+use crate::runtime::thread;
 
 use super::buffer::LaneBuffer;
 use super::disk::DiskFile;
@@ -159,7 +160,7 @@ impl Log {
             } else if segment < unpack_position(self.retained.load(Ordering::Acquire)).segment {
                 return true;
             }
-            std::thread::sleep(POLL_INTERVAL);
+            thread::sleep(POLL_INTERVAL);
         }
         false
     }

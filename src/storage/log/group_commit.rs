@@ -15,9 +15,8 @@
 use std::future::poll_fn;
 use std::task::{Poll, Waker};
 
-use parking_lot::Mutex;
-
 use crate::metrics::thread_slot::thread_slot;
+use crate::runtime::lock::Mutex;
 
 /// Groups per log. Additional threads share groups.
 const GROUPS: usize = 16;
@@ -75,7 +74,7 @@ impl Drop for LeaderGuard<'_> {
     }
 }
 
-/// Moves the task to the back of this thread's run queue. `tokio::task::yield_now` first polls the
+/// Moves the task to the back of this thread's run queue. `yield_now` first polls the
 /// system for new events, which costs more than the larger groups save.
 pub async fn yield_to_queue() {
     let mut has_yielded = false;

@@ -24,10 +24,12 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use parking_lot::{Condvar, Mutex, RwLock};
 
 use crate::base::id::VnodeId;
 use crate::base::time::Hlc;
+use crate::runtime::lock::{Condvar, Mutex, RwLock};
+use crate::runtime::thread;
+use crate::runtime::time::Instant;
 
 use super::buffer::{BufferedRun, LaneBuffer};
 use super::compaction_policy;
@@ -114,7 +116,7 @@ impl LaneContext {
             has_fault: AtomicBool::new(false),
             faults: Mutex::default(),
             maintenance_requested: Mutex::new(false),
-            maintenance_wakeup: Condvar::new(),
+            maintenance_wakeup: Condvar::default(),
         }
     }
 
@@ -177,7 +179,7 @@ impl LaneContext {
         let mut called = self.maintenance_requested.lock();
         if !*called && !self.stopping.load(Ordering::Acquire) {
             if self.has_fault.load(Ordering::Acquire) {
-                self.maintenance_wakeup.wait_for(&mut called, self.tick);
+                self.maintenance_wakeup.wait_until(&mut called, Instant::after(self.tick));
             } else {
                 self.maintenance_wakeup.wait(&mut called);
             }
@@ -413,7 +415,7 @@ impl Lane {
                     return false;
                 }
                 // The maintenance thread retries once per tick.
-                std::thread::sleep(context.tick / 4);
+                thread::sleep(context.tick / 4);
             }
         }
         true
@@ -641,7 +643,7 @@ impl Lane {
         if had_space(self.reserve_next(context, next, wanted))? {
             return Ok(true);
         }
-        let part = context.disk.free_space(&self.dir)? / (2 * u64::from(context.head.lanes));
+        let part = context.disk.space(&self.dir)?.free / (2 * u64::from(context.head.lanes));
         if part < u64::from(wanted) / SHRINK_FACTOR_MAX {
             return Ok(false);
         }

@@ -35,16 +35,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
 
 use crate::base::fsync::FsyncPolicy;
 use crate::base::id::VnodeId;
 use crate::base::time::Hlc;
 use crate::ring::slot::vnode_capacity;
+use crate::runtime::lock::{Mutex, RwLock};
+use crate::runtime::thread::Thread;
 
 use disk::{Disk, copy, remove_if_exists};
 use frame::{HEADER_SIZE, WalFrameHeader};
@@ -165,7 +165,7 @@ pub struct Log {
     stable: AtomicU64,
     /// In the log of a group, the position from which a follower has yet to read it.
     retained: AtomicU64,
-    threads: Mutex<Vec<JoinHandle<()>>>,
+    threads: Mutex<Vec<Thread>>,
 }
 
 impl Log {
@@ -702,12 +702,8 @@ impl Log {
 
     fn stop(&self) {
         self.core.stop();
-        for thread in self.threads.lock().drain(..) {
-            // The failed-sync hook may drop the last reference, and a thread cannot join itself.
-            if thread.thread().id() != thread::current().id() {
-                let _ = thread.join();
-            }
-        }
+        // The failed-sync hook may drop the last reference, so this may be one of them.
+        self.threads.lock().drain(..).for_each(Thread::join);
     }
 }
 

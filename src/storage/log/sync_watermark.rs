@@ -12,10 +12,12 @@
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
+
+use crate::runtime::lock::{Condvar, Mutex};
+use crate::runtime::time::Instant;
 
 /// Why a wait for durability failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

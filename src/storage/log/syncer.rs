@@ -12,10 +12,11 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use parking_lot::RwLock;
+use crate::runtime::lock::RwLock;
+use crate::runtime::thread::{self, Thread};
+use crate::runtime::time::Instant;
 
 use super::disk::reason;
 use super::lane::{Lane, LaneContext, LogFault, OpenSegment, SegmentStage};
@@ -73,14 +74,12 @@ impl LogCore {
 ///
 /// # Errors
 /// A thread cannot be spawned. [`LogCore::stop`] stops those already started.
-pub(super) fn start(core: &Arc<LogCore>, threads: &mut Vec<JoinHandle<()>>) -> io::Result<()> {
+pub(super) fn start(core: &Arc<LogCore>, threads: &mut Vec<Thread>) -> io::Result<()> {
     let for_maintenance = Arc::clone(core);
-    let builder = thread::Builder::new().name("log-keeper".to_owned());
-    threads.push(builder.spawn(move || maintenance_loop(&for_maintenance))?);
+    threads.push(thread::spawn("log-keeper", move || maintenance_loop(&for_maintenance))?);
     for number in 0..core.lanes.len() {
-        let builder = thread::Builder::new().name(format!("log-sync-{number}"));
-        let core = Arc::clone(core);
-        threads.push(builder.spawn(move || LaneSyncer::new(&core, number).run())?);
+        let (name, core) = (format!("log-sync-{number}"), Arc::clone(core));
+        threads.push(thread::spawn(&name, move || LaneSyncer::new(&core, number).run())?);
     }
     Ok(())
 }

@@ -5,14 +5,15 @@
 //! no longer take part in the metadata Raft group. That file and the Raft state are deleted last:
 //! as long as they say that the node has left, an interrupted wipe is resumed.
 
-use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::Path;
+
+use crate::storage::log::disk::{if_exists, local_disk};
 
 use super::user_files::UserFile;
 use super::{
     FILE, GROUP, GROUPS_DIR, TOGETHER, lock, peer_addresses, peer_incarnations, peer_keys,
-    topology_file, with_path,
+    read_file, read_text, topology_file,
 };
 
 /// Reads the persisted state of the metadata Raft group; see
@@ -21,12 +22,7 @@ use super::{
 /// # Errors
 /// The file cannot be read.
 pub fn read_raft_state(dir: &Path) -> io::Result<Option<Vec<u8>>> {
-    let path = dir.join(GROUP);
-    match fs::read(&path) {
-        Ok(bytes) => Ok(Some(bytes)),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(with_path(&path, &error)),
-    }
+    read_file(&dir.join(GROUP))
 }
 
 /// The file with the epoch of the topology in which this node is no longer a member.
@@ -39,11 +35,7 @@ pub(super) const LEFT: &str = "left";
 /// The directory cannot be read, or a file is corrupt.
 pub fn is_decommissioned(dir: &Path) -> io::Result<bool> {
     let path = dir.join(LEFT);
-    let text = match fs::read_to_string(&path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
-        Err(error) => return Err(with_path(&path, &error)),
-    };
+    let Some(text) = read_text(&path)? else { return Ok(false) };
     let damaged = || io::Error::other(format!("{}: damaged", path.display()));
     let epoch: u64 = text.trim().parse().map_err(|_| damaged())?;
     // The node may have rejoined.
@@ -55,7 +47,7 @@ pub fn is_decommissioned(dir: &Path) -> io::Result<bool> {
 /// # Errors
 /// The directory cannot be written or is in use by another process. It may be partly wiped.
 pub fn wipe(dir: &Path) -> io::Result<()> {
-    let _lock = lock(dir)?;
+    let (_lock, disk) = (lock(dir)?, local_disk());
     for name in [
         FILE,
         topology_file::FILE,
@@ -66,25 +58,20 @@ pub fn wipe(dir: &Path) -> io::Result<()> {
         UserFile::Source.name(),
         TOGETHER,
     ] {
-        ignore_not_found(fs::remove_file(dir.join(name)))?;
-        ignore_not_found(fs::remove_file(dir.join(format!("{name}.new"))))?;
+        if_exists(disk.remove(&dir.join(name)))?;
+        if_exists(disk.remove(&dir.join(format!("{name}.new"))))?;
     }
-    ignore_not_found(fs::remove_dir_all(dir.join("log")))?;
-    ignore_not_found(fs::remove_dir_all(dir.join(GROUPS_DIR)))?;
-    File::open(dir)?.sync_all()?;
-    ignore_not_found(fs::remove_file(dir.join(GROUP)))?;
-    ignore_not_found(fs::remove_file(dir.join(LEFT)))
-}
-
-fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
-    match removed {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    if_exists(disk.remove_dir(&dir.join("log")))?;
+    if_exists(disk.remove_dir(&dir.join(GROUPS_DIR)))?;
+    disk.sync_dir(dir)?;
+    if_exists(disk.remove(&dir.join(GROUP)))?;
+    if_exists(disk.remove(&dir.join(LEFT))).map(drop)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::base::id::NodeId;
     use crate::ring::contract::Contract;

@@ -17,6 +17,7 @@
 pub(crate) mod absent_peers;
 pub(crate) mod cluster_identity;
 pub(crate) mod decommission;
+pub(crate) mod dir_lock;
 pub(crate) mod peer_addresses;
 pub(crate) mod peer_incarnations;
 pub(crate) mod peer_keys;
@@ -28,26 +29,23 @@ pub(crate) mod user_files;
 mod tests;
 
 use std::collections::BTreeSet;
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
-
-use parking_lot::Mutex;
-use rustix::fs::{FlockOperation, flock};
 
 use crate::base::hash::HashSeed;
 use crate::base::id::{Actor, Boot, NodeId, VnodeId};
 use crate::membership::incarnation::{Incarnation, IncarnationTable, StartHistory};
 use crate::meta::persistent_state::PersistentState;
 use crate::ring::topology::{Epoch, Topology};
+use crate::runtime::host;
+use crate::runtime::lock::Mutex;
 
 use super::log::LogLayout;
-use super::log::disk::{is_disk_full, trim_all};
+use super::log::disk::{FileMode, if_exists, is_disk_full, local_disk, trim_all};
 
 use absent_peers::AbsentPeers;
 use cluster_identity::{ClusterIdentity, RotatedIdentity};
+use dir_lock::{DirLock, lock};
 use state_file::{NodeStateFile, format, parse};
 
 const FILE: &str = "life";
@@ -58,13 +56,6 @@ pub(crate) const GROUPS_DIR: &str = "linear";
 /// An empty file whose presence says that the layout `together` is required.
 const TOGETHER: &str = "together";
 const GROUP: &str = "group";
-const LOCK: &str = "lock";
-/// Contains an id that changes with every boot of the machine.
-const MACHINE_BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
-
-/// How long to wait for another process to release the directory: one that is shutting down, or one
-/// that only checks whether the directory is in use.
-const LOCK_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// How the previous process ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -95,7 +86,7 @@ pub(crate) struct NodeState {
     identities: Vec<ClusterIdentity>,
     last_shutdown: LastShutdown,
     resumed: bool,
-    _lock: File,
+    _lock: DirLock,
 }
 
 impl NodeState {
@@ -112,7 +103,7 @@ impl NodeState {
         wanted: LogLayout,
         identities: &[ClusterIdentity],
     ) -> io::Result<NodeState> {
-        create_dir_durably(dir).map_err(|error| with_path(dir, &error))?;
+        create_dir_durably(dir)?;
         let lock = lock(dir)?;
         let before = read(dir)?;
         let met = peer_incarnations::read(dir)?;
@@ -134,7 +125,7 @@ impl NodeState {
             Some(state) => next_boot(state.boot)?,
         };
         let machine =
-            before.as_ref().map_or_else(machine_boot_id, |state| state.machine_boot_id.clone());
+            before.as_ref().map_or_else(host::boot_id, |state| state.machine_boot_id.clone());
         let mut starts =
             before.as_ref().map_or(StartHistory::without_nonces(0), |state| state.starts.clone());
         starts.record_start(start_nonce());
@@ -164,7 +155,7 @@ impl NodeState {
             if !is_disk_full(&error) {
                 return Err(error);
             }
-            trim_all(&dir.join("log"))?;
+            trim_all(&*local_disk(), &dir.join("log"))?;
             write(dir, &state)?;
         }
         [FILE, peer_incarnations::FILE].into_iter().for_each(|name| reserve_replacement(dir, name));
@@ -284,7 +275,7 @@ impl NodeState {
 
     /// Whether [`require_together`] was ever called on this directory.
     pub(crate) fn is_together_required(&self) -> bool {
-        self.dir.join(TOGETHER).exists()
+        local_disk().exists(&self.dir.join(TOGETHER))
     }
 
     /// The [persisted](NodeState::persist_raft_state) state of the metadata Raft group.
@@ -362,7 +353,7 @@ impl NodeState {
         damaged: &BTreeSet<VnodeId>,
     ) -> io::Result<()> {
         self.update(|state| {
-            state.machine_boot_id = machine_boot_id();
+            state.machine_boot_id = host::boot_id();
             state.complete &= complete;
             state.damaged.extend(damaged);
         })
@@ -517,7 +508,7 @@ pub(crate) fn has_topology(dir: &Path) -> io::Result<bool> {
 /// # Errors
 /// The directory cannot be written or has been used before. Nothing was changed.
 pub fn join(dir: &Path, topology: &Topology) -> io::Result<()> {
-    create_dir_durably(dir).map_err(|error| with_path(dir, &error))?;
+    create_dir_durably(dir)?;
     if read(dir)?.is_some() {
         let why = format!(
             "{} has been used before; a joining node needs an empty data directory",
@@ -534,11 +525,7 @@ pub fn join(dir: &Path, topology: &Topology) -> io::Result<()> {
 /// The file cannot be read or is invalid.
 pub(crate) fn read(dir: &Path) -> io::Result<Option<NodeStateFile>> {
     let path = dir.join(FILE);
-    let text = match fs::read_to_string(&path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(with_path(&path, &error)),
-    };
+    let Some(text) = read_text(&path)? else { return Ok(None) };
     let state = parse(&text).ok_or_else(|| {
         io::Error::other(format!(
             "{}: invalid node state file, or written by another version",
@@ -559,51 +546,61 @@ pub(crate) fn write(dir: &Path, state: &NodeStateFile) -> io::Result<()> {
 /// Keeps space for the next [`replace`] of a file that must be written before a link can be used, so
 /// that a node with a full disk stays connected. The last version has just freed that space.
 fn reserve_replacement(dir: &Path, name: &str) {
-    let size = fs::metadata(dir.join(name)).map_or(1, |file| file.len());
-    let _ = fs::write(dir.join(format!("{name}.new")), vec![b'\n'; size as usize]);
+    let disk = local_disk();
+    let size = disk.open(&dir.join(name)).and_then(|file| file.len()).unwrap_or(1);
+    let fresh = disk.open_or_create(&dir.join(format!("{name}.new")), FileMode::Normal);
+    let _ = fresh.and_then(|file| file.write_at(0, &vec![b'\n'; size as usize]));
 }
 
 /// Creates `dir` and its missing parents. A new name is durable only once its parent is synced.
 fn create_dir_durably(dir: &Path) -> io::Result<()> {
-    let dir = std::path::absolute(dir)?;
-    let missing = dir.ancestors().take_while(|path| !path.exists()).count();
-    fs::create_dir_all(&dir)?;
-    dir.ancestors().skip(1).take(missing).try_for_each(|parent| match File::open(parent) {
+    let (dir, disk) = (std::path::absolute(dir)?, local_disk());
+    let missing = dir.ancestors().take_while(|path| !disk.exists(path)).count();
+    disk.create_dir(&dir)?;
+    dir.ancestors().skip(1).take(missing).try_for_each(|parent| match disk.sync_dir(parent) {
         // A directory that may be written but not read cannot be synced.
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
-        parent => parent?.sync_all(),
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
+        synced => synced,
     })
+}
+
+/// The content of a file; `None` if there is none.
+fn read_file(path: &Path) -> io::Result<Option<Vec<u8>>> {
+    if_exists(local_disk().read(path))
+}
+
+/// The same for a file of text.
+fn read_text(path: &Path) -> io::Result<Option<String>> {
+    let text = read_file(path)?.map(String::from_utf8).transpose();
+    text.map_err(|why| with_path(path, &io::Error::new(ErrorKind::InvalidData, why)))
 }
 
 /// Atomically and durably replaces the file `name` in `dir`.
 pub(crate) fn replace(dir: &Path, name: &str, text: impl AsRef<[u8]>) -> io::Result<()> {
-    let fresh = dir.join(format!("{name}.new"));
-    // Not truncated first, which would give away its reserved space.
-    let file = OpenOptions::new().write(true).create(true).truncate(false).open(&fresh);
-    let mut file = file.map_err(|error| with_path(&fresh, &error))?;
-    file.write_all(text.as_ref())?;
-    file.set_len(text.as_ref().len() as u64)?;
-    file.sync_all()?;
-    fs::rename(&fresh, dir.join(name))?;
-    File::open(dir)?.sync_all()
+    replace_with_mode(dir, name, text.as_ref(), FileMode::Normal)
 }
 
 /// As [`replace`], for a file with keys or password hashes, which only its owner may read.
 fn replace_private(dir: &Path, name: &str, text: impl AsRef<[u8]>) -> io::Result<()> {
-    // `replace` overwrites this file, which keeps its mode.
-    let fresh = dir.join(format!("{name}.new"));
-    let created = OpenOptions::new().append(true).create(true).mode(0o600).open(&fresh);
-    created.map_err(|error| with_path(&fresh, &error))?;
-    replace(dir, name, text)
+    replace_with_mode(dir, name, text.as_ref(), FileMode::Private)
+}
+
+fn replace_with_mode(dir: &Path, name: &str, text: &[u8], mode: FileMode) -> io::Result<()> {
+    let (fresh, disk) = (dir.join(format!("{name}.new")), local_disk());
+    // Not truncated first, which would give away its reserved space.
+    let file = disk.open_or_create(&fresh, mode)?;
+    file.write_at(0, text)?;
+    file.set_len(text.len() as u64)?;
+    file.sync()?;
+    disk.rename(&fresh, &dir.join(name))?;
+    disk.sync_dir(dir)
 }
 
 /// Appends a frame to a file, durably.
 fn append(dir: &Path, name: &str, frame: &[u8]) -> io::Result<()> {
-    let path = dir.join(name);
-    let mut file =
-        OpenOptions::new().append(true).open(&path).map_err(|error| with_path(&path, &error))?;
-    file.write_all(frame)?;
-    file.sync_data()
+    let file = local_disk().open(&dir.join(name))?;
+    file.write_at(file.len()?, frame)?;
+    file.sync()
 }
 
 /// A random nonce that identifies one start. Never 0, which means none.
@@ -613,20 +610,9 @@ fn start_nonce() -> u64 {
 
 /// How the process that wrote `state` ended, given the machine's current boot id.
 pub(crate) fn last_shutdown_of(state: &NodeStateFile) -> LastShutdown {
-    let machine = machine_boot_id();
+    let machine = host::boot_id();
     let same = !machine.is_empty() && state.machine_boot_id == machine;
     LastShutdown { clean: state.clean, machine_restarted: !same }
-}
-
-/// Whether a process currently has the directory locked.
-pub(crate) fn is_in_use(dir: &Path) -> bool {
-    let Ok(file) = File::open(dir.join(LOCK)) else { return false };
-    flock(&file, FlockOperation::NonBlockingLockShared).is_err()
-}
-
-/// The machine's boot id; empty if unavailable.
-pub(crate) fn machine_boot_id() -> String {
-    fs::read_to_string(MACHINE_BOOT_ID_PATH).map(|id| id.trim().to_owned()).unwrap_or_default()
 }
 
 fn next_boot(boot: Boot) -> io::Result<Boot> {
@@ -645,11 +631,7 @@ fn read_list<T: Default>(
     parse: impl FnOnce(&str) -> Option<T>,
 ) -> io::Result<T> {
     let path = dir.join(file);
-    let text = match fs::read_to_string(&path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(T::default()),
-        Err(error) => return Err(with_path(&path, &error)),
-    };
+    let Some(text) = read_text(&path)? else { return Ok(T::default()) };
     parse(&text).ok_or_else(|| {
         io::Error::other(format!(
             "{}: invalid list of {what}, or written by another version",
@@ -662,33 +644,6 @@ fn with_path(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
-/// Locks the directory until the returned file is closed.
-fn lock(dir: &Path) -> io::Result<File> {
-    let path = dir.join(LOCK);
-    let opened = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
-    let mut file = opened.map_err(|error| with_path(&path, &error))?;
-    let deadline = Instant::now() + LOCK_WAIT_MAX;
-    while flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
-        if Instant::now() > deadline {
-            let mut holder = String::new();
-            let known = file.read_to_string(&mut holder).is_ok_and(|read| read > 0);
-            let who = if known { format!(" (process {})", holder.trim()) } else { String::new() };
-            let dir = dir.display();
-            return Err(io::Error::new(
-                ErrorKind::ResourceBusy,
-                format!(
-                    "{dir} is in use by another kvorum{who}; two processes cannot share a data \
-                     directory"
-                ),
-            ));
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    // The process id is only for error messages, so a failure is harmless.
-    let _ = file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id()));
-    Ok(file)
-}
-
 /// The directory's layout, checked against the cluster's.
 fn layout_of(
     dir: &Path,
@@ -697,7 +652,7 @@ fn layout_of(
 ) -> io::Result<LogLayout> {
     let dir_name = dir.display();
     let Some(state) = before else {
-        if dir.join("log").join(super::log::segment::lane_dir(0)).exists() {
+        if local_disk().exists(&dir.join("log").join(super::log::segment::lane_dir(0))) {
             return Err(io::Error::other(format!(
                 "{dir_name} has a log but no life file, so this node's incarnation is unknown; \
                  restore the file, or start with an empty data directory"

@@ -8,13 +8,12 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::Path;
 
 use crate::base::id::NodeId;
 
-use super::{NodeState, replace_private, with_path};
+use super::{NodeState, read_file, read_text, replace_private, with_path};
 
 pub(super) const FILE: &str = "peer-keys";
 const HEAD: &str = "kvorum-peer-keys 1";
@@ -35,11 +34,8 @@ impl NodeState {
     /// The file cannot be read, or is damaged.
     pub fn peer_keys(&self) -> io::Result<PeerKeys> {
         let path = self.dir.join(FILE);
-        match fs::read_to_string(&path) {
-            Ok(text) => parse(&text).ok_or_else(|| with_path(&path, &io::Error::other("damaged"))),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(PeerKeys::default()),
-            Err(error) => Err(with_path(&path, &error)),
-        }
+        let Some(text) = read_text(&path)? else { return Ok(PeerKeys::default()) };
+        parse(&text).ok_or_else(|| with_path(&path, &io::Error::other("damaged")))
     }
 
     /// Replaces the stored keys, atomically and durably.
@@ -54,12 +50,7 @@ impl NodeState {
 /// Copies the file, if it exists, from the directory `from` to `to`. A node that is restored
 /// without it would accept peers that know no password.
 pub(in crate::storage) fn copy(from: &Path, to: &Path) -> io::Result<()> {
-    let path = from.join(FILE);
-    match fs::read(&path) {
-        Ok(bytes) => replace_private(to, FILE, bytes),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(with_path(&path, &error)),
-    }
+    read_file(&from.join(FILE))?.map_or(Ok(()), |bytes| replace_private(to, FILE, bytes))
 }
 
 fn format(keys: &PeerKeys) -> String {

@@ -1,5 +1,8 @@
 //! Tests of a data directory across starts, crashes and restores.
 
+use std::fs;
+
+use super::dir_lock::is_in_use;
 use super::state_file::{HEAD, HEAD_2};
 use super::*;
 
@@ -236,7 +239,7 @@ fn older_formats_are_read_and_replaced() {
         );
         node_state.record_recovery(true, &BTreeSet::new()).unwrap();
         let text = fs::read_to_string(dir.path().join(FILE)).unwrap();
-        let (machine, mark) = (machine_boot_id(), node_state.incarnation().nonce);
+        let (machine, mark) = (host::boot_id(), node_state.incarnation().nonce);
         assert_eq!(
             text,
             format!(

@@ -7,15 +7,14 @@
 //!  "kvorum-topology 1\n" │ crc32 of the document u32 │ the document (`ring::topology`)
 //! ```
 
-use std::fs;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::Path;
 
 use crate::base::wire::Cursor;
 use crate::meta::persistent_state::PersistentState;
 use crate::ring::topology::Topology;
 
-use super::{GROUP, replace, replace_private, with_path};
+use super::{GROUP, read_file, replace, replace_private};
 
 pub(super) const FILE: &str = "topology";
 const HEAD: &[u8] = b"kvorum-topology 1\n";
@@ -26,11 +25,7 @@ const HEAD: &[u8] = b"kvorum-topology 1\n";
 /// The file cannot be read, is corrupt, or has an unknown format.
 pub(super) fn read(dir: &Path) -> io::Result<Option<Topology>> {
     let path = dir.join(FILE);
-    let bytes = match fs::read(&path) {
-        Ok(bytes) => bytes,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(with_path(&path, &error)),
-    };
+    let Some(bytes) = read_file(&path)? else { return Ok(None) };
     let topology = parse(&bytes).ok_or_else(|| {
         let why =
             format!("{}: topology file is damaged, or written by another version", path.display());
@@ -58,12 +53,9 @@ pub(in crate::storage) fn copy(from: &Path, to: &Path) -> io::Result<()> {
         write(to, &topology)?;
     }
     let path = from.join(GROUP);
-    let raft_state = match fs::read(&path) {
-        Ok(bytes) => PersistentState::decode(&bytes)
-            .map_err(|why| io::Error::other(format!("{path:?}: {why}")))?,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(with_path(&path, &error)),
-    };
+    let Some(bytes) = read_file(&path)? else { return Ok(()) };
+    let raft_state = PersistentState::decode(&bytes)
+        .map_err(|why| io::Error::other(format!("{path:?}: {why}")))?;
     replace_private(to, GROUP, raft_state.with_amnesia().to_bytes())
 }
 
@@ -103,6 +95,8 @@ fn parse(bytes: &[u8]) -> Option<Topology> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::base::id::NodeId;
     use crate::ring::contract::Contract;

@@ -6,15 +6,14 @@
 //!  { a frame of `base::journal`: a user delta } …
 //! ```
 
-use std::fs;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::Path;
 
 use crate::base::journal::{decode_frames, encode_frame};
 use crate::base::wire::Cursor;
 use crate::meta::users::{UserDelta, UserDocument};
 
-use super::{NodeState, append, replace_private, with_path};
+use super::{NodeState, append, read_file, replace_private, with_path};
 
 const HEAD: &[u8] = b"kvorum-users 1\n";
 
@@ -38,11 +37,7 @@ impl UserFile {
 
     fn read(self, dir: &Path) -> io::Result<Option<UserDocument>> {
         let path = dir.join(self.name());
-        let bytes = match fs::read(&path) {
-            Ok(bytes) => bytes,
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(with_path(&path, &error)),
-        };
+        let Some(bytes) = read_file(&path)? else { return Ok(None) };
         let damaged = io::Error::other("damaged; copy the file from another member or a snapshot");
         parse(&bytes).map(Some).ok_or_else(|| with_path(&path, &damaged))
     }
@@ -96,7 +91,7 @@ pub(in crate::storage) fn copy(from: &Path, to: &Path) -> io::Result<()> {
 pub(super) fn compact(dir: &Path) -> io::Result<()> {
     let file = UserFile::Users;
     match file.read(dir)? {
-        Some(users) if fs::read(dir.join(file.name()))? != encode(&users) => {
+        Some(users) if read_file(&dir.join(file.name()))? != Some(encode(&users)) => {
             file.write(dir, &users)
         }
         _ => Ok(()),
@@ -120,6 +115,7 @@ fn parse(bytes: &[u8]) -> Option<UserDocument> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;

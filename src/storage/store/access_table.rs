@@ -15,9 +15,8 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering::Relaxed};
 
-use parking_lot::RwLock;
-
 use crate::base::time::UnixMs;
+use crate::runtime::lock::RwLock;
 
 use super::CacheAligned;
 use super::no_touch::is_touch_enabled;

@@ -8,11 +8,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use parking_lot::Mutex;
-
 use crate::base::hash::PrehashedMap;
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
+use crate::runtime::lock::Mutex;
+use crate::runtime::thread;
 use crate::value::paging::{PAGED_SIZE_MIN, PageId, PageStore, PageSweep};
 
 use super::Store;
@@ -152,7 +152,7 @@ impl Store {
         let pages: Arc<dyn PageStore> = self.compressed_pages.clone();
         for hash in hashes {
             while !self.write(vnode, now, |keys| keys.compress_chunks(hash, &pages)) {
-                std::thread::yield_now();
+                thread::yield_now();
             }
         }
     }

@@ -6,8 +6,9 @@
 
 use std::fmt;
 
-use parking_lot::Mutex;
 use smallvec::SmallVec;
+
+use crate::runtime::lock::Mutex;
 
 use super::Store;
 use super::table::{DrainedSlots, PREFETCH_BATCH, prefetch_start};

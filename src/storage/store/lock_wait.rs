@@ -9,11 +9,13 @@
 //! mutex wake up now and then to look for scripts.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
-
-use parking_lot::{Mutex, MutexGuard};
+use std::time::Duration;
 
 use crate::base::id::VnodeId;
+use crate::runtime::lock::{Mutex, MutexGuard};
+use crate::runtime::task::block_in_place;
+use crate::runtime::thread;
+use crate::runtime::time::Instant;
 
 use super::table::{TableReadGuard, TableWriteGuard};
 use super::{Store, VnodeState};
@@ -46,7 +48,7 @@ impl Store {
         if have_passed().is_none() {
             wait_off_runtime(have_passed, || {
                 while have_passed().is_none() {
-                    std::thread::sleep(SPIN_MAX);
+                    thread::sleep(SPIN_MAX);
                 }
             });
         }
@@ -86,6 +88,7 @@ impl Store {
         attempt: impl FnMut() -> Option<T>,
         wait: impl FnOnce() -> T,
     ) -> T {
+        if_simulated!(crate::runtime::simulator::locks::retry(attempt));
         let blocked_threads = &self.running_scripts.blocked_threads;
         blocked_threads.fetch_add(1, Ordering::SeqCst);
         if self.is_script_running() {
@@ -121,9 +124,9 @@ pub fn wait_off_runtime<T>(mut attempt: impl FnMut() -> Option<T>, wait: impl Fn
         if let Some(taken) = attempt() {
             return taken;
         }
-        std::thread::yield_now();
+        thread::yield_now();
     }
-    tokio::task::block_in_place(wait)
+    block_in_place(wait)
 }
 
 #[cfg(test)]

@@ -81,7 +81,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::BytesMut;
-use parking_lot::Mutex;
 use smallvec::{SmallVec, smallvec};
 
 use crate::anti_entropy::merkle::{BucketSet, MerkleTree, bucket_of};
@@ -94,6 +93,7 @@ use crate::base::time::{Hlc, UnixMs};
 use crate::base::wire::WireWrite;
 use crate::ring::database::Database;
 use crate::ring::slot::vnode_capacity;
+use crate::runtime::lock::Mutex;
 use crate::storage::log::frame;
 use crate::value::context_token::TokenSigner;
 use crate::value::paging::PageStore;

@@ -11,10 +11,10 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use parking_lot::Mutex;
-use tokio::runtime::{Handle, RuntimeFlavor};
 use tracing::error;
 
+use crate::runtime::lock::Mutex;
+use crate::runtime::task::block_in_place;
 use crate::storage::log::disk::{Disk, DiskFile, remove_if_exists};
 use crate::value::paging::{PageId, PageStore};
 
@@ -98,14 +98,6 @@ const fn extent_len(len: u32) -> u64 {
     (len as u64 / BLOCK_SIZE + 1) * BLOCK_SIZE
 }
 
-/// Runs `act`, which waits for the disk, while the runtime's other tasks move to another thread.
-fn run_blocking<T>(act: impl FnOnce() -> T) -> T {
-    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(act),
-        _ => act(),
-    }
-}
-
 impl PageFile {
     pub(super) fn new(disk: Arc<dyn Disk>, path: PathBuf) -> PageFile {
         PageFile {
@@ -156,7 +148,7 @@ impl PageFile {
         let file = self.file.get().ok_or(io::ErrorKind::NotFound)?;
         let mut bytes = vec![0; page.len as usize];
         if file.read_if_cached(page.offset, &mut bytes)?.is_none() {
-            run_blocking(|| file.read_at(page.offset, &mut bytes))?;
+            block_in_place(|| file.read_at(page.offset, &mut bytes))?;
         }
         match crc32fast::hash(&bytes) == page.checksum {
             true => Ok(bytes),

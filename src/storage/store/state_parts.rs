@@ -16,12 +16,11 @@ use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
-
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
 use crate::base::wire::WireError;
 use crate::causality::watermark::Watermark;
+use crate::runtime::lock::{Mutex, MutexGuard};
 use crate::storage::log::frame::FrameKind;
 use crate::storage::log::position::LogPosition;
 use crate::storage::log::{CommitPoint, Log};
@@ -128,7 +127,7 @@ impl<'s> PartRewrite<'s> {
         on_changes: impl Fn(&mut Entry, &[u8], &mut MemoryCap),
         install: impl FnOnce(&mut VnodeWrite<'_>, &mut Entry, LogPosition) -> bool,
     ) -> Result<usize, RewriteError> {
-        let free = self.log.disk().free_space(self.log.dir()).map_err(RewriteError::Disk)?;
+        let free = self.log.disk().space(self.log.dir()).map_err(RewriteError::Disk)?.free;
         if free < entry.size() as u64 {
             return Err(RewriteError::Disk(io::ErrorKind::StorageFull.into()));
         }

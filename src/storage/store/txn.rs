@@ -14,7 +14,6 @@ use std::io;
 use std::iter::once;
 
 use bytes::BytesMut;
-use parking_lot::MutexGuard;
 use smallvec::SmallVec;
 
 use crate::base::id::Actor;
@@ -23,6 +22,7 @@ use crate::base::time::UnixMs;
 use crate::causality::context::VersionVector;
 use crate::ring::database::{Database, vnode_of_key};
 use crate::ring::slot::slot_of;
+use crate::runtime::lock::MutexGuard;
 use crate::storage::log::Log;
 use crate::storage::log::frame::{self, FrameKind, HEADER_SIZE, WalFrameHeader};
 use crate::storage::log::position::LogPosition;

@@ -1,8 +1,9 @@
 //! Tests of the storage engine under faults: full disks, oversized values, threads that panic.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use crate::runtime::time::Instant;
 use crate::storage::compaction::tests::compaction::{NOW, SEED, StoreFixture, log_dir, vnode_of};
 use crate::storage::compaction::{
     CompactionHandle, CompactionStep, Compactor, StuckReason, compaction_loop,

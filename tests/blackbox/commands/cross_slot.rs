@@ -5,10 +5,11 @@ use std::thread;
 use std::time::Duration;
 
 use crate::replication::linearizability::coordinator;
-use crate::support::bank::{Bank, env_or};
+use crate::support::bank::Bank;
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::divergence::await_equal;
+use crate::support::env::env_or;
 use crate::support::filler::noise;
 use crate::support::poll::until;
 

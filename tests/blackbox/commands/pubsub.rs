@@ -8,9 +8,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::replication::linearizability::coordinator;
-use crate::support::bank::env_or;
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
+use crate::support::env::env_or;
 use crate::support::permits;
 use crate::support::poll::until;
 use crate::support::pubsub_load::{PublishLoad, Subscriber, publish};

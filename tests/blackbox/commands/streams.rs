@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::support::client::{Client, Value};
+use crate::support::client::{Client, Value, text};
 use crate::support::cluster::{Cluster, Options};
-use crate::support::divergence::text;
 use crate::support::poll::until;
 
 const SOON: Duration = Duration::from_secs(30);

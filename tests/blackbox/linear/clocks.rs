@@ -4,11 +4,12 @@ use std::time::Instant;
 
 use crate::support::client::Value;
 use crate::support::cluster::Cluster;
+use crate::support::group_view::GroupView;
 use crate::support::poll::until;
 
 use super::group::{
-    ALL, GroupView, WITHIN, await_health, await_leader, call, connect, make_leader, options,
-    others, run, start,
+    ALL, WITHIN, await_health, await_leader, call, connect, make_leader, options, others, run,
+    start,
 };
 use super::traffic::Traffic;
 

@@ -5,8 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Instant;
 
-use crate::support::client::Value;
-use crate::support::divergence::text;
+use crate::support::client::{Value, text};
 use crate::support::filler::noise;
 use crate::support::permits;
 

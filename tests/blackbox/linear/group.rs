@@ -1,10 +1,10 @@
 //! Starts a cluster at level `linear`, and observes its group through `INFO linear`.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
+use crate::support::group_view::GroupView;
 use crate::support::poll::until;
 
 /// The deadline of everything that must happen, on a machine that is busy with tests.
@@ -33,32 +33,11 @@ pub(super) fn others(node: usize) -> [usize; 2] {
     [node % 3 + 1, (node + 1) % 3 + 1]
 }
 
-/// One node's view of the cluster's only group.
-#[derive(Debug)]
-pub(crate) struct GroupView(BTreeMap<String, String>);
-
 impl GroupView {
-    /// Parses the field `linear_group0` of node `id`.
-    pub(crate) fn parse(id: usize, line: &str) -> Result<GroupView, String> {
-        if line.is_empty() {
-            return Err(format!("n{id} knows no linear group"));
-        }
-        let fields = line.split(',').filter_map(|field| field.split_once('='));
-        Ok(GroupView(fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()))
-    }
-
     pub(super) fn of(cluster: &Cluster, node: usize) -> Result<GroupView, String> {
         let client = Client::connect(cluster.address(node));
         let line = client.and_then(|mut client| client.info("linear", "linear_group0"));
         GroupView::parse(node, &line.map_err(|why| format!("n{node}: {why}"))?)
-    }
-
-    pub(crate) fn text(&self, field: &str) -> &str {
-        self.0.get(field).unwrap_or_else(|| panic!("INFO linear lacks {field}: {self:?}"))
-    }
-
-    pub(crate) fn number(&self, field: &str) -> u64 {
-        self.text(field).parse().unwrap_or_else(|_| panic!("{field} is no number: {self:?}"))
     }
 }
 

@@ -5,7 +5,7 @@
 mod clocks;
 mod disk_space;
 mod failover;
-pub(crate) mod group;
+mod group;
 mod keyspaces;
 mod lost_data;
 mod members;

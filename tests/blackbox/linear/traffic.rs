@@ -12,9 +12,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use crate::support::client::{Client, Value};
+use crate::support::client::{Client, Value, text};
 use crate::support::cluster::Cluster;
-use crate::support::divergence::text;
 use crate::support::poll::until;
 
 use super::group::{WITHIN, run};

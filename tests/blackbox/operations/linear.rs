@@ -10,9 +10,8 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::support::client::{Client, Value};
+use crate::support::client::{Client, Value, pairs, text};
 use crate::support::cluster::{Cluster, Options, free_ports, program, tool};
-use crate::support::divergence::{pairs, text};
 use crate::support::filler::noise;
 use crate::support::machine::segments;
 use crate::support::poll::until;

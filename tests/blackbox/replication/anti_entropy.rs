@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::support::client::{Client, Value};
+use crate::support::client::{Client, Value, pairs};
 use crate::support::cluster::{Cluster, Options};
-use crate::support::divergence::{self, pairs};
+use crate::support::divergence;
 use crate::support::poll::until;
 
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);

@@ -8,9 +8,9 @@ use std::thread;
 use std::time::Duration;
 
 use crate::replication::linearizability::coordinator;
-use crate::support::bank::env_or;
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
+use crate::support::env::env_or;
 use crate::support::poll::until;
 
 const WITHIN: Duration = Duration::from_secs(30);

@@ -4,7 +4,6 @@
 //! `BANK_ACCOUNTS`, `BANK_CLIENTS` and `BANK_SECONDS` raise the load beyond what a normal run has
 //! time for.
 
-use std::env;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,6 +12,7 @@ use std::time::Duration;
 
 use super::client::{Client, Value};
 use super::cluster::Cluster;
+use super::env::env_or;
 use super::poll::until;
 
 const WITHIN: Duration = Duration::from_secs(30);
@@ -47,11 +47,6 @@ pub(crate) fn parse_integer(value: &Value) -> i64 {
         Value::Bulk(digits) => String::from_utf8_lossy(digits).parse().expect("a number"),
         other => panic!("{other:?} is no balance"),
     }
-}
-
-/// A number from an environment variable, or the default.
-pub(crate) fn env_or(name: &str, default: u64) -> u64 {
-    env::var(name).map_or(default, |text| text.parse().expect("a number"))
 }
 
 impl Transfers {

@@ -4,10 +4,14 @@
 //! a guess. One decoder reads RESP2 and RESP3, and keeps the kinds of null (`$-1`, `*-1`, `_`)
 //! distinct, because client libraries distinguish them.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::net::{Shutdown, SocketAddr};
 use std::time::Duration;
+
+// A simulation has its own.
+use super::TcpStream;
 
 /// Deepest nesting that a valid reply can have.
 const DEPTH_MAX: usize = 16;
@@ -126,6 +130,17 @@ impl Value {
             _ => {}
         }
     }
+}
+
+/// Converts a flat reply of names and values to a map.
+pub(crate) fn pairs(reply: &Value) -> BTreeMap<String, Value> {
+    let Value::Array(items) = reply else { panic!("not pairs: {reply:?}") };
+    items.chunks_exact(2).map(|pair| (text(&pair[0]), pair[1].clone())).collect()
+}
+
+/// The last string of a reply.
+pub(crate) fn text(value: &Value) -> String {
+    String::from_utf8_lossy(value.last_string().unwrap_or_default()).into_owned()
 }
 
 /// `bytes` in double quotes, with everything that is not printable ASCII escaped.

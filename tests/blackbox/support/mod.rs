@@ -7,7 +7,9 @@ pub(crate) mod bank;
 pub(crate) mod client;
 pub(crate) mod cluster;
 pub(crate) mod divergence;
+pub(crate) mod env;
 pub(crate) mod filler;
+pub(crate) mod group_view;
 pub(crate) mod http;
 pub(crate) mod linearizable;
 pub(crate) mod links;
@@ -20,3 +22,5 @@ pub(crate) mod redis;
 pub(crate) mod single_node;
 pub(crate) mod transcript;
 pub(crate) mod volume;
+
+use std::net::TcpStream;

@@ -20,6 +20,7 @@ use crate::node::request::router::Router;
 use crate::node::request::{Executor, run_detached};
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::Reply;
+use crate::runtime::task::yield_now;
 
 use super::LinearGroup;
 use super::gated::LEADER_CHANGED;
@@ -235,7 +236,7 @@ impl Executor {
             if pass > 1 {
                 // A read that cannot be sent comes back at once, and only another task can notice
                 // that its link is down.
-                tokio::task::yield_now().await;
+                yield_now().await;
             }
             let mut waiting = group.queue.take();
             if waiting.is_empty() {

@@ -17,9 +17,6 @@ mod placement;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Instant;
-
-use parking_lot::RwLock;
 
 use crate::base::id::VnodeId;
 use crate::base::limits::VNODES_MAX;
@@ -27,6 +24,8 @@ use crate::linear::replica::GroupRoute;
 use crate::node::common::blocked_clients::BlockedClients;
 use crate::node::common::held_output::{CommandGate, HeldInbox, WaitingQueue};
 use crate::ring::topology::groups::{GroupId, GroupSpec};
+use crate::runtime::lock::{Mutex, RwLock};
+use crate::runtime::time::Instant;
 
 use super::Executor;
 
@@ -86,7 +85,7 @@ impl LinearGroup {
 pub(in crate::node) struct GroupScope {
     pub(in crate::node) spec: GroupSpec,
     pub(in crate::node) gate: Arc<CommandGate>,
-    topology_lock: parking_lot::Mutex<()>,
+    topology_lock: Mutex<()>,
 }
 
 /// The groups of the cluster.

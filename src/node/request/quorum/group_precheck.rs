@@ -15,8 +15,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::MutexGuard;
-
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::time::MonotonicMs;
 use crate::node::common::batch::{Batch, ReplyTo};
@@ -24,6 +22,7 @@ use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
 use crate::node::common::slab::{Slab, SlabKey};
 use crate::node::request::router::Router;
 use crate::peer::message::{CHECK_DIGEST_READ, CheckResponse, FwdStatus, Message};
+use crate::runtime::lock::MutexGuard;
 
 use super::{OperationSlot, QuorumCoordinator};
 

@@ -13,14 +13,14 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::timeout;
 
 use crate::base::time::MonotonicMs;
 use crate::coordinator::hedge_delay::HedgeDelay;
 use crate::node::common::batch::{Batch, HedgeSamples};
 use crate::node::common::slab::SlabKey;
+use crate::runtime::lock::Mutex;
+use crate::runtime::time::timeout;
 
 use crate::node::request::Executor;
 

@@ -15,12 +15,11 @@
 
 use std::collections::VecDeque;
 
-use parking_lot::Mutex;
-
 use crate::base::hash::{Digest, PrehashedMap};
 use crate::base::id::MemberIndex;
 use crate::node::common::batch::{Batch, ReadyOperation, ReplyTo};
 use crate::node::common::slab::SlabKey;
+use crate::runtime::lock::Mutex;
 
 use super::{QuorumCoordinator, QuorumTask};
 

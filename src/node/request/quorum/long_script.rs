@@ -8,12 +8,11 @@
 
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
-
 use crate::coordinator::operation::Effect;
 use crate::node::common::VnodeRequest;
 use crate::node::common::slab::SlabKey;
-use crate::node::common::task::spawn_blocking;
+use crate::runtime::lock::{Mutex, MutexGuard};
+use crate::runtime::task::spawn_blocking;
 
 use super::{QuorumCoordinator, QuorumTask};
 

@@ -15,7 +15,6 @@ pub(super) mod rpc;
 
 use std::sync::{Arc, Weak};
 
-use parking_lot::Mutex;
 use smallvec::{SmallVec, smallvec};
 
 use crate::base::hash::Digest;
@@ -41,6 +40,7 @@ use crate::node::replication::Replication;
 use crate::node::request::local::LocalExecutor;
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::{Protocol, Reply};
+use crate::runtime::lock::Mutex;
 use crate::storage::store::eviction::Victim;
 use crate::storage::store::vnode_read::VnodeRead;
 

@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use bytes::BytesMut;
-use tokio::time::sleep;
 use tracing::error;
 
 use crate::base::hash::Digest;
@@ -17,9 +16,10 @@ use crate::causality::watermark::Watermark;
 use crate::coordinator::operation::{ReplicaRequest, ReplicaResponse};
 use crate::node::common::batch::Batch;
 use crate::node::common::slab::SlabKey;
-use crate::node::common::task::spawn;
 use crate::node::replication::pending_rpc::{PendingRpc, QuorumRpc};
 use crate::peer::message::{CHECK_DIGEST_READ, CHECK_FULL_RECORD, CheckResponse, Message};
+use crate::runtime::task::spawn;
+use crate::runtime::time::sleep;
 use crate::value::record;
 
 use super::long_script::ASK_AGAIN_MS;

@@ -4,16 +4,15 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use tokio::time::sleep;
-
 use crate::base::id::MemberIndex;
 use crate::node::common::batch::Batch;
-use crate::node::common::task::spawn;
 use crate::node::request::Executor;
 use crate::peer::message::Message;
 use crate::peer::outbox::Outbox;
 use crate::peer::stream_receiver::BackgroundMerge;
+use crate::runtime::lock::Mutex;
+use crate::runtime::task::spawn;
+use crate::runtime::time::sleep;
 
 use super::ReplicaReceiver;
 use super::large_record::PartialRecord;

@@ -10,12 +10,11 @@
 
 use std::time::Duration;
 
-use tokio::time::timeout;
-
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::causality::watermark::Watermark;
-use crate::node::common::task::{spawn, spawn_blocking};
 use crate::peer::stream_receiver::BackgroundMerge;
+use crate::runtime::task::{spawn, spawn_blocking};
+use crate::runtime::time::timeout;
 
 use super::ReplicaReceiver;
 use super::dependent_record::SharedWaitingRecords;

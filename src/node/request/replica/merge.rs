@@ -8,6 +8,7 @@ use crate::base::id::{MemberIndex, VnodeId};
 use crate::causality::watermark::Watermark;
 use crate::node::common::ColdKeys;
 use crate::node::common::batch::Batch;
+use crate::runtime::task::block_in_place;
 use crate::storage::log::prewrite::PrewrittenFrame;
 use crate::storage::store::merge::MergeOutcome;
 use crate::storage::store::off_lock_write::{self, KeySnapshot};
@@ -110,9 +111,7 @@ impl ReplicaReceiver {
         }
         match bytes.len() > LARGE_RECORD_SIZE {
             // Move the runtime's other tasks to another thread meanwhile.
-            true => tokio::task::block_in_place(|| {
-                self.decode_and_merge(batch, vnode, bytes, peer_watermark)
-            }),
+            true => block_in_place(|| self.decode_and_merge(batch, vnode, bytes, peer_watermark)),
             false => self.decode_and_merge(batch, vnode, bytes, peer_watermark),
         }
     }
@@ -271,7 +270,7 @@ impl ReplicaReceiver {
         if prewritten.is_some() && self.engine.has_memory_limit() {
             let cold = self.engine.cold_among(homes(), batch.now);
             if !cold.is_empty() {
-                tokio::task::block_in_place(|| self.engine.load_blocking(batch, &cold))?;
+                block_in_place(|| self.engine.load_blocking(batch, &cold))?;
             }
         }
         let is_long = prewritten.is_some() && peer_watermark.is_none();
@@ -296,7 +295,7 @@ impl ReplicaReceiver {
                 };
                 if merged == MergeOutcome::Cold {
                     // The value was spilled again.
-                    tokio::task::block_in_place(|| txn.load(one.key))?;
+                    block_in_place(|| txn.load(one.key))?;
                     let mut keys =
                         txn.write_vnode(one.vnode).expect("the transaction has locked the vnode");
                     merged = one.merge(&mut keys, peer_watermark);

@@ -11,9 +11,9 @@ use tracing::error;
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::wire::WireError;
 use crate::causality::watermark::Watermark;
-use crate::node::common::task::spawn_blocking;
 use crate::node::request::Executor;
 use crate::node::request::offload::OFF_LOCK_ATTEMPTS;
+use crate::runtime::task::{block_in_place, spawn_blocking};
 use crate::storage::store::merge::MergeOutcome;
 use crate::value::entry::Entry;
 use crate::value::record::Record;
@@ -31,7 +31,7 @@ impl ReplicaReceiver {
         bytes: &[u8],
     ) -> Result<Option<Box<PartAssembly>>, WireError> {
         let (store, begun) = (&self.engine.store, arriving.take());
-        tokio::task::block_in_place(|| {
+        block_in_place(|| {
             let part = StatePart::decode(bytes, store.seed())?;
             let assembly = match part.index {
                 0 => Some(Box::new(PartAssembly::new(part.key, store.seed(), store.memory_cap()))),

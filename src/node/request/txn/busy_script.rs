@@ -7,11 +7,9 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use parking_lot::Mutex;
 use smallvec::SmallVec;
-use tokio::time::sleep;
 
 use crate::base::id::VnodeId;
 use crate::command::spec::flags::Flag;
@@ -21,12 +19,15 @@ use crate::command::txn::specs;
 use crate::node::common::batch::{Batch, TakeReplyTo};
 use crate::node::common::reply_queue::ReplyQueue;
 use crate::node::common::script_cache::{PeerLookup, PeerReplies};
-use crate::node::common::task::spawn;
 use crate::node::common::{OwnedRequest, Request, RequestOutcome, VnodeRequest, reply_error};
 use crate::node::request::forward::Forwarder;
 use crate::node::request::local::LocalExecutor;
 use crate::node::request::router::Router;
 use crate::resp::reply::Reply;
+use crate::runtime::lock::Mutex;
+use crate::runtime::task::spawn;
+use crate::runtime::thread;
+use crate::runtime::time::{Instant, sleep};
 use crate::storage::store::lock_wait::wait_off_runtime;
 
 use super::script::Scripting;
@@ -285,7 +286,7 @@ impl LocalExecutor {
         let poll = || {
             let begun = Instant::now();
             while !is_decided() && begun.elapsed() < START_WAIT_MAX {
-                std::thread::sleep(START_POLL_INTERVAL);
+                thread::sleep(START_POLL_INTERVAL);
             }
         };
         wait_off_runtime(|| is_decided().then_some(()), poll);

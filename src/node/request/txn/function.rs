@@ -7,7 +7,7 @@
 //! ```
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use smallvec::{SmallVec, smallvec};
@@ -26,6 +26,7 @@ use crate::node::common::{Request, RequestOutcome, ResolvedCommand, Submitted};
 use crate::node::request::router::Router;
 use crate::resp::reply::{Protocol, Reply};
 use crate::ring::database::Database;
+use crate::runtime::time::Instant;
 use crate::script::libraries::FunctionLibraries;
 use crate::script::library::{FunctionLibrary, parse_library_name};
 use crate::script::source::ScriptSha;

@@ -7,10 +7,9 @@
 
 use std::collections::VecDeque;
 
-use parking_lot::Mutex;
-
 use crate::base::id::MemberIndex;
 use crate::base::time::UnixMs;
+use crate::runtime::lock::Mutex;
 use crate::script::libraries::FunctionLibraries;
 use crate::script::source::ScriptSha;
 

@@ -18,9 +18,8 @@ pub(super) mod publish;
 pub(crate) mod script;
 mod script_user;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use parking_lot::MutexGuard;
 use script::ScriptArgs;
 use smallvec::SmallVec;
 
@@ -52,6 +51,8 @@ use crate::node::request::local::LocalExecutor;
 use crate::peer::message::{ForwardMode, FwdStatus};
 use crate::resp::reply::Reply;
 use crate::ring::keyspace_ring::Ring;
+use crate::runtime::lock::MutexGuard;
+use crate::runtime::time::Instant;
 use crate::script::source::ScriptSource;
 use crate::storage::store::cold_read::Tier;
 use crate::storage::store::no_touch::TouchGuard;

@@ -11,10 +11,8 @@ use std::cell::RefCell;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::channel;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
-use parking_lot::Mutex;
-use rustix::time::{ClockId, clock_gettime};
 use smallvec::SmallVec;
 
 use crate::base::hash::Digest;
@@ -34,11 +32,14 @@ use crate::node::common::batch::Batch;
 use crate::node::common::function_cache::FunctionCache;
 use crate::node::common::reply_queue::ReplyQueue;
 use crate::node::common::script_cache::{PeerLookup, ScriptCache, ScriptDuration};
-use crate::node::common::task::spawn;
 use crate::node::engine::Engine;
 use crate::node::request::forward::Forwarder;
 use crate::resp::reply::Reply;
 use crate::ring::database::{Database, name_of};
+use crate::runtime::host;
+use crate::runtime::lock::Mutex;
+use crate::runtime::task::{block_in_place, spawn};
+use crate::runtime::time::{Instant, unix_time};
 use crate::script::engine::{Options, ScriptEngine, ScriptRequest};
 use crate::script::flags::RunConditions;
 use crate::script::host::{
@@ -351,7 +352,7 @@ impl ScriptHost<'_, '_, '_> {
         requests.parked.add_busy_script();
         let (taken, is_taken) = channel();
         spawn(async move { taken.send(()) });
-        tokio::task::block_in_place(|| is_taken.recv_timeout(OFFLOAD_WAIT_MAX).ok());
+        block_in_place(|| is_taken.recv_timeout(OFFLOAD_WAIT_MAX).ok());
         self.busy = Some(busy.clone());
         busy
     }
@@ -458,7 +459,7 @@ impl ScriptHost<'_, '_, '_> {
                 let now = match self.txn.executor.scope {
                     // The clock by which the group's keys expire.
                     Some(_) => Duration::from_millis(self.txn.now.0),
-                    None => SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
+                    None => unix_time(),
                 };
                 reply.array(2);
                 reply.bulk(now.as_secs().to_string().as_bytes());
@@ -538,7 +539,7 @@ impl LuaHost for ScriptHost<'_, '_, '_> {
     }
 
     fn cpu_time(&mut self) -> Duration {
-        clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+        host::thread_cpu_time()
     }
 
     fn may_call(&mut self, args: &[&[u8]]) -> Option<bool> {

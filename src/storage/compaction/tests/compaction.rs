@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::BytesMut;
 use proptest::prelude::*;
@@ -14,6 +14,7 @@ use crate::base::fsync::FsyncPolicy;
 use crate::base::hash::HashSeed;
 use crate::base::id::{Actor, VnodeId};
 use crate::base::time::{Dot, Hlc, UnixMs};
+use crate::runtime::time::Instant;
 use crate::storage::load::{RecoveryProgress, recover};
 use crate::storage::log::compaction_policy::{
     LaneBytes, SEGMENT_SIZE_DEFAULT, dead_percent_within, lane_size_min, segment_size,

@@ -18,7 +18,7 @@ use crate::ring::contract::Contract;
 use crate::ring::member::Member;
 use crate::ring::topology::Topology;
 use crate::storage::load::{RecoveryProgress, recover};
-use crate::storage::log::disk::{Disk, DiskFile, RealDisk};
+use crate::storage::log::disk::{Disk, DiskFile, DiskSpace, FileMode, RealDisk};
 use crate::storage::log::segment::{lane_dir, segment_name};
 use crate::storage::log::{Log, Options};
 use crate::storage::node_state::absent_peers::AbsentPeers;
@@ -272,8 +272,20 @@ impl Disk for NoLinkDisk {
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         RealDisk.sync_dir(dir)
     }
-    fn free_space(&self, dir: &Path) -> io::Result<u64> {
-        RealDisk.free_space(dir)
+    fn open_or_create(&self, path: &Path, mode: FileMode) -> io::Result<Arc<dyn DiskFile>> {
+        RealDisk.open_or_create(path, mode)
+    }
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        RealDisk.read(path)
+    }
+    fn exists(&self, path: &Path) -> bool {
+        RealDisk.exists(path)
+    }
+    fn remove_dir(&self, dir: &Path) -> io::Result<()> {
+        RealDisk.remove_dir(dir)
+    }
+    fn space(&self, dir: &Path) -> io::Result<DiskSpace> {
+        RealDisk.space(dir)
     }
 }
 

@@ -54,7 +54,7 @@ fn files_are_truncated_extended_and_preallocated() {
         file.reserve(100_000).unwrap();
         assert_eq!(file.len().unwrap(), 0, "the length stays");
         file.write_at(0, b"abcdef").unwrap();
-        assert!(disk.free_space(dir).unwrap() > 0);
+        assert!(disk.space(dir).unwrap().free > 0);
         file.set_len(2).unwrap();
         file.set_len(4).unwrap();
         let mut buffer = [9; 4];
@@ -111,8 +111,8 @@ fn trimming_releases_preallocated_space() {
     let blocks = || std::fs::metadata(&path).unwrap().blocks();
     assert!(blocks() * 512 < 1 << 16, "{} blocks", blocks());
     file.reserve(1 << 20).unwrap();
-    trim_all(dir.path().parent().unwrap().join("no such folder").as_path()).unwrap();
-    trim_all(dir.path()).unwrap();
+    trim_all(&RealDisk, dir.path().parent().unwrap().join("no such folder").as_path()).unwrap();
+    trim_all(&RealDisk, dir.path()).unwrap();
     assert!(blocks() * 512 < 1 << 16, "{} blocks", blocks());
     assert_eq!(file.len().unwrap(), 4);
 }

@@ -3,13 +3,13 @@
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
-
-use parking_lot::Mutex;
+use std::time::Duration;
 
 use crate::base::fsync::FsyncPolicy;
 use crate::base::id::VnodeId;
 use crate::base::time::Hlc;
+use crate::runtime::lock::Mutex;
+use crate::runtime::time::Instant;
 
 use super::sim_disk::{PowerCut, SimDisk};
 use crate::storage::log::disk::{Disk, RealDisk};

@@ -20,10 +20,11 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
-
-use crate::storage::log::disk::{Disk, DiskFile};
+use crate::runtime::lock::{Mutex, MutexGuard};
+use crate::runtime::{simulator, thread};
+use crate::storage::log::disk::{Disk, DiskFile, DiskSpace, FileMode};
 
 /// The unit of atomic writes.
 const SECTOR: usize = 512;
@@ -92,6 +93,8 @@ struct DiskState {
     read_fails: bool,
     syncs_to_fail: u32,
     not_cached: bool,
+    /// How long a sync takes in a simulation.
+    sync_time: Duration,
 }
 
 /// An in-memory file system with fault injection. Clones share the same disk.
@@ -106,6 +109,17 @@ impl fmt::Debug for SimDisk {
 
 /// Inspection and fault injection.
 impl SimDisk {
+    /// The disk of the simulated machine that the caller runs on.
+    pub(crate) fn of_current_machine() -> SimDisk {
+        let machine = simulator::machine();
+        let disk = machine.disk.borrow();
+        disk.as_ref().and_then(|disk| disk.downcast_ref()).cloned().expect("the machine has a disk")
+    }
+
+    pub(crate) fn set_sync_time(&self, time: Duration) {
+        self.0.lock().sync_time = time;
+    }
+
     /// Writes so far.
     pub(crate) fn writes(&self) -> u64 {
         self.0.lock().writes
@@ -340,6 +354,14 @@ impl DiskState {
         self.dir_updates.push((tick, update));
     }
 
+    /// A directory and all below it. Earlier changes of names become durable, so that none of them
+    /// can later apply to another directory at the same path.
+    fn take_tree(&mut self, dir: &Path) -> Vec<(PathBuf, DirEntry)> {
+        self.persist_dir_updates(usize::MAX);
+        let tree = self.names.iter().filter(|(path, _)| path.starts_with(dir));
+        tree.map(|(path, entry)| (path.clone(), *entry)).collect()
+    }
+
     fn persist_dir_updates(&mut self, count: usize) {
         for (_, update) in self.dir_updates.drain(..).take(count) {
             for (path, node) in update {
@@ -426,18 +448,24 @@ impl DiskState {
         error.map_or(Ok(()), |error| Err(io::Error::from_raw_os_error(error)))
     }
 
-    fn sync_file(&mut self, number: usize) -> io::Result<()> {
+    /// Persists the changes that were made up to `tick`.
+    fn sync_file(&mut self, number: usize, tick: u64) -> io::Result<()> {
         let fails = self.syncs_to_fail > 0;
         let inode = &mut self.inodes[number];
-        inode.changes.clear();
         if fails {
             self.syncs_to_fail -= 1;
+            inode.changes.clear();
             let len = inode.live.len();
             inode.live.clone_from(&inode.durable);
             inode.live.resize(len, 0);
             return Err(io::Error::from_raw_os_error(INPUT_OUTPUT));
         }
-        inode.durable.clone_from(&inode.live);
+        let count = inode.changes.partition_point(|(made_at, _)| *made_at <= tick);
+        inode.changes.drain(..count).for_each(|(_, change)| apply(&mut inode.durable, &change));
+        if inode.changes.is_empty() {
+            // A failed sync has left a hole.
+            inode.durable.resize(inode.live.len(), 0);
+        }
         Ok(())
     }
 
@@ -507,12 +535,39 @@ impl Disk for SimDisk {
         Ok(self.file_at(&state, number))
     }
 
+    fn open_or_create(&self, path: &Path, _: FileMode) -> io::Result<Arc<dyn DiskFile>> {
+        if self.exists(path) { self.open(path) } else { self.create(path) }
+    }
+
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        let state = self.lock_powered()?;
+        Ok(state.inodes[state.file(path)?].live.clone())
+    }
+
+    fn exists(&self, path: &Path) -> bool {
+        path == Path::new("/") || self.0.lock().names.contains_key(path)
+    }
+
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.lock_powered()?;
-        let number = state.file(from)?;
         state.check_dir(to.parent().expect("a path below the root"))?;
-        let gone = (from.to_owned(), None);
-        state.rename(vec![gone, (to.to_owned(), Some(DirEntry::File(number)))]);
+        let moved = match state.check_dir(from) {
+            Ok(()) => state.check_new(to).map(|()| state.take_tree(from))?,
+            Err(_) => vec![(from.to_owned(), DirEntry::File(state.file(from)?))],
+        };
+        let update = moved.into_iter().flat_map(|(path, entry)| {
+            let new = to.iter().chain(path.strip_prefix(from).expect("it is below")).collect();
+            [(path, None), (new, Some(entry))]
+        });
+        state.rename(update.collect());
+        Ok(())
+    }
+
+    fn remove_dir(&self, dir: &Path) -> io::Result<()> {
+        let mut state = self.lock_powered()?;
+        state.check_dir(dir)?;
+        let removed = state.take_tree(dir);
+        state.rename(removed.into_iter().map(|(path, _)| (path, None)).collect());
         Ok(())
     }
 
@@ -539,8 +594,8 @@ impl Disk for SimDisk {
         })
     }
 
-    fn free_space(&self, _: &Path) -> io::Result<u64> {
-        Ok(self.lock_powered()?.free())
+    fn space(&self, _: &Path) -> io::Result<DiskSpace> {
+        self.lock_powered().map(|state| DiskSpace { used: state.allocated(), free: state.free() })
     }
 }
 
@@ -607,7 +662,11 @@ impl DiskFile for SimFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.lock_powered()?.sync(|state| state.sync_file(self.number))
+        let (tick, time) = self.lock_powered().map(|state| (state.tick, state.sync_time))?;
+        if !time.is_zero() {
+            thread::sleep(time);
+        }
+        self.lock_powered()?.sync(|state| state.sync_file(self.number, tick))
     }
 
     fn is_linked(&self) -> io::Result<bool> {

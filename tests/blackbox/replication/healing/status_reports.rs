@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use crate::support::client::{Client, Value};
+use crate::support::client::{Client, Value, pairs, text};
 use crate::support::cluster::Cluster;
-use crate::support::divergence::{self, pairs, text};
+use crate::support::divergence;
 use crate::support::poll::until;
 
 /// Longest time from the end of a failure until the replicas have converged or a node is

@@ -5,9 +5,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::support::client::Value;
+use crate::support::client::{Value, pairs};
 use crate::support::cluster::{Cluster, Options};
-use crate::support::divergence::pairs;
 use crate::support::poll::until;
 
 use super::status_reports::{

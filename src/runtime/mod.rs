@@ -1,0 +1,26 @@
+//! The one source of time, tasks, threads, locks and facts about the machine.
+//!
+//! In the product these are thin wrappers over std, tokio and parking_lot. In a test that runs the
+//! `simulator` on its thread, they lead there instead, so whole nodes run in simulated time.
+//! `tests/architecture` keeps other sources out of the code that a node runs.
+//!
+//! Two things need no wrapper. tokio's channels and `Notify` work without its runtime, and
+//! `fastrand`'s generator belongs to the thread, which the simulator seeds.
+
+/// Returns the value from the enclosing function if this thread runs a simulation.
+macro_rules! if_simulated {
+    ($value:expr) => {
+        #[cfg(test)]
+        if $crate::runtime::simulator::is_running() {
+            return $value;
+        }
+    };
+}
+
+pub mod host;
+pub mod lock;
+#[cfg(test)]
+pub mod simulator;
+pub mod task;
+pub mod thread;
+pub mod time;

@@ -1,0 +1,151 @@
+//! The locks of the test binary. A simulated job that finds one taken sleeps and tries again,
+//! because its holder needs the same thread. Other threads wait as usual.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use parking_lot::lock_api::{GuardNoSend, RawMutex, RawMutexTimed, RawRwLock};
+use tokio::sync::Notify;
+
+use crate::runtime::lock::MutexGuard;
+use crate::runtime::thread;
+use crate::runtime::time::Instant;
+
+use super::{block_on, is_running, sleep_until};
+
+const RETRY_INTERVAL: Duration = Duration::from_micros(200);
+
+/// A minute, not counting the time for which the process is paused.
+const RETRIES_MAX: u32 = 300_000;
+
+/// Repeats `attempt` until it succeeds, while other jobs run.
+pub fn retry<T>(mut attempt: impl FnMut() -> Option<T>) -> T {
+    for _ in 0..RETRIES_MAX {
+        match attempt() {
+            Some(taken) => return taken,
+            None => thread::sleep(RETRY_INTERVAL),
+        }
+    }
+    panic!("deadlock: this job has waited a minute for a lock");
+}
+
+/// A lock of parking_lot that a simulated job can wait for.
+pub struct Yielding<L>(L);
+
+// SAFETY: the lock is only ever taken and released by the methods of the wrapped one.
+#[allow(unsafe_code)]
+unsafe impl<L: RawMutex> RawMutex for Yielding<L> {
+    const INIT: Self = Yielding(L::INIT);
+    type GuardMarker = GuardNoSend;
+
+    fn lock(&self) {
+        if !self.0.try_lock() {
+            if_simulated!(retry(|| self.0.try_lock().then_some(())));
+            self.0.lock();
+        }
+    }
+
+    fn try_lock(&self) -> bool {
+        self.0.try_lock()
+    }
+
+    unsafe fn unlock(&self) {
+        // SAFETY: the caller holds it.
+        unsafe { self.0.unlock() }
+    }
+}
+
+// SAFETY: as above.
+#[allow(unsafe_code)]
+unsafe impl RawMutexTimed for Yielding<parking_lot::RawMutex> {
+    type Duration = Duration;
+    type Instant = Instant;
+
+    fn try_lock_for(&self, limit: Duration) -> bool {
+        self.try_lock_until(Instant::after(limit))
+    }
+
+    fn try_lock_until(&self, deadline: Instant) -> bool {
+        if_simulated!(retry(|| match self.0.try_lock() {
+            true => Some(true),
+            false => (Instant::now() >= deadline).then_some(false),
+        }));
+        self.0.try_lock_until(deadline.0)
+    }
+}
+
+// SAFETY: as above.
+#[allow(unsafe_code)]
+unsafe impl<L: RawRwLock> RawRwLock for Yielding<L> {
+    const INIT: Self = Yielding(L::INIT);
+    type GuardMarker = GuardNoSend;
+
+    fn lock_shared(&self) {
+        if !self.0.try_lock_shared() {
+            if_simulated!(retry(|| self.0.try_lock_shared().then_some(())));
+            self.0.lock_shared();
+        }
+    }
+
+    fn try_lock_shared(&self) -> bool {
+        self.0.try_lock_shared()
+    }
+
+    unsafe fn unlock_shared(&self) {
+        // SAFETY: the caller holds it.
+        unsafe { self.0.unlock_shared() }
+    }
+
+    fn lock_exclusive(&self) {
+        if !self.0.try_lock_exclusive() {
+            if_simulated!(retry(|| self.0.try_lock_exclusive().then_some(())));
+            self.0.lock_exclusive();
+        }
+    }
+
+    fn try_lock_exclusive(&self) -> bool {
+        self.0.try_lock_exclusive()
+    }
+
+    unsafe fn unlock_exclusive(&self) {
+        // SAFETY: the caller holds it.
+        unsafe { self.0.unlock_exclusive() }
+    }
+}
+
+/// A condition variable for those locks.
+#[derive(Debug, Default)]
+pub struct YieldingCondvar {
+    jobs: Notify,
+    /// Held from before a thread releases its lock until it waits, so that it misses no wake-up.
+    order: parking_lot::Mutex<()>,
+    threads: parking_lot::Condvar,
+}
+
+impl YieldingCondvar {
+    pub fn notify_all(&self) {
+        if_simulated!(self.jobs.notify_waiters());
+        drop(self.order.lock());
+        self.threads.notify_all();
+    }
+
+    pub fn wait<T>(&self, guard: &mut MutexGuard<'_, T>) {
+        self.wait_until(guard, Instant::after(Duration::MAX).0);
+    }
+
+    pub fn wait_until<T>(&self, guard: &mut MutexGuard<'_, T>, deadline: std::time::Instant) {
+        if is_running() {
+            let notified = pin!(self.jobs.notified());
+            let woken = async {
+                tokio::select! {
+                    biased;
+                    () = notified => {}
+                    () = sleep_until(Instant(deadline)) => {}
+                }
+            };
+            return MutexGuard::unlocked(guard, || block_on(woken));
+        }
+        let mut order = self.order.lock();
+        MutexGuard::unlocked(guard, move || self.threads.wait_until(&mut order, deadline));
+    }
+}

@@ -1,0 +1,194 @@
+//! Tasks, and work that blocks. Spawned code is boxed, because tokio's task machinery is otherwise
+//! compiled again for each task.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use tokio::runtime::{Builder, Handle, RuntimeFlavor};
+use tokio::sync::oneshot;
+
+use super::lock::Mutex;
+#[cfg(test)]
+use super::simulator::{self, SimulatedTask};
+use super::thread::{self, Thread};
+
+type BoxedFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+
+/// A spawned task, which goes on if this is dropped. Awaiting it fails if it has panicked or was
+/// aborted.
+#[derive(Debug)]
+pub enum Task<T> {
+    Tokio(tokio::task::JoinHandle<T>),
+    #[cfg(test)]
+    Simulated(SimulatedTask<T>),
+}
+
+impl<T> Task<T> {
+    /// Ends the task at its next await.
+    pub fn abort(&self) {
+        match self {
+            Task::Tokio(task) => task.abort(),
+            #[cfg(test)]
+            Task::Simulated(task) => task.abort(),
+        }
+    }
+
+    pub fn is_finished(&self) -> bool {
+        match self {
+            Task::Tokio(task) => task.is_finished(),
+            #[cfg(test)]
+            Task::Simulated(task) => task.is_finished(),
+        }
+    }
+}
+
+impl<T> Future for Task<T> {
+    type Output = io::Result<T>;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<T>> {
+        match self.get_mut() {
+            Task::Tokio(task) => Pin::new(task).poll(context).map_err(io::Error::other),
+            #[cfg(test)]
+            Task::Simulated(task) => Pin::new(task).poll(context),
+        }
+    }
+}
+
+/// Runs a future in a new task.
+pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> Task<T> {
+    if_simulated!(Task::Simulated(simulator::spawn(Box::pin(task))));
+    Task::Tokio(tokio::spawn(Box::pin(task) as BoxedFuture<T>))
+}
+
+/// Runs a function on a thread that may block.
+pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Task<T> {
+    if_simulated!(Task::Simulated(simulator::spawn_thread(Box::new(work))));
+    Task::Tokio(tokio::task::spawn_blocking(Box::new(work) as Box<dyn FnOnce() -> T + Send>))
+}
+
+/// Runs `work`, which may block, while another thread takes over this one's tasks.
+pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
+    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
+        _ => work(),
+    }
+}
+
+/// Lets other tasks run, and the runtime look for I/O.
+pub async fn yield_now() {
+    if_simulated!(simulator::yield_now().await);
+    tokio::task::yield_now().await;
+}
+
+/// Yields if the task has run for long.
+pub async fn consume_budget() {
+    if_simulated!(simulator::yield_now().await);
+    tokio::task::consume_budget().await;
+}
+
+/// The runtime, for a thread that waits for its tasks or timers.
+#[derive(Clone, Debug)]
+pub struct RuntimeHandle(Option<Handle>);
+
+impl RuntimeHandle {
+    pub fn current() -> RuntimeHandle {
+        if_simulated!(RuntimeHandle(None));
+        RuntimeHandle(Some(Handle::current()))
+    }
+
+    /// Runs `act`, which may spawn tasks.
+    pub fn enter<T>(&self, act: impl FnOnce() -> T) -> T {
+        let _entered = self.0.as_ref().map(Handle::enter);
+        act()
+    }
+
+    /// Blocks this thread until `work` is done.
+    pub fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
+        if_simulated!(simulator::block_on(work));
+        self.0.as_ref().expect("only a simulation has no runtime").block_on(work)
+    }
+}
+
+/// Tasks that are aborted when the set is dropped.
+#[derive(Debug, Default)]
+pub struct TaskSet(Vec<Task<()>>);
+
+impl TaskSet {
+    pub fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        self.0.retain(|task| !task.is_finished());
+        self.0.push(spawn(task));
+    }
+
+    /// Waits until at most `count` tasks run.
+    pub async fn wait_for_at_most(&mut self, count: usize) {
+        poll_fn(|context| {
+            self.0.retain_mut(|task| Pin::new(task).poll(context).is_pending());
+            if self.0.len() <= count { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
+    }
+
+    /// Aborts the tasks, and waits until they have ended.
+    pub async fn shutdown(mut self) {
+        self.0.iter().for_each(Task::abort);
+        self.wait_for_at_most(0).await;
+    }
+}
+
+impl Drop for TaskSet {
+    fn drop(&mut self) {
+        self.0.iter().for_each(Task::abort);
+    }
+}
+
+/// A thread with a runtime of its own, for tasks that must not wait behind others. They end when
+/// this is dropped.
+#[derive(Debug)]
+pub struct TaskThread {
+    runtime: RuntimeHandle,
+    running: Mutex<Option<(Thread, oneshot::Sender<()>)>>,
+    #[cfg(test)]
+    simulated_tasks: simulator::TaskGroup,
+}
+
+impl TaskThread {
+    /// # Errors
+    /// The thread or its runtime could not be created.
+    pub fn start(name: &str) -> io::Result<TaskThread> {
+        let new = |runtime, running| TaskThread {
+            runtime: RuntimeHandle(runtime),
+            running: Mutex::new(running),
+            #[cfg(test)]
+            simulated_tasks: simulator::TaskGroup::default(),
+        };
+        if_simulated!(Ok(new(None, None)));
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let (handle, (stop, stopped)) = (runtime.handle().clone(), oneshot::channel());
+        let thread = thread::spawn(name, move || {
+            let _ = runtime.block_on(stopped);
+            // Dropping the runtime would wait for a name lookup, which cannot be cancelled.
+            runtime.shutdown_background();
+        })?;
+        Ok(new(Some(handle), Some((thread, stop))))
+    }
+
+    pub fn spawn<T: Send + 'static>(
+        &self,
+        task: impl Future<Output = T> + Send + 'static,
+    ) -> Task<T> {
+        if_simulated!(Task::Simulated(self.simulated_tasks.spawn(Box::pin(task))));
+        self.runtime.enter(|| spawn(task))
+    }
+
+    /// Ends the tasks, and waits for the thread. A second call does nothing.
+    pub async fn shutdown(&self) {
+        if_simulated!(self.simulated_tasks.abort());
+        let running = self.running.lock().take();
+        if let Some((thread, stop)) = running {
+            drop(stop);
+            let _ = spawn_blocking(move || thread.join()).await;
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! Threads, for work that blocks for most of its life.
+
+use std::io;
+use std::time::Duration;
+
+#[cfg(test)]
+use super::simulator::{self, SimulatedTask};
+
+/// A spawned thread, which goes on if this is dropped.
+#[derive(Debug)]
+pub enum Thread {
+    System(std::thread::JoinHandle<()>),
+    #[cfg(test)]
+    Simulated(SimulatedTask<()>),
+}
+
+impl Thread {
+    pub fn is_finished(&self) -> bool {
+        match self {
+            Thread::System(thread) => thread.is_finished(),
+            #[cfg(test)]
+            Thread::Simulated(thread) => thread.is_finished(),
+        }
+    }
+
+    /// Waits for its end, unless it is the calling thread. A panic has already been reported.
+    pub fn join(self) {
+        match self {
+            Thread::System(thread) if thread.thread().id() == std::thread::current().id() => {}
+            Thread::System(thread) => drop(thread.join()),
+            #[cfg(test)]
+            Thread::Simulated(thread) if thread.is_current() => {}
+            #[cfg(test)]
+            Thread::Simulated(thread) => drop(simulator::block_on(thread)),
+        }
+    }
+}
+
+/// # Errors
+/// The system has no room for another thread.
+pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<Thread> {
+    let work: Box<dyn FnOnce() + Send> = Box::new(work);
+    if_simulated!(Ok(Thread::Simulated(simulator::spawn_thread(work))));
+    std::thread::Builder::new().name(name.to_owned()).spawn(work).map(Thread::System)
+}
+
+pub fn sleep(duration: Duration) {
+    if_simulated!(simulator::block_on(simulator::sleep_until(simulator::now() + duration)));
+    std::thread::sleep(duration);
+}
+
+pub fn yield_now() {
+    if_simulated!(simulator::block_on(simulator::yield_now()));
+    std::thread::yield_now();
+}

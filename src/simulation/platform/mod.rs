@@ -1,0 +1,222 @@
+//! What the fault test runs on in a simulation. `tests/blackbox/platform` has the same interface,
+//! and its documentation.
+
+pub(crate) mod thread;
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::os::unix::process::ExitStatusExt;
+use std::path::{Path, PathBuf};
+use std::process::ExitStatus;
+use std::rc::Rc;
+use std::time::Duration;
+
+use fastrand::Rng;
+use rustix::process::Signal;
+
+use crate::cli::serve::{ExitAction, serve};
+use crate::config::descriptor::server_command;
+use crate::config::settings::Settings;
+use crate::config::source::SettingSources;
+use crate::net::simulated::{self as network, address_of};
+use crate::runtime::simulator::{self, Machine, ProcessId};
+use crate::storage::log::disk::Disk;
+use crate::storage::log::tests::sim_disk::SimDisk;
+
+use super::harness::nodes::{Addresses, Launch};
+
+pub(crate) type Cut = network::Cut;
+pub(crate) type Edge = network::Edge;
+pub(crate) type Instant = crate::runtime::time::Instant;
+
+/// No machine has it, so a file that bypasses the simulated disk cannot be written.
+const DATA_DIR: &str = "/proc/simulated/node";
+
+/// How long a sync takes on a healthy disk, in microseconds.
+const SYNC_TIME_US: std::ops::Range<u64> = 100..4_000;
+
+#[derive(Clone, Copy)]
+enum ProcessState {
+    Down,
+    Running(ProcessId),
+    Exited(ExitStatus),
+}
+
+struct Host {
+    machine: Rc<Machine>,
+    disk: SimDisk,
+    is_disk_full: Cell<bool>,
+    process: Cell<ProcessState>,
+}
+
+impl Host {
+    fn start(self: &Rc<Host>, settings: Settings) {
+        let host = self.clone();
+        let process = simulator::start_process(self.machine.clone(), async move {
+            let outcome = serve(&settings).await;
+            host.end_process(ExitStatus::from_raw(i32::from(outcome.is_err()) << 8));
+            match outcome {
+                Ok(ExitAction::Stop) => {}
+                Ok(ExitAction::Restart) => host.start(settings),
+                Err(why) => tracing::error!("{} cannot serve: {why}", settings.node),
+            }
+        });
+        self.process.set(ProcessState::Running(process));
+    }
+
+    fn end_process(&self, status: ExitStatus) {
+        if let ProcessState::Running(process) = self.process.get() {
+            process.kill();
+            network::close_all(process);
+            self.disk.process_kill();
+            self.disk.set_space(self.is_disk_full.get().then_some(0));
+            self.process.set(ProcessState::Exited(status));
+        }
+    }
+
+    fn reset_sync_time(&self) {
+        self.disk.set_sync_time(Duration::from_micros(fastrand::u64(SYNC_TIME_US)));
+    }
+}
+
+/// The hosts of one cluster. There is one network, and so one cluster, in a simulation.
+pub(crate) struct Testbed {
+    hosts: BTreeMap<usize, Rc<Host>>,
+    /// Half of the clusters leave out TLS between nodes, which takes much of the time.
+    encryption: &'static str,
+}
+
+impl std::fmt::Debug for Testbed {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_list().entries(self.hosts.keys()).finish()
+    }
+}
+
+impl Testbed {
+    pub(crate) fn new(_: &Launch) -> Testbed {
+        let encryption = if fastrand::bool() { "off" } else { "require" };
+        Testbed { hosts: BTreeMap::new(), encryption }
+    }
+
+    pub(crate) fn add_host(&mut self, id: usize) -> Addresses {
+        let (machine, disk) = (Rc::new(Machine { id, ..Machine::default() }), SimDisk::default());
+        machine.disk.replace(Some(Box::new(disk.clone())));
+        let process = Cell::new(ProcessState::Down);
+        let host = Host { machine, disk, is_disk_full: Cell::new(false), process };
+        host.reset_sync_time();
+        self.hosts.insert(id, Rc::new(host));
+        let peers = address_of(id, 1);
+        Addresses { clients: address_of(id, 0), peer_listener: peers, peers }
+    }
+
+    pub(crate) fn remove_host(&mut self, id: usize) {
+        self.hosts.remove(&id).expect("a host").end_process(ExitStatus::default());
+    }
+
+    pub(crate) fn check_hosts(&self) -> Result<(), String> {
+        Ok(())
+    }
+
+    pub(crate) fn set_cuts(&self, cuts: BTreeMap<Edge, Cut>) {
+        network::set_cuts(cuts);
+    }
+
+    pub(crate) fn set_round_trip(&self, round_trip: Duration) {
+        network::set_round_trip(round_trip);
+    }
+
+    pub(crate) fn start(
+        &mut self,
+        id: usize,
+        flags: &str,
+        old_program: Option<&Path>,
+    ) -> Result<(), String> {
+        assert_eq!(old_program, None, "only this build can be simulated");
+        // The default would depend on the real machine's processors.
+        let threads = if flags.contains("--threads") { "" } else { "--threads 2" };
+        let encryption = self.encryption;
+        let line = format!(
+            "server {flags} {threads} --data-dir {DATA_DIR} --peer-encryption {encryption}"
+        );
+        let flags = server_command().get_matches_from(line.split_ascii_whitespace());
+        let settings = SettingSources::gather(&flags, []).and_then(|all| Settings::read(&all));
+        self.hosts[&id].start(settings.map_err(|why| why.to_string())?);
+        Ok(())
+    }
+
+    pub(crate) fn signal(&mut self, id: usize, signal: Signal) {
+        let host = &self.hosts[&id];
+        let ProcessState::Running(process) = host.process.get() else { return };
+        match signal {
+            Signal::KILL => host.end_process(ExitStatus::from_raw(signal.as_raw())),
+            Signal::TERM => process.stop_request().notify_one(),
+            _ => process.set_paused(signal == Signal::STOP),
+        }
+    }
+
+    pub(crate) fn try_wait(&mut self, id: usize) -> Option<ExitStatus> {
+        let process = &self.hosts[&id].process;
+        let ProcessState::Exited(status) = process.get() else { return None };
+        process.set(ProcessState::Down);
+        Some(status)
+    }
+
+    pub(crate) fn set_clock_offset_s(&mut self, id: usize, offset_s: i64) {
+        self.hosts[&id].machine.clock_offset_s.set(offset_s);
+    }
+
+    pub(crate) fn set_sync_delay_ms(&mut self, id: usize, delay_ms: i64) {
+        self.hosts[&id].disk.set_sync_time(Duration::from_millis(delay_ms.unsigned_abs()));
+    }
+
+    /// Unlike the fault test's, it also tears writes and loses changes of directories.
+    pub(crate) fn cut_power(&mut self, id: usize, rng: &mut Rng) -> u64 {
+        let host = &self.hosts[&id];
+        let size = || -> usize {
+            self.files(id)
+                .iter()
+                .flat_map(|path| host.disk.bytes(path))
+                .map(|bytes| bytes.len())
+                .sum()
+        };
+        let before = size();
+        host.disk.power_cut(rng.u64(..));
+        host.machine.reboots.set(host.machine.reboots.get() + 1);
+        host.reset_sync_time();
+        before.saturating_sub(size()) as u64
+    }
+
+    pub(crate) fn set_disk_full(&self, id: usize, is_full: bool) {
+        self.hosts[&id].is_disk_full.set(is_full);
+        self.hosts[&id].disk.set_space(is_full.then_some(0));
+    }
+
+    pub(crate) fn wipe(&self, id: usize) {
+        self.hosts[&id].disk.remove_dir(&self.data_dir(id)).expect("the node had a data directory");
+    }
+
+    pub(crate) fn data_dir(&self, _: usize) -> PathBuf {
+        DATA_DIR.into()
+    }
+
+    pub(crate) fn files(&self, id: usize) -> Vec<PathBuf> {
+        self.hosts[&id].disk.paths()
+    }
+
+    pub(crate) fn allocated_bytes(&self, id: usize) -> u64 {
+        self.hosts[&id].disk.space(&self.data_dir(id)).expect("the disk is on").used
+    }
+
+    pub(crate) fn log(&self, event: &str) {
+        tracing::info!("{event}");
+    }
+
+    /// A panic ends the simulation by itself.
+    pub(crate) fn check_log(&self, _: usize) -> Result<(), String> {
+        Ok(())
+    }
+
+    pub(crate) fn keep(&mut self) -> PathBuf {
+        super::log::save()
+    }
+}

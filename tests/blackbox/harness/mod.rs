@@ -1,0 +1,115 @@
+//! The fault test: nodes under partitions, crashes and membership changes, while clients at every
+//! node write the same keys.
+//!
+//! ```text
+//!  seed ─► schedule ─► faults ─► nodes ◄─ network ─► nodes
+//!    └───► workload ─► clients ───┘└─► ledger ─► check, once the replicas have converged
+//! ```
+//!
+//! A run is one cluster, and consists of rounds. In a round clients write fresh keys, faults begin
+//! and heal, and the clients stop a little later. At the end of a run the keys of all rounds are
+//! checked again.
+//!
+//! This code runs twice: here on real processes, where the seed decides faults and requests but not
+//! their timing, and in `src/simulation`, where it decides everything. So it takes time, threads
+//! and nodes only from `crate::platform`.
+//!
+//! A feature that replicates anything adds its requests to [`workload`]. [`dynamo`] runs the levels
+//! `eventual` and `quorum`, and [`linear`] holds that level to its stronger promise. [`degraded`]
+//! runs all levels at their limits and without a member, and checks that they keep serving.
+
+mod bulk_load;
+mod check;
+pub(crate) mod conditions;
+mod consumers;
+mod degradation;
+pub(crate) mod degraded;
+pub(crate) mod dynamo;
+mod ledger;
+pub(crate) mod linear;
+mod liveness;
+pub(crate) mod nodes;
+pub(crate) mod schedule;
+mod workload;
+
+use std::collections::BTreeMap;
+use std::env;
+use std::path::PathBuf;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use crate::platform::{Instant, thread};
+
+use conditions::Conditions;
+use nodes::Launch;
+use schedule::{DEGRADATION, Fault, MEMBERSHIP, NETWORK, PROCESS, Schedule};
+
+/// Keys with this prefix are at the level under test in every set-up.
+const PREFIX: &str = "tested:";
+
+/// How long a healed cluster may take to serve, to converge or to finish a membership change.
+pub(crate) const WITHIN: Duration = Duration::from_secs(90);
+
+/// What a run puts its cluster through.
+#[derive(Debug)]
+pub(crate) struct Plan {
+    pub(crate) conditions: Option<Conditions>,
+    /// The main faults of the first rounds.
+    pub(crate) opening: Vec<Fault>,
+    /// No further round starts after this time.
+    pub(crate) duration: Duration,
+}
+
+impl Plan {
+    /// Adds the conditions, and the build to upgrade from.
+    fn launch(&self, launch: Launch) -> Launch {
+        let old_program = env::var_os("FAULT_UPGRADE_FROM").map(PathBuf::from);
+        Launch { old_program, conditions: self.conditions, ..launch }
+    }
+
+    /// A schedule of the faults that all levels have, and of `others`.
+    fn schedule(&self, size: usize, others: &[Fault], seed: u64) -> Schedule {
+        let lasting = if self.conditions.is_some() { &DEGRADATION[..] } else { &[] };
+        let kinds = [&NETWORK[..], &PROCESS, &MEMBERSHIP, others, lasting].concat();
+        Schedule::new(size, schedule::unskipped(&kinds), &self.opening, seed)
+    }
+}
+
+/// Counts of requests and faults, by name.
+#[derive(Debug, Default)]
+pub(crate) struct Totals(pub(crate) Mutex<BTreeMap<&'static str, u64>>);
+
+impl Totals {
+    pub(crate) fn add(&self, name: &'static str, count: u64) {
+        *self.0.lock().unwrap().entry(name).or_default() += count;
+    }
+}
+
+/// Stops the clients when it is dropped, also by a panic.
+pub(crate) struct StopOnDrop<'a>(pub(crate) &'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::SeqCst);
+    }
+}
+
+/// Polls until the closure succeeds. Unlike `support::poll::until` it returns the failure, so that
+/// a long run continues with its other clusters.
+pub(crate) fn eventually<T>(
+    what: &str,
+    within: Duration,
+    mut probe: impl FnMut() -> Result<T, String>,
+) -> Result<T, String> {
+    let start = Instant::now();
+    loop {
+        match probe() {
+            Err(why) if start.elapsed() > within => {
+                return Err(format!("not within {within:?}: {what}: {why}"));
+            }
+            Err(_) => thread::sleep(Duration::from_millis(100)),
+            done => return done,
+        }
+    }
+}

@@ -1,0 +1,244 @@
+//! What the fault test runs on here: the system's clock and threads, and real processes, each behind
+//! a proxy. `src/simulation/platform` has the same interface.
+
+mod proxy;
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::Write;
+use std::net::Ipv4Addr;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::Arc;
+pub(crate) use std::thread;
+pub(crate) use std::time::Instant;
+use std::time::{Duration, SystemTime};
+
+use fastrand::Rng;
+use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
+
+use crate::harness::nodes::{Addresses, Launch};
+use crate::harness::{WITHIN, eventually};
+use crate::support::cluster::{free_ports, program};
+use crate::support::machine::{self, Machine};
+use crate::support::volume::Volume;
+
+use proxy::{Network, Proxy};
+
+/// The size of a disk that can be filled.
+const VOLUME_MIB: usize = 256;
+
+/// A direction between two nodes: from, to.
+pub(crate) type Edge = (usize, usize);
+
+/// What a cut does to connections.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Cut {
+    /// Bytes are held back and arrive after the heal, as when packets are dropped and TCP resends.
+    Stall,
+    /// Connections end and bytes in flight are lost, as behind a firewall that rejects.
+    Reset,
+}
+
+#[derive(Debug)]
+struct Host {
+    at: Addresses,
+    process: Option<(Child, Proxy)>,
+    machine: Option<Machine>,
+    volume: Option<Volume>,
+}
+
+impl Drop for Host {
+    fn drop(&mut self) {
+        if let Some((mut child, _)) = self.process.take() {
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+}
+
+/// The hosts of one cluster, and the network between them.
+#[derive(Debug)]
+pub(crate) struct Testbed {
+    machine_library: Option<PathBuf>,
+    has_volumes: bool,
+    network: Arc<Network>,
+    hosts: BTreeMap<usize, Host>,
+    dir: TempDir,
+}
+
+impl Testbed {
+    pub(crate) fn new(launch: &Launch) -> Testbed {
+        let dir = TempDir::with_prefix("kvorum-faults-").expect("a temporary directory");
+        Testbed {
+            machine_library: launch.uses_machines.then(|| machine::compile_library(dir.path())),
+            has_volumes: launch.conditions.is_some(),
+            network: Arc::default(),
+            hosts: BTreeMap::new(),
+            dir,
+        }
+    }
+
+    pub(crate) fn add_host(&mut self, id: usize) -> Addresses {
+        let ports = free_ports(3);
+        let [clients, peer_listener, peers] =
+            [0, 1, 2].map(|nth| (Ipv4Addr::LOCALHOST, ports[nth]).into());
+        let at = Addresses { clients, peer_listener, peers };
+        let dir = self.dir.path().join(format!("machine-{id}"));
+        let machine = self.machine_library.as_ref().map(|library| Machine::new(library, dir));
+        let volume = self.has_volumes.then(|| Volume::mount(VOLUME_MIB));
+        self.hosts.insert(id, Host { at, process: None, machine, volume });
+        at
+    }
+
+    pub(crate) fn remove_host(&mut self, id: usize) {
+        self.hosts.remove(&id);
+    }
+
+    /// Whether the hosts' faults can reach the nodes that were started.
+    pub(crate) fn check_hosts(&self) -> Result<(), String> {
+        match self.hosts.values().flat_map(|host| &host.machine).all(Machine::has_hosted) {
+            true => Ok(()),
+            false => Err("the nodes ignore LD_PRELOAD".to_owned()),
+        }
+    }
+
+    fn host(&mut self, id: usize) -> &mut Host {
+        self.hosts.get_mut(&id).expect("a host of this cluster")
+    }
+
+    fn machine(&mut self, id: usize) -> &mut Machine {
+        self.host(id).machine.as_mut().expect("the nodes run on machines")
+    }
+
+    pub(crate) fn set_cuts(&self, cuts: BTreeMap<Edge, Cut>) {
+        self.network.set_cuts(cuts);
+    }
+
+    pub(crate) fn set_round_trip(&self, round_trip: Duration) {
+        self.network.set_round_trip(round_trip);
+    }
+
+    /// Runs `kvorum server` with `flags`, which are separated by spaces.
+    pub(crate) fn start(
+        &mut self,
+        id: usize,
+        flags: &str,
+        old_program: Option<&Path>,
+    ) -> Result<(), String> {
+        let Host { at, machine, .. } = &self.hosts[&id];
+        let mut command = old_program.map_or_else(program, Command::new);
+        machine.iter().for_each(|machine| machine.host(&mut command));
+        command.arg("server").args(flags.split_ascii_whitespace());
+        command.arg("--data-dir").arg(self.data_dir(id));
+        let log = self.append_to(&format!("node-{id}.log"));
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+        // A child that another thread is forking may hold the old listener for a moment.
+        let open = || Proxy::open(&self.network, id, at.peers, at.peer_listener);
+        let proxy = eventually("the proxy's port is free", WITHIN, || {
+            open().map_err(|error| error.to_string())
+        })?;
+        self.host(id).process = Some((command.spawn().expect("the program starts"), proxy));
+        Ok(())
+    }
+
+    pub(crate) fn signal(&mut self, id: usize, signal: Signal) {
+        let (child, _) = self.host(id).process.as_ref().expect("the node runs");
+        kill_process(Pid::from_child(child), signal).expect("a child can be signalled");
+    }
+
+    /// The status of a node that has exited, once.
+    pub(crate) fn try_wait(&mut self, id: usize) -> Option<ExitStatus> {
+        let process = &mut self.host(id).process;
+        let status = process.as_mut()?.0.try_wait().expect("a child can be polled")?;
+        *process = None;
+        Some(status)
+    }
+
+    pub(crate) fn set_clock_offset_s(&mut self, id: usize, offset_s: i64) {
+        self.machine(id).set_clock_offset_s(offset_s);
+    }
+
+    /// Slows down every sync, until the next power cut.
+    pub(crate) fn set_sync_delay_ms(&mut self, id: usize, delay_ms: i64) {
+        self.machine(id).set_sync_delay_ms(delay_ms);
+    }
+
+    /// Discards what a killed node had not synced, and returns how many bytes that was.
+    pub(crate) fn cut_power(&mut self, id: usize, rng: &mut Rng) -> u64 {
+        let data_dir = self.data_dir(id);
+        self.machine(id).cut_power(&data_dir, rng)
+    }
+
+    pub(crate) fn set_disk_full(&self, id: usize, is_full: bool) {
+        let volume = self.hosts[&id].volume.as_ref().expect("the nodes have disks of their own");
+        if is_full { volume.fill() } else { volume.unfill() }
+    }
+
+    pub(crate) fn wipe(&self, id: usize) {
+        fs::remove_dir_all(self.data_dir(id)).expect("the node had a data directory");
+    }
+
+    pub(crate) fn data_dir(&self, id: usize) -> PathBuf {
+        let disk = self.hosts[&id].volume.as_ref().map(Volume::path);
+        disk.as_deref().unwrap_or(self.dir.path()).join(format!("node-{id}"))
+    }
+
+    /// The files in a data directory. A running node may remove any of them.
+    pub(crate) fn files(&self, id: usize) -> Vec<PathBuf> {
+        let (mut dirs, mut files) = (vec![self.data_dir(id)], Vec::new());
+        while let Some(dir) = dirs.pop() {
+            for path in fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
+            {
+                if path.is_dir() { dirs.push(path) } else { files.push(path) }
+            }
+        }
+        files
+    }
+
+    /// The disk space of those files.
+    pub(crate) fn allocated_bytes(&self, id: usize) -> u64 {
+        self.files(id).iter().flat_map(fs::metadata).map(|file| file.blocks() * 512).sum()
+    }
+
+    fn append_to(&self, name: &str) -> File {
+        let path = self.dir.path().join(name);
+        File::options().create(true).append(true).open(path).expect("a log file")
+    }
+
+    pub(crate) fn log(&self, event: &str) {
+        let now = SystemTime::UNIX_EPOCH.elapsed().expect("a time after 1970").as_millis();
+        let (minute, ms) = (now / 60_000, now % 60_000);
+        let (hour, minute) = (minute / 60 % 24, minute % 60);
+        let line = format!("{hour:02}:{minute:02}:{:02}.{:03} {event}", ms / 1_000, ms % 1_000);
+        writeln!(self.append_to("schedule.log"), "{line}").expect("a log file");
+    }
+
+    /// Fails if a node has logged a panic.
+    pub(crate) fn check_log(&self, id: usize) -> Result<(), String> {
+        let log = fs::read(self.dir.path().join(format!("node-{id}.log"))).unwrap_or_default();
+        let log = String::from_utf8_lossy(&log);
+        let panic = log.find("panicked at").map(|at| log[at..].lines().take(2));
+        panic.map_or(Ok(()), |lines| Err(format!("n{id} {}", Vec::from_iter(lines).join(" "))))
+    }
+
+    /// Keeps the logs and data directories, and returns where they are.
+    pub(crate) fn keep(&mut self) -> PathBuf {
+        for &id in self.hosts.keys().filter(|_| self.has_volumes) {
+            // The node may remove files meanwhile.
+            let _ =
+                Command::new("cp").arg("-r").arg(self.data_dir(id)).arg(self.dir.path()).output();
+        }
+        self.dir.disable_cleanup(true);
+        self.dir.path().to_owned()
+    }
+}
+
+impl Drop for Testbed {
+    fn drop(&mut self) {
+        // Lets stalled relay threads exit.
+        self.network.set_cuts(BTreeMap::new());
+    }
+}
