@@ -14,6 +14,7 @@
 #
 # With real nodes:
 #
+#   SIM_SCENARIO=clock only seeds whose scenario has this in its name
 #   SIM_SECONDS=3600   starts no further seed after this time
 #   SIM_RUNS=2         runs each seed twice, and compares the histories
 #   SIM_LOG=debug      the filter of the log
@@ -21,7 +22,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 source scripts/stages.sh
 
-usage() { sed -n '2,19s/^# \{0,1\}//p' "$0"; }
+usage() { sed -n '2,20s/^# \{0,1\}//p' "$0"; }
 
 nodes=simulation::seeds::cluster_keeps_its_promises_whatever_fails
 test=$nodes

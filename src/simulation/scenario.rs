@@ -1,5 +1,6 @@
 //! What a seed stands for: a set-up, and the faults and conditions that it is put through.
 
+use std::fmt;
 use std::time::Duration;
 
 use fastrand::Rng;
@@ -14,26 +15,60 @@ use super::users;
 /// long ones, and are quicker to repeat.
 const RUN: Duration = Duration::from_secs(12);
 
-/// Of this many consecutive seeds, eight run `eventual` and `quorum`, four `linear`, one changes
-/// users, and one stays degraded.
-pub(super) const CYCLE: u64 = 14;
+/// So many consecutive seeds have each healthy set-up, and one of each other scenario.
+pub(super) const CYCLE: u64 = 15;
 
-/// Runs the scenario of `seed`, and returns its name with the verdict.
-pub(super) fn run(seed: u64, totals: &Totals) -> (String, Result<(), String>) {
-    let (cycle, nth) = ((seed / CYCLE) as usize, (seed % CYCLE) as usize);
-    let healthy = dynamo::Setup::all().map(AnySetup::Dynamo);
-    let healthy: Vec<AnySetup> = healthy.chain(linear::SETUPS.map(AnySetup::Linear)).collect();
-    if let Some(setup) = healthy.get(nth) {
-        let plan = Plan { conditions: None, opening: Vec::new(), duration: RUN };
-        return (setup.to_string(), setup.run(&plan, seed, totals));
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Scenario {
+    /// The faults of the fault test.
+    Healthy(AnySetup),
+    /// Limits, and a member that is away or has a full disk.
+    Degraded(AnySetup),
+    /// All clocks jump and return, and then a group loses its leader again and again.
+    Clocks(linear::Setup),
+    /// Users change, on so many nodes.
+    Users(usize),
+}
+
+impl Scenario {
+    pub(super) fn of(seed: u64) -> Scenario {
+        let cycle = (seed / CYCLE) as usize;
+        let dynamo = dynamo::Setup::all().map(AnySetup::Dynamo);
+        let healthy = dynamo.chain(linear::SETUPS.map(AnySetup::Linear)).map(Scenario::Healthy);
+        let degraded: Vec<AnySetup> = AnySetup::all().collect();
+        let others = [
+            Scenario::Users([3, 5][cycle % 2]),
+            Scenario::Degraded(degraded[cycle % degraded.len()]),
+            Scenario::Clocks(linear::SETUPS[cycle % 3]),
+        ];
+        healthy.chain(others).nth((seed % CYCLE) as usize).expect("a whole cycle")
     }
-    if nth == healthy.len() {
-        let size = [3, 5][cycle % 2];
-        return (format!("users-{size}"), users::run(size, seed, totals));
+
+    pub(super) fn run(self, seed: u64, totals: &Totals) -> Result<(), String> {
+        let plan = |opening, duration| Plan { conditions: None, opening, duration };
+        match self {
+            Scenario::Healthy(setup) => setup.run(&plan(Vec::new(), RUN), seed, totals),
+            Scenario::Degraded(setup) => {
+                let opening = Vec::from_iter(Rng::with_seed(seed).choice(DEGRADATION));
+                let plan = Plan { opening, duration: Duration::ZERO, ..draw_plan(seed) };
+                setup.run(&plan, seed, totals)
+            }
+            Scenario::Clocks(setup) => {
+                let opening = vec![Fault::ClockJumpAll, Fault::Scatter, Fault::Scatter];
+                linear::run(setup, &plan(opening, Duration::ZERO), seed, totals)
+            }
+            Scenario::Users(size) => users::run(size, seed, totals),
+        }
     }
-    let setups: Vec<AnySetup> = AnySetup::all().collect();
-    let opening: Vec<Fault> = Rng::with_seed(seed).choice(DEGRADATION).into_iter().collect();
-    let plan = Plan { opening, duration: Duration::ZERO, ..draw_plan(seed) };
-    let setup = setups[cycle % setups.len()];
-    (format!("degraded-{setup}"), setup.run(&plan, seed, totals))
+}
+
+impl fmt::Display for Scenario {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Scenario::Healthy(setup) => setup.fmt(f),
+            Scenario::Degraded(setup) => write!(f, "degraded-{setup}"),
+            Scenario::Clocks(setup) => write!(f, "clocks-{setup}"),
+            Scenario::Users(size) => write!(f, "users-{size}"),
+        }
+    }
 }

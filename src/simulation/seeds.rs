@@ -5,11 +5,12 @@
 //! |---|---|
 //! | `SEED` | runs this seed in this process, and keeps its log |
 //! | `SIM_FROM`, `SIM_TO` | the seeds to run; by default one of each scenario |
-//! | `SIM_SECONDS` | starts no further seed after this time |
+//! | `SIM_SCENARIO` | only those whose scenario has this in its name |
+//! | `SIM_SECONDS`, `SIM_FAILURES` | starts no further seed after this time, or so many failures |
+//! | `SIM_JOBS` | how many run at once; by default one per processor |
 //! | `SIM_RUNS` | runs each seed so many times, and compares the histories |
 
 use std::env;
-use std::ops::Range;
 use std::process::Command;
 use std::sync::Mutex;
 use std::thread;
@@ -18,7 +19,8 @@ use std::time::{Duration, Instant};
 use crate::harness::Totals;
 use crate::support::env::env_or;
 
-use super::{log, scenario, simulate};
+use super::scenario::{CYCLE, Scenario};
+use super::{log, simulate};
 
 /// Starts the line in which a process reports its run.
 const REPORT: &str = "sim: seed";
@@ -32,30 +34,27 @@ fn cluster_keeps_its_promises_whatever_fails() {
         return run_here(seed.parse().expect("SEED is a number"));
     }
     let from = env_or("SIM_FROM", 0);
-    let seeds = from..env_or("SIM_TO", from + scenario::CYCLE);
-    run_in_processes(
-        seeds,
-        env_or("SIM_RUNS", 1),
-        Duration::from_secs(env_or("SIM_SECONDS", u64::MAX)),
-    );
+    let wanted = env::var("SIM_SCENARIO").unwrap_or_default();
+    let is_wanted = |seed: &u64| Scenario::of(*seed).to_string().contains(&wanted);
+    let seeds = (from..env_or("SIM_TO", from + CYCLE)).filter(is_wanted);
+    run_in_processes(seeds, env_or("SIM_RUNS", 1));
 }
 
 #[test]
 fn same_seed_gives_the_same_history() {
-    // One seed of `quorum` and one of `linear`, which no other test runs.
-    for seed in [1, 8].map(|nth| scenario::CYCLE + nth) {
-        run_in_processes(seed..seed + 1, 2, Duration::MAX);
-    }
+    // One of `quorum` and one of `linear`.
+    run_in_processes([CYCLE + 1, CYCLE + 8].into_iter(), 2);
 }
 
 fn run_here(seed: u64) {
-    let ((name, verdict, totals), summary) = simulate(seed, move || {
+    let name = Scenario::of(seed);
+    let ((verdict, totals), summary) = simulate(seed, move || {
         let totals = Totals::default();
-        let (name, verdict) = scenario::run(seed, &totals);
+        let verdict = name.run(seed, &totals);
         if verdict.is_ok() && env::var_os(IS_CHILD).is_none() {
             println!("log: {}", log::save().display());
         }
-        (name, verdict, totals.0.into_inner().unwrap())
+        (verdict, totals.0.into_inner().unwrap())
     });
     verdict.unwrap_or_else(|why| panic!("{name}: {why}"));
     let (seconds, steps, digest) = (summary.duration.as_secs(), summary.steps, summary.digest);
@@ -87,9 +86,13 @@ fn run_repeatedly(seed: u64, runs: u64) -> Result<String, String> {
     })
 }
 
-fn run_in_processes(seeds: Range<u64>, runs: u64, limit: Duration) {
+fn run_in_processes(seeds: impl Iterator<Item = u64> + Send, runs: u64) {
     let (started_at, seeds, outcomes) = (Instant::now(), Mutex::new(seeds), Mutex::new(Vec::new()));
-    let next_seed = || seeds.lock().unwrap().next().filter(|_| started_at.elapsed() < limit);
+    let limit = Duration::from_secs(env_or("SIM_SECONDS", u64::MAX));
+    let failures =
+        || outcomes.lock().unwrap().iter().filter(|it| Result::is_err(it)).count() as u64;
+    let goes_on = || started_at.elapsed() < limit && failures() < env_or("SIM_FAILURES", u64::MAX);
+    let next_seed = || seeds.lock().unwrap().next().filter(|_| goes_on());
     let worker = || {
         while let Some(seed) = next_seed() {
             let outcome = run_repeatedly(seed, runs).map_err(|why| {
@@ -102,10 +105,10 @@ fn run_in_processes(seeds: Range<u64>, runs: u64, limit: Duration) {
     let workers = env_or("SIM_JOBS", thread::available_parallelism().map_or(1, |n| n.get() as u64));
     thread::scope(|scope| (0..workers).for_each(|_| drop(scope.spawn(worker))));
 
+    let failed = failures();
     let outcomes = outcomes.into_inner().unwrap();
     let seconds_of = |report: &String| report.split(' ').nth(3)?.parse::<u64>().ok();
     let simulated_s: u64 = outcomes.iter().flatten().filter_map(seconds_of).sum();
-    let failed = outcomes.iter().filter(|outcome| outcome.is_err()).count();
     let (count, real) = (outcomes.len(), started_at.elapsed());
     println!("sim: {count} seeds, {failed} failed, {simulated_s} simulated seconds in {real:.0?}");
     assert!(count > 0 && failed == 0, "{failed} of {count} seeds have failed");

@@ -1,11 +1,12 @@
 //! Architecture tests: the layers, the sans-I/O modules and the form of source files.
 //!
-//! They read the sources as text, and use only std. `source.rs` strips comments and literals,
+//! They read the sources as text. `source.rs` strips comments and literals,
 //! `rules.rs` checks what remains, `sublayers.rs` checks the layers inside a module, and
 //! `determinism.rs` that a node can be simulated.
 
 mod dependencies;
 mod determinism;
+mod mutants;
 mod packages;
 mod rules;
 mod source;

@@ -108,10 +108,7 @@ impl DriverHandle {
         let work = Arc::new(work);
         while !self.is_stopped.load(Ordering::Acquire) {
             let (handle, work) = (self.clone(), work.clone());
-            match spawn_blocking(move || work(&handle.loader))
-                .await
-                .unwrap_or_else(|panic| Err(panic.into()))
-            {
+            match spawn_blocking(move || work(&handle.loader)).await.unwrap_or_else(Err) {
                 Ok(done) => return Some(done),
                 Err(why) => {
                     error!(group = self.loader.group.spec.id.0, %why, "cannot {what} of a linear group; retrying")
@@ -466,7 +463,7 @@ impl GroupDriver {
     async fn persist(&mut self, state: ReplicaState) {
         let (files, is_unsynced) = (self.handle.loader.files.clone(), !self.must_sync);
         let written = spawn_blocking(move || files.write_state(state, is_unsynced)).await;
-        let written = written.unwrap_or_else(|panic| Err(panic.into()));
+        let written = written.unwrap_or_else(Err);
         let had_error = std::mem::replace(&mut self.has_state_error, written.is_err());
         match written {
             Ok(()) => self.state = state,

@@ -93,7 +93,14 @@ impl std::fmt::Debug for Testbed {
 }
 
 impl Testbed {
+    /// A quarter of the clusters have slow links.
     pub(crate) fn new(_: &Launch) -> Testbed {
+        let is_slow = fastrand::u8(..4) == 0;
+        network::set_round_trip(Duration::from_millis(if is_slow {
+            fastrand::u64(5..80)
+        } else {
+            0
+        }));
         let encryption = if fastrand::bool() { "off" } else { "require" };
         Testbed { hosts: BTreeMap::new(), encryption }
     }

@@ -71,7 +71,8 @@ impl Plan {
     /// A schedule of the faults that all levels have, and of `others`.
     fn schedule(&self, size: usize, others: &[Fault], seed: u64) -> Schedule {
         let lasting = if self.conditions.is_some() { &DEGRADATION[..] } else { &[] };
-        let kinds = [&NETWORK[..], &PROCESS, &MEMBERSHIP, others, lasting].concat();
+        let mut kinds = [&NETWORK[..], &PROCESS, &MEMBERSHIP, others, lasting].concat();
+        kinds.extend(Vec::from_iter(self.opening.iter().filter(|fault| !kinds.contains(fault))));
         Schedule::new(size, schedule::unskipped(&kinds), &self.opening, seed)
     }
 }

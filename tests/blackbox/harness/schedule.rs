@@ -39,6 +39,8 @@ pub(crate) enum Fault {
     Bridge,
     /// One node is cut off and reconnected several times.
     Flap,
+    /// No node reaches any other.
+    Scatter,
     /// One node is cut off for longer than any request may wait.
     Outage,
     Kill,
@@ -91,6 +93,7 @@ impl Fault {
             OneWay => "partition: one-way",
             Bridge => "partition: bridge",
             Flap => "partition: flapping",
+            Scatter => "partition: all apart",
             Outage => "partition: long",
             PowerCut => "power cut",
             PowerCutAll => "power cut of all nodes",
@@ -290,7 +293,7 @@ impl Round {
             let target = prefers_target.then(|| observer.target(nodes)).flatten();
             let node = target.filter(|id| running.contains(id)).unwrap_or(any);
             match fault {
-                Isolate | Halves | OneWay | Bridge | Flap | Outage => {
+                Isolate | Halves | OneWay | Bridge | Flap | Scatter | Outage => {
                     let edges = partition(fault, node, &nodes.ids(), &mut rng);
                     let is_reset = fault != OneWay && rng.u8(..3) == 0;
                     let how = if is_reset { Cut::Reset } else { Cut::Stall };
@@ -437,6 +440,9 @@ fn set_clocks(nodes: &mut Nodes, ids: &[usize], offset_s: i64) {
 
 /// The directions that a partition around `victim` cuts.
 fn partition(fault: Fault, victim: usize, all: &[usize], rng: &mut Rng) -> BTreeSet<Edge> {
+    if fault == Scatter {
+        return all.iter().flat_map(|&from| all.iter().map(move |&to| (from, to))).collect();
+    }
     let mut others: Vec<usize> = all.iter().copied().filter(|&id| id != victim).collect();
     rng.shuffle(&mut others);
     if fault == Bridge {
