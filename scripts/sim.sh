@@ -2,8 +2,9 @@
 # Deterministic simulations, seed after seed: prints each failure with the command that repeats it,
 # and at the end the figures. Fails if any seed does.
 #
-#   scripts/sim.sh 0 1000                real nodes under faults: seeds 0 to 999, on every core
+#   scripts/sim.sh 0 1000                real nodes under random faults: seeds 0 to 999
 #   scripts/sim.sh 17                    one seed, with its log or trace
+#   scripts/sim.sh --test healing 0 20   the tests of this module or name in src/simulation instead
 #   scripts/sim.sh --of members 0 20000  one protocol instead, which is much faster:
 #
 #     model      quorums, repair and GC, around a hand-written node with an oracle
@@ -22,12 +23,12 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 source scripts/stages.sh
 
-usage() { sed -n '2,20s/^# \{0,1\}//p' "$0"; }
+usage() { sed -n '2,21s/^# \{0,1\}//p' "$0"; }
 
-nodes=simulation::seeds::cluster_keeps_its_promises_whatever_fails
-test=$nodes
+test=simulation::scenario::cluster_keeps_its_promises_whatever_fails
 while [[ ${1-} == --* ]]; do
   case $1:${2-} in
+    --test:?*) test=simulation::${2#simulation::} ;;
     --of:clusters) ;;
     --of:model) test=model::tests::seeds ;;
     --of:members) test=meta::tests::group::there_is_one_document_whatever_fails ;;
@@ -42,13 +43,13 @@ done
 [[ $# == 1 || $# == 2 ]] || { usage >&2; exit 2; }
 
 # Real nodes run with their debug assertions.
-[[ $test == "$nodes" ]] && profile=test || profile=quick
-require_tests "$test" --locked --profile "$profile" --lib -- --exact
-run=(cargo test --quiet --locked --profile "$profile" --lib -- --exact --nocapture "$test")
+[[ $test == simulation::* ]] && profile=test || profile=quick
+require_tests "$test" --locked --profile "$profile" --lib --
+run=(cargo test --quiet --locked --profile "$profile" --lib -- --nocapture --test-threads 1 "$test")
 
 if [[ $# == 1 ]]; then
   SEED=$1 exec "${run[@]}"
-elif [[ $test == "$nodes" ]]; then
+elif [[ $test == simulation::* ]]; then
   SIM_FROM=$1 SIM_TO=$2 exec "${run[@]}"
 fi
 

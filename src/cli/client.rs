@@ -1,6 +1,7 @@
 //! A blocking RESP client for the command-line tools, with helpful error messages.
 
 use std::io::{self, ErrorKind};
+use std::process::ExitCode;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use crate::config::environment::port_of;
 use crate::net::blocking::{BlockingStream, Timeout};
 use crate::net::resp_connection::RespConnection;
 use crate::resp::value::RespValue;
+use crate::runtime::host::{print_error, print_line};
 
 use super::client_tls::{self, tls_args};
 
@@ -149,6 +151,17 @@ pub(crate) fn node_args(host_help: &'static str) -> impl Iterator<Item = Arg> {
 pub(crate) fn node_address(flags: &ArgMatches) -> (&str, u16) {
     let host: &String = flags.get_one("host").expect("it has a default");
     (host, *flags.get_one("port").expect("it has a default"))
+}
+
+/// Prints what a command to the node has reported, or why it has failed.
+pub(super) fn conclude((host, port): (&str, u16), report: io::Result<String>) -> ExitCode {
+    report.and_then(print_line).map_or_else(|why| fail((host, port), &why), |()| ExitCode::SUCCESS)
+}
+
+/// Prints why a command to the node has failed.
+pub(super) fn fail((host, port): (&str, u16), why: &io::Error) -> ExitCode {
+    print_error(format_args!("kvorum: {host}:{port}: {why}"));
+    ExitCode::FAILURE
 }
 
 /// Applies the flags of [`node_args`] that hold for every connection, if the subcommand has them.

@@ -1,14 +1,15 @@
 //! `kvorum cluster`: plans, starts, monitors and rolls back topology changes.
 
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
 use std::process::ExitCode;
-use std::thread;
 use std::time::Duration;
 
 use crate::resp::value::RespValue;
+use crate::runtime::host::{print_error, print_line};
+use crate::runtime::thread;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
-use super::client::{Client, node_address, node_args};
+use super::client::{Client, fail, node_address, node_args};
 use super::recover::{recover_command, run_recover};
 
 /// Interval between status polls, and between retries.
@@ -117,16 +118,13 @@ pub(crate) fn run_cluster(flags: &ArgMatches) -> ExitCode {
     }
     let done = call_with_retry(host, port, &words).and_then(|text| {
         if !watches || what != "status" {
-            writeln!(io::stdout(), "{}", with_bar(&text))?;
+            print_line(with_bar(&text))?;
         }
         if watches { watch(host, port, epoch(&text)) } else { Ok(()) }
     });
     match done {
         Ok(()) => ExitCode::SUCCESS,
-        Err(why) => {
-            eprintln!("kvorum: {host}:{port}: {why}");
-            ExitCode::FAILURE
-        }
+        Err(why) => fail((host, port), &why),
     }
 }
 
@@ -138,7 +136,7 @@ fn warn_of_spreading(host: &str, port: u16, changes: &[&str]) {
     if let Some(line) =
         plan.unwrap_or_default().lines().find(|line| line.starts_with("layout changes"))
     {
-        eprintln!("kvorum: {line}");
+        print_error(format_args!("kvorum: {line}"));
     }
 }
 
@@ -175,11 +173,11 @@ fn watch(host: &str, port: u16, since: u64) -> io::Result<()> {
                     epoch(&text) >= since && text.lines().any(|line| line == "change none");
                 let bar = bar(&text).unwrap_or_default();
                 if is_terminal {
-                    writeln!(io::stdout(), "\x1b[2J\x1b[H{}", with_bar(&text))?;
+                    print_line(format_args!("\x1b[2J\x1b[H{}", with_bar(&text)))?;
                 } else if is_done {
-                    writeln!(io::stdout(), "{}", with_bar(&text))?;
+                    print_line(with_bar(&text))?;
                 } else if bar != last {
-                    writeln!(io::stdout(), "{bar}")?;
+                    print_line(&bar)?;
                     last = bar;
                 }
                 if is_done {

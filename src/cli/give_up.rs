@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use crate::resp::value::RespValue;
 use clap::{Arg, ArgMatches, Command};
 
-use super::client::{Client, node_address, node_args};
+use super::client::{Client, conclude, node_address, node_args};
 
 const AFTER_HELP: &str = "After a power cut, the nodes of a cluster with consistency level `quorum` may have lost their last writes, and wait for every member that may hold them. If such a member never returns, this command declares it dead: writes that only it held are given up, and the other nodes serve again. It is rejected if the member is reachable or may still be starting, or if no node waits for it. If the member returns after all, its data is merged. Until then INFO shows `given_up`.
 
@@ -34,16 +34,7 @@ pub(crate) fn run_give_up(flags: &ArgMatches) -> ExitCode {
     let message = Client::connect(host, port)
         .and_then(|mut client| client.call(&["KV.GIVEUP", node]))
         .and_then(|reply| outcome(node, &reply));
-    match message {
-        Ok(message) => {
-            println!("{message}");
-            ExitCode::SUCCESS
-        }
-        Err(why) => {
-            eprintln!("kvorum: {host}:{port}: {why}");
-            ExitCode::FAILURE
-        }
-    }
+    conclude((host, port), message)
 }
 
 fn outcome(node: &str, reply: &RespValue) -> io::Result<String> {

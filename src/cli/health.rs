@@ -15,11 +15,12 @@
 //!
 //! Invariant: one timeout covers the whole probe.
 
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use crate::resp::value::RespValue;
+use crate::runtime::host::{print_error, print_line};
 use crate::runtime::time::Instant;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
@@ -74,11 +75,11 @@ pub(crate) fn run_health(flags: &ArgMatches) -> ExitCode {
     match message {
         Ok(message) => {
             // A closed standard output does not make the node unhealthy.
-            let _ = writeln!(io::stdout(), "{host}:{port} {message}");
+            let _ = print_line(format_args!("{host}:{port} {message}"));
             ExitCode::SUCCESS
         }
         Err(why) => {
-            eprintln!("kvorum: {host}:{port} {why}");
+            print_error(format_args!("kvorum: {host}:{port} {why}"));
             ExitCode::FAILURE
         }
     }
@@ -150,6 +151,7 @@ mod tests {
     use super::*;
 
     use std::io::Read;
+    use std::io::Write;
     use std::net::TcpListener;
     use std::thread;
 

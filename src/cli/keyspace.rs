@@ -9,7 +9,7 @@ use crate::node::topology::prefix_move::PREFIX_MOVE_TIMEOUT;
 use crate::resp::value::RespValue;
 use clap::{Arg, ArgMatches, Command};
 
-use super::client::{Client, node_address, node_args};
+use super::client::{Client, conclude, node_address, node_args};
 
 const AFTER_HELP: &str = "Use LEVEL quorum for keys that must never be read stale, LEVEL eventual for keys that must \
      stay available during a network partition, or R 2 W 2 for explicit quorums. N 1 or N 5 sets \
@@ -75,18 +75,9 @@ pub(crate) fn run_keyspace(flags: &ArgMatches) -> ExitCode {
     let words: Vec<&str> =
         ["KV.KEYSPACE", what].into_iter().chain(words.map(String::as_str)).collect();
     let longer = if what == "list" { Duration::ZERO } else { PREFIX_MOVE_TIMEOUT };
-    match Client::connect(host, port)
-        .and_then(|client| client.with_extra_timeout(longer).call(&words))
-    {
-        Ok(reply) => {
-            println!("{}", format_reply(&reply));
-            ExitCode::SUCCESS
-        }
-        Err(why) => {
-            eprintln!("kvorum: {host}:{port}: {why}");
-            ExitCode::FAILURE
-        }
-    }
+    let reply = Client::connect(host, port)
+        .and_then(|client| client.with_extra_timeout(longer).call(&words));
+    conclude((host, port), reply.map(|reply| format_reply(&reply)))
 }
 
 /// Formats a confirmation, or one line per keyspace.

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use crate::config::descriptor::server_command;
 use crate::config::redaction::redact_arguments;
 use crate::config::settings::Settings;
-use clap::Command;
+use clap::{ArgMatches, Command};
 
 mod client;
 mod client_tls;
@@ -39,7 +39,10 @@ const EXIT_USAGE: u8 = 2;
 
 /// Parses the command line and runs the subcommand.
 pub fn main() -> ExitCode {
-    let matches = command().try_get_matches().unwrap_or_else(|error| without_secrets(error).exit());
+    run(&command().try_get_matches().unwrap_or_else(|error| without_secrets(error).exit()))
+}
+
+pub(crate) fn run(matches: &ArgMatches) -> ExitCode {
     if let Some((_, flags)) = matches.subcommand() {
         client::configure(flags);
     }
@@ -63,7 +66,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-fn command() -> Command {
+pub(crate) fn command() -> Command {
     Command::new("kvorum")
         .version(env!("CARGO_PKG_VERSION"))
         .about("A leaderless key-value store that speaks the Redis protocol")

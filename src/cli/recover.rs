@@ -12,7 +12,7 @@ use std::time::Duration;
 use crate::resp::value::RespValue;
 use clap::{Arg, ArgMatches, Command};
 
-use super::client::{Client, node_address};
+use super::client::{Client, conclude, node_address};
 
 /// The node recovers one keyspace after another, and waits a few seconds for each.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -40,16 +40,7 @@ pub(super) fn run_recover(flags: &ArgMatches) -> ExitCode {
     let message = Client::connect(host, port)
         .and_then(|client| client.with_extra_timeout(RECOVERY_TIMEOUT).call(&words))
         .and_then(|reply| outcome(&reply));
-    match message {
-        Ok(message) => {
-            println!("{message}");
-            ExitCode::SUCCESS
-        }
-        Err(why) => {
-            eprintln!("kvorum: {host}:{port}: {why}");
-            ExitCode::FAILURE
-        }
-    }
+    conclude((host, port), message)
 }
 
 fn outcome(reply: &RespValue) -> io::Result<String> {

@@ -9,14 +9,15 @@
 
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::base::size::format_thousands;
 use crate::resp::value::RespValue;
+use crate::runtime::thread;
+use crate::runtime::time::Instant;
 use clap::{Arg, ArgMatches, Command, value_parser};
 
-use super::client::{Client, node_address, node_args};
+use super::client::{Client, conclude, fail, node_address, node_args};
 
 /// Interval between progress polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -48,13 +49,10 @@ pub(crate) fn run_repair(flags: &ArgMatches) -> ExitCode {
     let vnode: Option<u16> = flags.get_one("vnode").copied();
     match repair(host, port, vnode) {
         Ok(last) => {
-            println!("{}", last.summary());
-            if last.aborted == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+            let printed = conclude((host, port), Ok(last.summary()));
+            if last.aborted == 0 { printed } else { ExitCode::FAILURE }
         }
-        Err(why) => {
-            eprintln!("kvorum: {host}:{port}: {why}");
-            ExitCode::FAILURE
-        }
+        Err(why) => fail((host, port), &why),
     }
 }
 

@@ -5,20 +5,21 @@
 //!      └───────▶ no reply, a member is not up, or no leader   exit 1
 //! ```
 
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
 use std::process::ExitCode;
-use std::thread;
 use std::time::Duration;
 
 use crate::base::size::format_bytes;
 use crate::membership::usage::{ResourceUsage, fullest};
 use crate::resp::value::RespValue;
+use crate::runtime::host::print_line;
+use crate::runtime::thread;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use comfy_table::presets::UTF8_BORDERS_ONLY;
 use comfy_table::{CellAlignment, ContentArrangement, Table};
 use serde_json::Value;
 
-use super::client::{Client, node_address, node_args};
+use super::client::{Client, fail, node_address, node_args};
 
 const AFTER_HELP: &str = "The first line gives the level and layout of the cluster, and the keys in database 0.
 
@@ -94,15 +95,12 @@ pub(crate) fn run_status(flags: &ArgMatches) -> ExitCode {
             Ok((text, is_healthy)) => {
                 let clear = every.is_some() && io::stdout().is_terminal();
                 let clear = if clear { "\x1b[2J\x1b[H" } else { "" };
-                if writeln!(io::stdout(), "{clear}{text}").is_err() {
+                if print_line(format_args!("{clear}{text}")).is_err() {
                     return ExitCode::FAILURE;
                 }
                 if *is_healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE }
             }
-            Err(why) => {
-                eprintln!("kvorum: {host}:{port}: {why}");
-                ExitCode::FAILURE
-            }
+            Err(why) => fail((host, port), &why),
         };
         match every {
             None => return code,

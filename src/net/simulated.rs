@@ -24,6 +24,9 @@ const JITTER_US: std::ops::Range<u64> = 20..400;
 /// One in this many writes arrives in two parts.
 const SPLIT_ODDS: u32 = 16;
 
+/// Under a rate limit, bytes arrive in this many portions.
+const BURSTS_PER_S: u64 = 50;
+
 /// The machine of the test's clients. No partition or slow link affects it.
 const CLIENTS: usize = 0;
 
@@ -51,6 +54,9 @@ struct Network {
     next_pipe: u64,
     cuts: BTreeMap<Edge, Cut>,
     round_trip: Duration,
+    client_round_trip: Duration,
+    /// The bytes per second that each direction of a machine's connections to other nodes carries.
+    rates: BTreeMap<usize, u64>,
     /// The tasks that wait for a change of the cuts.
     stalled: Vec<Waker>,
 }
@@ -72,6 +78,8 @@ struct Pipe {
     segments: VecDeque<(Instant, Bytes)>,
     size: usize,
     is_reset: bool,
+    /// Under a rate limit, when the reader gets more.
+    next_read: Instant,
     waiting: Vec<Waker>,
 }
 
@@ -100,8 +108,13 @@ impl Network {
 
     fn latency(&self, (from, to): Edge) -> Duration {
         let is_local = from == CLIENTS || to == CLIENTS;
-        let link = if is_local { Duration::ZERO } else { self.round_trip / 2 };
-        link + Duration::from_micros(fastrand::u64(JITTER_US))
+        let round_trip = if is_local { self.client_round_trip } else { self.round_trip };
+        round_trip / 2 + Duration::from_micros(fastrand::u64(JITTER_US))
+    }
+
+    fn rate(&self, (from, to): Edge) -> Option<u64> {
+        let rates = [from, to].into_iter().filter_map(|machine| self.rates.get(&machine).copied());
+        rates.min().filter(|_| from != CLIENTS && to != CLIENTS)
     }
 
     fn send(&mut self, id: u64, bytes: Bytes) {
@@ -168,6 +181,7 @@ impl Network {
             segments: VecDeque::new(),
             size: 0,
             is_reset: false,
+            next_read: Instant::now(),
             waiting: Vec::new(),
         };
         self.pipes.insert(id, pipe(edge, near, far));
@@ -185,6 +199,10 @@ pub fn address_of(machine: usize, nth: usize) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, port).into()
 }
 
+pub fn cuts() -> BTreeMap<Edge, Cut> {
+    NETWORK.with_borrow(|network| network.cuts.clone())
+}
+
 /// Replaces the cuts.
 pub fn set_cuts(cuts: BTreeMap<Edge, Cut>) {
     NETWORK.with_borrow_mut(|network| {
@@ -198,7 +216,19 @@ pub fn set_cuts(cuts: BTreeMap<Edge, Cut>) {
     });
 }
 
-/// Sets the round trip between any two machines.
+/// Limits the connections between a machine and other nodes, in bytes per second; 0 lifts that.
+pub fn set_rate(machine: usize, rate: u64) {
+    NETWORK.with_borrow_mut(|network| match rate {
+        0 => network.rates.remove(&machine),
+        _ => network.rates.insert(machine, rate),
+    });
+}
+
+pub fn set_client_round_trip(round_trip: Duration) {
+    NETWORK.with_borrow_mut(|network| network.client_round_trip = round_trip);
+}
+
+/// Sets the round trip between any two nodes.
 pub fn set_round_trip(round_trip: Duration) {
     NETWORK.with_borrow_mut(|network| network.round_trip = round_trip);
 }
@@ -300,19 +330,26 @@ impl SimulatedSocket {
         NETWORK.with_borrow_mut(|network| {
             let id = self.outgoing ^ 1;
             let is_stalled = network.cuts.contains_key(&network.pipes[&id].edge);
+            let rate = network.rate(network.pipes[&id].edge);
             let (pipe, start) = (network.pipe(id), buffer.filled().len());
             if pipe.is_reset {
                 return Poll::Ready(Err(ErrorKind::ConnectionReset.into()));
             }
             while let Some((due, bytes)) = pipe.segments.front_mut().filter(|_| !is_stalled) {
-                if *due > Instant::now() {
-                    simulator::wake_at(*due);
+                let due = pipe.next_read.max(*due);
+                if due > Instant::now() {
+                    simulator::wake_at(due);
                     break;
                 }
-                let count = bytes.len().min(buffer.remaining());
+                let burst = rate.map_or(usize::MAX, |rate| rate.div_ceil(BURSTS_PER_S) as usize);
+                let count = bytes.len().min(buffer.remaining()).min(burst);
                 buffer.put_slice(&bytes[..count]);
                 if count == 0 || !consumes {
                     return Poll::Ready(Ok(()));
+                }
+                if let Some(rate) = rate {
+                    pipe.next_read =
+                        Instant::now() + Duration::from_secs(count as u64) / rate as u32;
                 }
                 bytes.advance(count);
                 if bytes.is_empty() {

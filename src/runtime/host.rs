@@ -1,7 +1,8 @@
-//! Facts about the machine and the process, and the signals that stop it.
+//! Facts about the machine and the process, its output, and the signals that stop it.
 
+use std::fmt::Display;
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
@@ -53,6 +54,21 @@ pub fn random_key() -> io::Result<[u8; 32]> {
     if_simulated!(Ok(std::array::from_fn(|_| fastrand::u8(..))));
     let mut key = [0; 32];
     File::open("/dev/urandom")?.read_exact(&mut key).map(|()| key)
+}
+
+/// Writes a line to standard output.
+///
+/// # Errors
+/// It is closed, as behind `| head`.
+pub fn print_line(line: impl Display) -> io::Result<()> {
+    if_simulated!(writeln!(simulator::machine().output.borrow_mut(), "{line}"));
+    writeln!(io::stdout(), "{line}")
+}
+
+/// Writes a line to standard error, unless that is closed.
+pub fn print_error(line: impl Display) {
+    if_simulated!(drop(print_line(line)));
+    let _ = writeln!(io::stderr(), "{line}");
 }
 
 /// Handlers for Ctrl-C and SIGTERM. Once they are installed, neither signal ends the process by

@@ -6,7 +6,7 @@ use crate::harness::nodes::{Launch, Nodes};
 use crate::platform::thread;
 use crate::support::client::Value;
 
-use super::simulate;
+use super::seeds::simulate;
 
 /// Four nodes, so that each is no replica of some keys. A forwarded read takes two round trips, which
 /// is more than twice the initial hedge delay.
@@ -20,7 +20,7 @@ fn start_slow_cluster() -> Nodes {
 
 #[test]
 fn quorum_read_that_outlasts_the_hedge_delay_asks_one_more_replica() {
-    simulate(0, || {
+    simulate(|| {
         let nodes = start_slow_cluster();
         let count = |id, field| nodes.number(id, "everything", field).unwrap();
         let attempts = || (2..=4).map(|id| count(id, "forwarded_here")).sum::<u64>();
@@ -40,8 +40,8 @@ fn quorum_read_that_outlasts_the_hedge_delay_asks_one_more_replica() {
 
 #[test]
 fn clock_that_jumps_ahead_times_no_write_out() {
-    simulate(0, || {
-        let mut nodes = start_slow_cluster();
+    simulate(|| {
+        let nodes = start_slow_cluster();
         let mut client = nodes.connect(1).unwrap();
         thread::scope(|scope| {
             let writer = scope.spawn(move || {

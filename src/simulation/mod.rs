@@ -1,10 +1,12 @@
 //! Deterministic simulation of real nodes (tests only).
 //!
 //! Each node is `kvorum server` from its command line on, with simulated time, sockets and disk.
-//! Clients, faults and checks are those of the fault test, whose files are shared.
+//! [`scenario`] draws faults at random, with the clients and checks of the fault test. The other
+//! tests each set up one situation, and the seed decides only its timing.
 //!
 //! ```text
 //!  seed ─► scenario ─► harness: clients, faults, checks       tests/blackbox/harness
+//!      └─► healing, linear, replication, topology … ─► Cluster  tests/blackbox/support
 //!                         │ RESP, signals, cuts               platform, support
 //!                         ▼
 //!                      cli::serve ─► runtime::simulator · net::simulated · SimDisk
@@ -17,22 +19,13 @@ mod deadlines;
 #[path = "../../tests/blackbox/harness/mod.rs"]
 #[allow(dead_code, reason = "the fault test uses more of it")]
 pub(crate) mod harness;
+mod healing;
+mod linear;
 mod log;
 pub(crate) mod platform;
+mod replication;
 mod scenario;
 mod seeds;
 pub(crate) mod support;
+mod topology;
 mod users;
-
-use crate::runtime::simulator::{self, Summary};
-
-/// Runs `test` as the clients' process of a new simulation.
-fn simulate<T: Send + 'static>(
-    seed: u64,
-    test: impl FnOnce() -> T + Send + 'static,
-) -> (T, Summary) {
-    simulator::simulate(seed, || {
-        let _log = log::capture();
-        test()
-    })
-}

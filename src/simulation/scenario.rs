@@ -1,4 +1,5 @@
 //! What a seed stands for: a set-up, and the faults and conditions that it is put through.
+//! `SIM_SCENARIO` selects the seeds whose scenario has its value in its name.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,18 +9,22 @@ use fastrand::Rng;
 use crate::harness::degraded::{AnySetup, draw_plan};
 use crate::harness::schedule::{DEGRADATION, Fault};
 use crate::harness::{Plan, Totals, dynamo, linear};
+use crate::support::env::env_or;
 
+use super::seeds::{chosen_range, chosen_seed, run_here, run_in_processes};
 use super::users;
+
+const TEST: &str = "simulation::scenario::cluster_keeps_its_promises_whatever_fails";
 
 /// A healthy cluster starts no further round after this time. Many short runs find more than a few
 /// long ones, and are quicker to repeat.
 const RUN: Duration = Duration::from_secs(12);
 
 /// So many consecutive seeds have each healthy set-up, and one of each other scenario.
-pub(super) const CYCLE: u64 = 15;
+const CYCLE: u64 = 15;
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Scenario {
+enum Scenario {
     /// The faults of the fault test.
     Healthy(AnySetup),
     /// Limits, and a member that is away or has a full disk.
@@ -31,7 +36,7 @@ pub(super) enum Scenario {
 }
 
 impl Scenario {
-    pub(super) fn of(seed: u64) -> Scenario {
+    fn of(seed: u64) -> Scenario {
         let cycle = (seed / CYCLE) as usize;
         let dynamo = dynamo::Setup::all().map(AnySetup::Dynamo);
         let healthy = dynamo.chain(linear::SETUPS.map(AnySetup::Linear)).map(Scenario::Healthy);
@@ -44,7 +49,7 @@ impl Scenario {
         healthy.chain(others).nth((seed % CYCLE) as usize).expect("a whole cycle")
     }
 
-    pub(super) fn run(self, seed: u64, totals: &Totals) -> Result<(), String> {
+    fn run(self, seed: u64, totals: &Totals) -> Result<(), String> {
         let plan = |opening, duration| Plan { conditions: None, opening, duration };
         match self {
             Scenario::Healthy(setup) => setup.run(&plan(Vec::new(), RUN), seed, totals),
@@ -71,4 +76,27 @@ impl fmt::Display for Scenario {
             Scenario::Users(size) => write!(f, "users-{size}"),
         }
     }
+}
+
+#[test]
+fn cluster_keeps_its_promises_whatever_fails() {
+    if let Some(seed) = chosen_seed() {
+        return run_here(seed, move || {
+            let (scenario, totals) = (Scenario::of(seed), Totals::default());
+            scenario.run(seed, &totals).unwrap_or_else(|why| panic!("{scenario}: {why}"));
+            let totals = totals.0.into_inner().unwrap();
+            let counts = ["requests acknowledged", "users deleted", "users kept"];
+            let acknowledged: u64 = counts.iter().filter_map(|name| totals.get(name)).sum();
+            format!("{scenario}, {acknowledged} acknowledged")
+        });
+    }
+    let wanted = std::env::var("SIM_SCENARIO").unwrap_or_default();
+    let is_wanted = |seed: &u64| Scenario::of(*seed).to_string().contains(&wanted);
+    run_in_processes(TEST, chosen_range(CYCLE).filter(is_wanted), env_or("SIM_RUNS", 1));
+}
+
+#[test]
+fn same_seed_gives_the_same_history() {
+    // One of `quorum` and one of `linear`.
+    run_in_processes(TEST, [CYCLE + 1, CYCLE + 8].into_iter(), 2);
 }

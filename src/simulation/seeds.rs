@@ -1,102 +1,103 @@
-//! Runs seeds, each in a process of its own: a simulation leaks its memory, and its history must not
-//! depend on what ran before it.
+//! Runs a test with many seeds. Each has a process of its own, so that it starts from the same state
+//! as when it is repeated, and its leaks end with it.
 //!
 //! | variable | |
 //! |---|---|
 //! | `SEED` | runs this seed in this process, and keeps its log |
-//! | `SIM_FROM`, `SIM_TO` | the seeds to run; by default one of each scenario |
-//! | `SIM_SCENARIO` | only those whose scenario has this in its name |
+//! | `SIM_FROM`, `SIM_TO` | the seeds to run |
 //! | `SIM_SECONDS`, `SIM_FAILURES` | starts no further seed after this time, or so many failures |
 //! | `SIM_JOBS` | how many run at once; by default one per processor |
 //! | `SIM_RUNS` | runs each seed so many times, and compares the histories |
 
 use std::env;
+use std::ops::Range;
 use std::process::Command;
 use std::sync::Mutex;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::harness::Totals;
+use crate::runtime::simulator;
 use crate::support::env::env_or;
 
-use super::scenario::{CYCLE, Scenario};
-use super::{log, simulate};
+use super::log;
 
 /// Starts the line in which a process reports its run.
 const REPORT: &str = "sim: seed";
 
-/// Tells a process that it need not keep the log of a run that passes.
+/// Set for the processes that run one seed of many.
 const IS_CHILD: &str = "SIM_IS_CHILD";
 
-#[test]
-fn cluster_keeps_its_promises_whatever_fails() {
-    if let Ok(seed) = env::var("SEED") {
-        return run_here(seed.parse().expect("SEED is a number"));
+/// Runs the body of a test as the clients' process of a simulation. It must be a closure that is
+/// written in the test function.
+pub(super) fn simulate<F: FnOnce() + Send + 'static>(body: F) {
+    if let Some(seed) = chosen_seed() {
+        return run_here(seed, || {
+            body();
+            "passed".to_owned()
+        });
     }
+    let path = std::any::type_name::<F>().strip_suffix("::{{closure}}").expect("a closure");
+    let (_crate, test) = path.split_once("::").expect("a path");
+    run_in_processes(test, chosen_range(1), env_or("SIM_RUNS", 1));
+}
+
+/// The seed that this process is to run.
+pub(super) fn chosen_seed() -> Option<u64> {
+    env::var("SEED").ok().map(|seed| seed.parse().expect("SEED is a number"))
+}
+
+/// The seeds to run, or `count` of them.
+pub(super) fn chosen_range(count: u64) -> Range<u64> {
     let from = env_or("SIM_FROM", 0);
-    let wanted = env::var("SIM_SCENARIO").unwrap_or_default();
-    let is_wanted = |seed: &u64| Scenario::of(*seed).to_string().contains(&wanted);
-    let seeds = (from..env_or("SIM_TO", from + CYCLE)).filter(is_wanted);
-    run_in_processes(seeds, env_or("SIM_RUNS", 1));
+    from..env_or("SIM_TO", from + count)
 }
 
-#[test]
-fn same_seed_gives_the_same_history() {
-    // One of `quorum` and one of `linear`.
-    run_in_processes([CYCLE + 1, CYCLE + 8].into_iter(), 2);
-}
-
-fn run_here(seed: u64) {
-    let name = Scenario::of(seed);
-    let ((verdict, totals), summary) = simulate(seed, move || {
-        let totals = Totals::default();
-        let verdict = name.run(seed, &totals);
-        if verdict.is_ok() && env::var_os(IS_CHILD).is_none() {
-            println!("log: {}", log::save().display());
+/// Runs one simulation, and reports it with the text that `body` returns.
+pub(super) fn run_here(seed: u64, body: impl FnOnce() -> String + Send + 'static) {
+    let (outcome, summary) = simulator::simulate(seed, || {
+        let _log = log::capture();
+        let outcome = body();
+        if env::var_os(IS_CHILD).is_none() {
+            log::print_path();
         }
-        (verdict, totals.0.into_inner().unwrap())
+        outcome
     });
-    verdict.unwrap_or_else(|why| panic!("{name}: {why}"));
     let (seconds, steps, digest) = (summary.duration.as_secs(), summary.steps, summary.digest);
-    let count = |name| totals.get(name).copied().unwrap_or(0);
-    let acknowledged = count("requests acknowledged") + count("users deleted");
-    println!(
-        "{REPORT} {seed}: {seconds} s, {name}, {acknowledged} acknowledged, {steps} steps, history \
-         {digest:016x}"
-    );
+    println!("{REPORT} {seed}: {seconds} s, {outcome}, {steps} steps, history {digest:016x}");
 }
 
-/// The report of one run in a new process, or all that it printed if it failed.
-fn run_in_process(seed: u64) -> Result<String, String> {
-    let test = "simulation::seeds::cluster_keeps_its_promises_whatever_fails";
-    let mut command = Command::new(env::current_exe().expect("the test binary"));
+/// The line in which a new process reports `seed`, or what it says about its failure.
+fn run_in_process(test: &str, seed: u64) -> Result<String, String> {
+    let mut command = Command::new(env::current_exe().expect("this program"));
     command.args(["--exact", "--nocapture", test]).env("SEED", seed.to_string()).env(IS_CHILD, "1");
-    let output = command.output().expect("the test binary starts");
-    let [out, errors] =
-        [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
-    let report = out.lines().find(|line| line.starts_with(REPORT)).map(str::to_owned);
-    report.filter(|_| output.status.success()).ok_or_else(|| format!("{}{errors}", output.status))
+    let output = command.output().expect("this program runs again");
+    let text = String::from_utf8_lossy(&output.stdout);
+    match text.find(REPORT).and_then(|start| text[start..].lines().next()) {
+        Some(report) if output.status.success() => Ok(report.to_owned()),
+        _ => Err(format!("{}{}", output.status, String::from_utf8_lossy(&output.stderr))),
+    }
 }
 
-fn run_repeatedly(seed: u64, runs: u64) -> Result<String, String> {
-    let first = run_in_process(seed)?;
-    (1..runs).try_fold(first, |first, _| match run_in_process(seed)? {
+fn run_repeatedly(test: &str, seed: u64, runs: u64) -> Result<String, String> {
+    let first = run_in_process(test, seed)?;
+    (1..runs).try_fold(first, |first, _| match run_in_process(test, seed)? {
         again if again == first => Ok(first),
-        again => Err(format!("two runs differ:\n{first}\n{again}")),
+        again => Err(format!("the history differs between runs:\n{first}\n{again}")),
     })
 }
 
-fn run_in_processes(seeds: impl Iterator<Item = u64> + Send, runs: u64) {
+/// Runs each of `seeds` `runs` times, in processes that run the test with this name.
+pub(super) fn run_in_processes(test: &str, seeds: impl Iterator<Item = u64> + Send, runs: u64) {
     let (started_at, seeds, outcomes) = (Instant::now(), Mutex::new(seeds), Mutex::new(Vec::new()));
     let limit = Duration::from_secs(env_or("SIM_SECONDS", u64::MAX));
-    let failures =
-        || outcomes.lock().unwrap().iter().filter(|it| Result::is_err(it)).count() as u64;
-    let goes_on = || started_at.elapsed() < limit && failures() < env_or("SIM_FAILURES", u64::MAX);
+    let failures = || outcomes.lock().unwrap().iter().filter(|it| Result::is_err(it)).count();
+    let failures_max = env_or("SIM_FAILURES", u64::MAX) as usize;
+    let goes_on = || started_at.elapsed() < limit && failures() < failures_max;
     let next_seed = || seeds.lock().unwrap().next().filter(|_| goes_on());
     let worker = || {
         while let Some(seed) = next_seed() {
-            let outcome = run_repeatedly(seed, runs).map_err(|why| {
-                format!("seed {seed} FAILED: {why}\n  repeat: scripts/sim.sh {seed}")
+            let outcome = run_repeatedly(test, seed, runs).map_err(|why| {
+                format!("seed {seed} FAILED: {why}  repeat: scripts/sim.sh --test {test} {seed}")
             });
             println!("{}", outcome.as_ref().unwrap_or_else(|failure| failure));
             outcomes.lock().unwrap().push(outcome);

@@ -29,6 +29,9 @@ pub(crate) type Cut = network::Cut;
 pub(crate) type Edge = network::Edge;
 pub(crate) type Instant = crate::runtime::time::Instant;
 
+/// A probe costs as much as many simulated milliseconds.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 /// No machine has it, so a file that bypasses the simulated disk cannot be written.
 const DATA_DIR: &str = "/proc/simulated/node";
 
@@ -92,17 +95,20 @@ impl std::fmt::Debug for Testbed {
     }
 }
 
-impl Testbed {
-    /// A quarter of the clusters have slow links.
-    pub(crate) fn new(_: &Launch) -> Testbed {
-        let is_slow = fastrand::u8(..4) == 0;
-        network::set_round_trip(Duration::from_millis(if is_slow {
-            fastrand::u64(5..80)
-        } else {
-            0
-        }));
+impl Default for Testbed {
+    fn default() -> Testbed {
         let encryption = if fastrand::bool() { "off" } else { "require" };
         Testbed { hosts: BTreeMap::new(), encryption }
+    }
+}
+
+impl Testbed {
+    /// A quarter of the fault test's clusters have slow links.
+    pub(crate) fn new(_: &Launch) -> Testbed {
+        if fastrand::u8(..4) == 0 {
+            network::set_round_trip(Duration::from_millis(fastrand::u64(5..80)));
+        }
+        Testbed::default()
     }
 
     pub(crate) fn add_host(&mut self, id: usize) -> Addresses {
@@ -139,13 +145,19 @@ impl Testbed {
         old_program: Option<&Path>,
     ) -> Result<(), String> {
         assert_eq!(old_program, None, "only this build can be simulated");
-        // The default would depend on the real machine's processors.
-        let threads = if flags.contains("--threads") { "" } else { "--threads 2" };
-        let encryption = self.encryption;
-        let line = format!(
-            "server {flags} {threads} --data-dir {DATA_DIR} --peer-encryption {encryption}"
-        );
-        let flags = server_command().get_matches_from(line.split_ascii_whitespace());
+        self.start_with(id, flags.split_ascii_whitespace().map(str::to_owned).collect())
+    }
+
+    pub(crate) fn start_with(&mut self, id: usize, mut args: Vec<String>) -> Result<(), String> {
+        // The default number of threads would depend on the real machine's processors.
+        for (flag, value) in
+            [("--threads", "2"), ("--data-dir", DATA_DIR), ("--peer-encryption", self.encryption)]
+        {
+            if !args.iter().any(|arg| arg == flag) {
+                args.extend([flag, value].map(str::to_owned));
+            }
+        }
+        let flags = server_command().no_binary_name(true).get_matches_from(args);
         let settings = SettingSources::gather(&flags, []).and_then(|all| Settings::read(&all));
         self.hosts[&id].start(settings.map_err(|why| why.to_string())?);
         Ok(())
@@ -168,11 +180,11 @@ impl Testbed {
         Some(status)
     }
 
-    pub(crate) fn set_clock_offset_s(&mut self, id: usize, offset_s: i64) {
+    pub(crate) fn set_clock_offset_s(&self, id: usize, offset_s: i64) {
         self.hosts[&id].machine.clock_offset_s.set(offset_s);
     }
 
-    pub(crate) fn set_sync_delay_ms(&mut self, id: usize, delay_ms: i64) {
+    pub(crate) fn set_sync_delay_ms(&self, id: usize, delay_ms: i64) {
         self.hosts[&id].disk.set_sync_time(Duration::from_millis(delay_ms.unsigned_abs()));
     }
 
@@ -188,9 +200,22 @@ impl Testbed {
         };
         let before = size();
         host.disk.power_cut(rng.u64(..));
+        self.reboot(id);
+        before.saturating_sub(size()) as u64
+    }
+
+    pub(crate) fn reboot(&self, id: usize) {
+        let host = &self.hosts[&id];
         host.machine.reboots.set(host.machine.reboots.get() + 1);
         host.reset_sync_time();
-        before.saturating_sub(size()) as u64
+    }
+
+    pub(crate) fn machine(&self, id: usize) -> Rc<Machine> {
+        self.hosts[&id].machine.clone()
+    }
+
+    pub(crate) fn disk(&self, id: usize) -> &SimDisk {
+        &self.hosts[&id].disk
     }
 
     pub(crate) fn set_disk_full(&self, id: usize, is_full: bool) {

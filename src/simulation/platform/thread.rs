@@ -1,4 +1,4 @@
-//! What the fault test needs of `std::thread`, in simulated time.
+//! What the tests need of `std::thread`, in simulated time.
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -13,15 +13,21 @@ pub(crate) fn sleep(duration: Duration) {
     crate::runtime::thread::sleep(duration);
 }
 
+pub(crate) fn spawn<T: 'static>(work: impl FnOnce() -> T + 'static) -> JoinHandle<T> {
+    let (sender, result) = oneshot::channel();
+    simulator::spawn_thread(Box::new(move || drop(sender.send(work()))));
+    JoinHandle(result)
+}
+
 /// Threads that may borrow from their caller. Both lifetimes are invariant, as in std.
 pub(crate) struct Scope<'scope, 'env: 'scope> {
     threads: RefCell<Vec<SimulatedTask<()>>>,
     lifetimes: PhantomData<(&'scope mut &'scope (), &'env mut &'env ())>,
 }
 
-pub(crate) struct ScopedThread<T>(oneshot::Receiver<T>);
+pub(crate) struct JoinHandle<T>(oneshot::Receiver<T>);
 
-impl<T> ScopedThread<T> {
+impl<T> JoinHandle<T> {
     pub(crate) fn is_finished(&self) -> bool {
         !self.0.is_empty()
     }
@@ -37,7 +43,7 @@ impl<'scope> Scope<'scope, '_> {
     pub(crate) fn spawn<T: 'scope>(
         &'scope self,
         work: impl FnOnce() -> T + 'scope,
-    ) -> ScopedThread<T> {
+    ) -> JoinHandle<T> {
         let (sender, result) = oneshot::channel();
         let work: Box<dyn FnOnce() + 'scope> = Box::new(move || drop(sender.send(work())));
         // SAFETY: `scope` returns only when the thread has ended. If it unwinds instead, that ends
@@ -45,7 +51,7 @@ impl<'scope> Scope<'scope, '_> {
         let work =
             unsafe { std::mem::transmute::<Box<dyn FnOnce() + 'scope>, Box<dyn FnOnce()>>(work) };
         self.threads.borrow_mut().push(simulator::spawn_thread(work));
-        ScopedThread(result)
+        JoinHandle(result)
     }
 }
 

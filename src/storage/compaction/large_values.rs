@@ -7,7 +7,7 @@ use bytes::BytesMut;
 
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
-use crate::storage::log::prewrite::SIZE_MIN;
+use crate::storage::log::prewrite;
 use crate::storage::store::Store;
 use crate::storage::store::block::Block;
 use crate::value::entry::Entry;
@@ -15,7 +15,7 @@ use crate::value::record::encode_entry;
 
 /// Whether a block is so large that its State frame is written off-lock.
 pub(super) fn needs_off_lock_move(block: &Block) -> bool {
-    block.large_ref().is_some_and(|entry| entry.size() >= SIZE_MIN)
+    block.large_ref().is_some_and(|entry| entry.size() >= prewrite::size_min())
 }
 
 impl Store {

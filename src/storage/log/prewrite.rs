@@ -35,8 +35,13 @@ const fn trailing_reserve(len: u32) -> u32 {
     }
 }
 
-/// For a shorter payload, copying is faster than creating a file.
-pub(in crate::storage) const SIZE_MIN: usize = if cfg!(test) { 200 } else { 1 << 20 };
+/// For a shorter payload, copying is faster than creating a file. Unit tests prewrite small ones,
+/// but a simulated node would then reserve a segment for almost every value.
+pub(in crate::storage) fn size_min() -> usize {
+    const SIZE_MIN: usize = 1 << 20;
+    if_simulated!(SIZE_MIN);
+    if cfg!(test) { 200 } else { SIZE_MIN }
+}
 
 /// Bytes per write(2).
 const WRITE_CHUNK_SIZE: usize = 1 << 20;
@@ -66,7 +71,7 @@ impl PrewrittenFrame {
         payload: &[u8],
     ) -> Option<PrewrittenFrame> {
         static DRAFTS: AtomicU64 = AtomicU64::new(0);
-        if payload.len() < SIZE_MIN {
+        if payload.len() < size_min() {
             return None;
         }
         let name = format!("ahead-{}", DRAFTS.fetch_add(1, Ordering::Relaxed));

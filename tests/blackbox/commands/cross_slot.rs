@@ -4,7 +4,7 @@
 use std::thread;
 use std::time::Duration;
 
-use crate::replication::linearizability::coordinator;
+use crate::support::admin::coordinator;
 use crate::support::bank::Bank;
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::replication::contracts::{await_keyspaces_active, create_keyspace};
+use crate::support::admin::{await_keyspaces_active, create_keyspace};
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::poll::until;

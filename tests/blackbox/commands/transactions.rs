@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::replication::linearizability::coordinator;
+use crate::support::admin::coordinator;
 use crate::support::bank::{Bank, parse_integer};
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::replication::contracts::create_keyspace;
+use crate::support::admin::create_keyspace;
 use crate::support::client::Value;
 use crate::support::cluster::{Cluster, Options};
 use crate::support::poll::until;

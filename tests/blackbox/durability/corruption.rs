@@ -6,10 +6,11 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::replication::linearizability::coordinator;
+use crate::support::admin::coordinator;
 use crate::support::client::{Client, Value};
-use crate::support::cluster::{Cluster, Options, tool};
+use crate::support::cluster::{Cluster, Options};
 use crate::support::filler::noise;
+use crate::support::hosts::tool;
 use crate::support::poll::until;
 
 const KEYS: usize = 2_000;

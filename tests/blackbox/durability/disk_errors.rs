@@ -6,12 +6,12 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::support::admin::{await_status, launch_joiner};
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::filler::noise;
 use crate::support::poll::until;
 use crate::support::volume::Volume;
-use crate::topology::member_changes::{await_status, launch_joiner};
 
 /// Longest time until a node notices that it can write again.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(15);

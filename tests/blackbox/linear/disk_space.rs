@@ -15,7 +15,6 @@ use super::group::{
     ALL, WITHIN, await_health, await_leader, call, connect, make_leader, number, options, others,
     run, start,
 };
-use super::lost_data::wipe;
 
 const VALUES_PER_MIB: usize = 8;
 
@@ -38,7 +37,7 @@ fn write(cluster: &Cluster, node: usize, mebibytes: usize, live_mebibytes: usize
 fn start_on(volume: &Volume) -> (Cluster, usize) {
     let (mut cluster, leader) = start(options(3, "--threads 2 --segment-size 1mb"));
     let node = others(leader)[0];
-    wipe(&mut cluster, node);
+    cluster.kill_and_wipe(node);
     symlink(volume.path(), cluster.data_dir(node)).expect("a link to the small disk");
     cluster.launch(node);
     await_health(&cluster, &ALL);

@@ -1,14 +1,12 @@
-//! Level `linear`, one scenario at a time. `faults::linear` draws faults at random instead.
+//! Level `linear` where it needs real processes; `src/simulation/linear` has the rest.
 //!
 //! Many scenarios are bugs that were found in other systems; a comment names each.
 
-mod clocks;
 mod disk_space;
-mod failover;
+#[allow(dead_code, reason = "the simulation uses more of it")]
 mod group;
-mod keyspaces;
-mod lost_data;
-mod members;
+mod stalls;
 mod storage;
+#[allow(dead_code, reason = "the simulation uses more of it")]
 mod traffic;
 mod transcripts;

@@ -12,7 +12,6 @@ use super::group::{
     ALL, WITHIN, await_health, await_leader, call, connect, make_leader, number, options, others,
     run, start,
 };
-use super::lost_data::wipe;
 
 const SMALL: &str = "--maxmemory 4mb --segment-size 1mb";
 
@@ -158,7 +157,7 @@ fn follower_behind_the_compacted_log_takes_a_copy_despite_kills() {
     assert!(number(&cluster, behind, "copies") > 0);
     versions.check(&mut cluster, behind);
     // A copy of a copy.
-    wipe(&mut cluster, other);
+    cluster.kill_and_wipe(other);
     cluster.launch(other);
     versions.check(&mut cluster, other);
 }

@@ -9,9 +9,9 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use crate::platform::thread::{self, JoinHandle};
 use crate::support::client::{Client, Value, text};
 use crate::support::cluster::Cluster;
 use crate::support::poll::until;

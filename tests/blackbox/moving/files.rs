@@ -8,7 +8,8 @@ use flate2::write::GzEncoder;
 
 use super::{assert_equal, fail, fill, run_all, succeed};
 use crate::support::client::{Value, encode};
-use crate::support::cluster::{Cluster, program, tool_at};
+use crate::support::cluster::Cluster;
+use crate::support::hosts::{program, tool_at};
 use crate::support::redis::Redis;
 
 fn key_count(cluster: &Cluster) -> Value {

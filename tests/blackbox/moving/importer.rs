@@ -9,7 +9,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use crate::support::client::Value;
-use crate::support::cluster::{Cluster, program};
+use crate::support::cluster::Cluster;
+use crate::support::hosts::program;
 use crate::support::poll;
 use crate::support::redis::Redis;
 

@@ -4,7 +4,7 @@ use std::fs;
 
 use super::importer::Importer;
 use super::{assert_equal, run_all};
-use crate::replication::contracts::{await_keyspaces_active, create_keyspace};
+use crate::support::admin::{await_keyspaces_active, create_keyspace};
 use crate::support::client::Value;
 use crate::support::cluster::{Cluster, Options};
 use crate::support::redis::Redis;

@@ -2,7 +2,7 @@
 
 use super::fill;
 use crate::operations::tls::{AS_CLIENT, Authority};
-use crate::support::cluster::free_ports;
+use crate::support::hosts::free_ports;
 use crate::support::redis::Redis;
 
 const AT_SOURCE: &str = "--source-cacert @ca.crt --source-cert @node.crt --source-key @node.key";

@@ -8,7 +8,8 @@ use regex::Regex;
 use tempfile::TempDir;
 
 use crate::support::client::Client;
-use crate::support::cluster::{Cluster, free_ports, program};
+use crate::support::cluster::Cluster;
+use crate::support::hosts::{free_ports, program};
 use crate::support::http::{connect, exchange, get};
 use crate::support::poll::until;
 use crate::support::single_node::{SingleNode, WITHIN};

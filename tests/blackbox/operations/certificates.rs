@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use super::tls::{AS_CLIENT, Authority};
-use crate::support::cluster::{free_ports, program};
+use crate::support::hosts::{free_ports, program};
 use crate::support::poll::until;
 use crate::support::single_node::WITHIN;
 

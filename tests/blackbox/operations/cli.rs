@@ -10,7 +10,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use crate::support::client::{Client, Value};
-use crate::support::cluster::{Cluster, Options, free_ports, program, tool, tool_at};
+use crate::support::cluster::{Cluster, Options};
+use crate::support::hosts::{free_ports, program, tool, tool_at};
 
 /// A cluster of `kvorum dev`. Its nodes stop when their parent is killed.
 struct DevCluster(Child);

@@ -4,7 +4,8 @@ use serde_json::{Value, json};
 
 use super::admin_port::AdminNode;
 use super::listeners::own_external_ip;
-use crate::support::cluster::{Cluster, free_ports};
+use crate::support::cluster::Cluster;
+use crate::support::hosts::free_ports;
 use crate::support::http::{HttpResponse, connect, exchange, get};
 use crate::support::poll::until;
 use crate::support::single_node::WITHIN;

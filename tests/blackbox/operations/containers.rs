@@ -15,7 +15,8 @@ use kvorum::config::source::SettingSources;
 use tempfile::TempDir;
 
 use crate::support::client::Value;
-use crate::support::cluster::{Cluster, Options, free_ports, program};
+use crate::support::cluster::{Cluster, Options};
+use crate::support::hosts::{free_ports, program};
 use crate::support::http;
 use crate::support::poll::until;
 

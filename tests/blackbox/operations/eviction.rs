@@ -3,10 +3,10 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use crate::support::admin::{await_status, launch_joiner};
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::poll::until;
-use crate::topology::member_changes::{await_status, launch_joiner};
 
 const SOON: Duration = Duration::from_secs(60);
 const LRU: &str = "--maxmemory 4mb --maxmemory-policy allkeys-lru";

@@ -6,7 +6,8 @@ use std::thread;
 use std::time::Duration;
 
 use crate::support::client::{Client, Value};
-use crate::support::cluster::{Cluster, SECRET, free_ports};
+use crate::support::cluster::{Cluster, SECRET};
+use crate::support::hosts::free_ports;
 
 /// Most that unauthenticated input may make a node grow.
 const RSS_GROWTH_MAX: u64 = 64 << 20;

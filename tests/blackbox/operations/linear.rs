@@ -11,8 +11,9 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::client::{Client, Value, pairs, text};
-use crate::support::cluster::{Cluster, Options, free_ports, program, tool};
+use crate::support::cluster::{Cluster, Options};
 use crate::support::filler::noise;
+use crate::support::hosts::{free_ports, program, tool};
 use crate::support::machine::segments;
 use crate::support::poll::until;
 

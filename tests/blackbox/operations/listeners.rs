@@ -9,7 +9,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::support::client::{Client, Value, encode};
-use crate::support::cluster::{Cluster, Options, free_ports, tool_at};
+use crate::support::cluster::{Cluster, Options};
+use crate::support::hosts::{free_ports, tool_at};
 use crate::support::single_node::{SingleNode, WITHIN};
 
 /// Sends requests over a Unix socket, and returns all replies.

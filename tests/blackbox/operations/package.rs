@@ -7,7 +7,7 @@ use std::path::Path;
 
 use tempfile::TempDir;
 
-use crate::support::cluster::{free_ports, tool};
+use crate::support::hosts::{free_ports, tool};
 
 fn read_package_file(name: &str) -> String {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/package");

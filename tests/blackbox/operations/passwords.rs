@@ -7,7 +7,8 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use crate::support::client::{Client, Value};
-use crate::support::cluster::{Cluster, Options, program};
+use crate::support::cluster::{Cluster, Options};
+use crate::support::hosts::program;
 use crate::support::poll::until;
 
 const WITHIN: Duration = Duration::from_secs(30);

@@ -12,8 +12,9 @@ use rustls::{ClientConfig, ServerConfig, ServerConnection, StreamOwned};
 
 use super::tls::Authority;
 use crate::support::client::{Client, Value};
-use crate::support::cluster::{Cluster, Options, free_ports};
+use crate::support::cluster::{Cluster, Options};
 use crate::support::divergence::await_equal;
+use crate::support::hosts::free_ports;
 use crate::support::load::{Guarantee, RunningWriters, Writer};
 use crate::support::poll::until;
 use crate::support::single_node::{SingleNode, WITHIN};

@@ -4,7 +4,8 @@ use std::os::unix::net::UnixDatagram;
 use std::process::{Child, Stdio};
 
 use crate::support::client::Client;
-use crate::support::cluster::{Cluster, Options, free_ports, program, tool_at};
+use crate::support::cluster::{Cluster, Options};
+use crate::support::hosts::{free_ports, program, tool_at};
 use crate::support::poll::until;
 use crate::support::single_node::WITHIN;
 

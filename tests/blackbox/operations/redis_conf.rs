@@ -3,7 +3,7 @@
 use std::fs;
 
 use crate::support::client::{Client, Value};
-use crate::support::cluster::free_ports;
+use crate::support::hosts::free_ports;
 use crate::support::single_node::SingleNode;
 
 #[test]

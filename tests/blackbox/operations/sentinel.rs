@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use crate::support::client::{Client, Value};
-use crate::support::cluster::{Cluster, Options, free_ports};
+use crate::support::cluster::{Cluster, Options};
+use crate::support::hosts::free_ports;
 use crate::support::poll::until;
 use crate::support::single_node::WITHIN;
 

@@ -14,7 +14,8 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use tempfile::TempDir;
 
 use crate::support::client::{Client, encode};
-use crate::support::cluster::{Cluster, Options, free_ports, tool_at};
+use crate::support::cluster::{Cluster, Options};
+use crate::support::hosts::{free_ports, tool_at};
 use crate::support::http;
 use crate::support::poll::until;
 use crate::support::single_node::{SingleNode, WITHIN};

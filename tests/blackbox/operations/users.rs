@@ -4,10 +4,10 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use crate::support::admin::launch_joiner;
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::poll::until;
-use crate::topology::member_changes::launch_joiner;
 
 const WITHIN: Duration = Duration::from_secs(30);
 

@@ -21,11 +21,14 @@ use tempfile::TempDir;
 
 use crate::harness::nodes::{Addresses, Launch};
 use crate::harness::{WITHIN, eventually};
-use crate::support::cluster::{free_ports, program};
+use crate::support::hosts::{free_ports, program};
 use crate::support::machine::{self, Machine};
 use crate::support::volume::Volume;
 
 use proxy::{Network, Proxy};
+
+/// How long `until` waits between two probes.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The size of a disk that can be filled.
 const VOLUME_MIB: usize = 256;

@@ -9,7 +9,8 @@ use std::path::Path;
 
 use super::{RELEASES, release};
 use crate::support::client::{Client, Value};
-use crate::support::cluster::{Cluster, Options, tool_at};
+use crate::support::cluster::{Cluster, Options};
+use crate::support::hosts::tool_at;
 
 const COMPATIBILITY_RULE: &str = "What a release offered goes on working. Bring it back, under its old name beside \
                        a new one if need be (docs/internals/development.md)";

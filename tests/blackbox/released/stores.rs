@@ -7,12 +7,10 @@ use std::path::Path;
 use tempfile::TempDir;
 
 use super::release;
+use crate::support::admin::{WITHIN, await_change, check_keys, commit, delete_keys, launch_joiner};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::poll::until;
 use crate::support::transcript::{NodeChoice, Transcript};
-use crate::topology::member_changes::{
-    WITHIN, await_change, check_keys, commit, delete_keys, launch_joiner,
-};
 
 /// The current build running on a copy of a release's data, and the replies that the release gave.
 struct ReleaseFixture {

@@ -7,8 +7,9 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::thread;
 use std::time::Duration;
+
+use crate::platform::thread;
 
 use super::client::{Client, Value};
 use super::cluster::Cluster;

@@ -1,26 +1,18 @@
-//! A cluster of real processes on this machine, with fault injection.
+//! A cluster under test. Nodes are numbered from 1, as on the command line.
 //!
-//! No process or file outlives its [`Cluster`], whatever the test does. Nodes are numbered from 1,
-//! as on the command line. A failing test prints the end of every node's log.
-//!
-//! `KVORUM_BIN` selects another binary to test instead of the one that cargo just built.
+//! The simulation shares this file. [`Hosts`] runs the nodes, as real or as simulated processes.
 
-use std::fs::{self, File, OpenOptions};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::Mutex;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::process::ExitStatus;
+use std::time::Duration;
 
-use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
-use socket2::{Domain, Socket, Type};
-use tempfile::TempDir;
+use rustix::process::Signal;
+
+use crate::platform::{Instant, thread};
 
 use super::client::{Client, Value};
-use super::links::Link;
-use super::machine::{self, Machine};
-use super::permits::{self, Permit};
+use super::hosts::Hosts;
 use super::poll::until;
 
 /// How long a node may take from its start to serving, on a machine that is busy with tests.
@@ -144,24 +136,19 @@ impl Options {
 /// Running nodes.
 #[derive(Debug)]
 pub(crate) struct Cluster {
-    options: Options,
+    pub(super) options: Options,
     initial_members: usize,
-    nodes: Vec<Node>,
-    /// Source node, target node (both from 0) and their relay. Empty unless links are cuttable.
-    links: Vec<(usize, usize, Link)>,
-    /// One for each node, or none.
-    machines: Vec<Machine>,
-    dir: TempDir,
-    _permit: Permit,
+    pub(super) nodes: Vec<Ports>,
+    pub(super) hosts: Hosts,
 }
 
+/// Where a node listens.
 #[derive(Debug)]
-struct Node {
-    port: u16,
-    peer_port: u16,
+pub(super) struct Ports {
+    pub(super) port: u16,
+    pub(super) peer_port: u16,
     /// After a relocation: the old ports, which the other nodes' flags still list.
-    stale_ports: Option<(u16, u16)>,
-    child: Option<Child>,
+    pub(super) stale_ports: Option<(u16, u16)>,
 }
 
 impl Cluster {
@@ -174,8 +161,10 @@ impl Cluster {
     /// Starts a cluster with `options`, and waits until all nodes serve and know each other.
     pub(crate) fn with(options: Options) -> Cluster {
         for attempt in 1.. {
-            let mut cluster = Cluster::prepare(&options);
-            (1..=options.nodes).for_each(|node| cluster.spawn(node));
+            let (hosts, nodes) = Hosts::new(&options);
+            let (options, initial_members) = (options.clone(), options.nodes);
+            let mut cluster = Cluster { options, initial_members, nodes, hosts };
+            (1..=initial_members).for_each(|node| cluster.spawn(node));
             match cluster.await_ready() {
                 Ok(()) => {
                     cluster.await_settled();
@@ -191,55 +180,12 @@ impl Cluster {
         unreachable!("the loop only ends inside")
     }
 
-    fn prepare(options: &Options) -> Cluster {
-        let count = options.nodes + options.joiners;
-        let permit = permits::shared(count);
-        let pairs = if options.are_links_cuttable { count * (count - 1) } else { 0 };
-        let ports = free_ports(2 * count + pairs);
-        let nodes: Vec<Node> = (0..count)
-            .map(|i| Node {
-                port: ports[2 * i],
-                peer_port: ports[2 * i + 1],
-                stale_ports: None,
-                child: None,
-            })
-            .collect();
-        let mut links = Vec::new();
-        if options.are_links_cuttable {
-            let mut free = ports[2 * count..].iter();
-            for from in 0..count {
-                for to in (0..count).filter(|&to| to != from) {
-                    let port = *free.next().expect("a port for every pair");
-                    let link = Link::open(
-                        local(port),
-                        local(nodes[to].peer_port),
-                        options.are_links_recorded,
-                    );
-                    links.push((from, to, link));
-                }
-            }
-        }
-        let dir = TempDir::with_prefix("kvorum-").expect("a directory for the nodes");
-        let mut machines = Vec::new();
-        if options.uses_machines {
-            let library = machine::compile_library(dir.path());
-            let new = |node| Machine::new(&library, dir.path().join(format!("machine-{node}")));
-            machines.extend((1..=count).map(new));
-        }
-        let (options, initial_members) = (options.clone(), options.nodes);
-        Cluster { options, initial_members, nodes, links, machines, dir, _permit: permit }
-    }
-
     /// The `--members` value of node `i` (from 0): the initial members and the node itself.
     fn members(&self, i: usize) -> String {
-        let peer_port = |to: usize| {
-            let link = self.links.iter().find(|link| (link.0, link.1) == (i, to));
-            link.map(|link| link.2.address.port())
-        };
-        let member = |(to, node): (usize, &Node)| {
+        let member = |(to, node): (usize, &Ports)| {
             let now = (node.port, node.peer_port);
             let (port, own) = node.stale_ports.filter(|_| to != i).unwrap_or(now);
-            format!("{}=127.0.0.1:{port}@{}", to + 1, peer_port(to).unwrap_or(own))
+            format!("{}=127.0.0.1:{port}@{}", to + 1, self.hosts.relay_port(i, to).unwrap_or(own))
         };
         // A joining node also lists itself, unless the test is about one that does not.
         let is_listed = |to: usize| {
@@ -261,67 +207,27 @@ impl Cluster {
         self.options.nodes
     }
 
-    /// Gives a stopped node a new client port and, optionally, a new peer port. The other nodes'
-    /// flags keep the old ports, across restarts too.
-    pub(crate) fn relocate(&mut self, node: usize, moves_peer_port: bool) {
-        let node = &mut self.nodes[node - 1];
-        assert!(node.child.is_none(), "it still runs");
-        node.stale_ports.get_or_insert((node.port, node.peer_port));
-        let ports = free_ports(2);
-        node.port = ports[0];
-        if moves_peer_port {
-            node.peer_port = ports[1];
-        }
-    }
-
     /// Appends arguments for all later starts.
     pub(crate) fn add_args(&mut self, args: &[&str]) {
         self.options.args.extend(args.iter().map(|arg| (*arg).to_owned()));
     }
 
-    fn spawn(&mut self, node: usize) {
-        let log = OpenOptions::new().create(true).append(true).open(self.log(node)).expect("a log");
-        let errors = log.try_clone().expect("a second handle of the log");
-        let mut command = self.command(node);
-        command.stdin(Stdio::null()).stdout(log).stderr(errors);
-        self.nodes[node - 1].child = Some(command.spawn().expect("the program starts"));
-    }
-
-    fn command(&self, node: usize) -> Command {
-        let Options { n, r, w, .. } = self.options;
-        let mut command = program();
-        if self.options.is_bound_by_permissions && rustix::process::geteuid().is_root() {
-            // Drop root's capability to bypass file permissions.
-            let caps = "--bounding-set=-dac_override,-dac_read_search";
-            command = wrap_command("setpriv", caps, &command);
-        }
-        if let Some((soft, hard)) = self.options.fd_limit {
-            command = wrap_command("prlimit", &format!("--nofile={soft}:{hard}"), &command);
-        }
-        if let Some(machine) = self.machines.get(node - 1) {
-            machine.host(&mut command);
-        }
-        command.arg("server").arg("--node-id").arg(node.to_string());
-        command.arg("--port").arg(self.nodes[node - 1].port.to_string());
-        command.arg("--peer-port").arg(self.nodes[node - 1].peer_port.to_string());
-        if !self.options.omits_members {
-            command.arg("--members").arg(self.members(node - 1));
-        }
-        if !self.options.secret.is_empty() {
-            command.args(["--secret", &self.options.secret]);
-        }
-        command.arg("--data-dir").arg(self.data_dir(node));
-        for (flag, number) in [("--n", n), ("--r", r), ("--w", w)] {
-            command.arg(flag).arg(number.to_string());
-        }
-        if !self.options.is_together {
-            command.args(["--layout", "spread"]);
-        }
-        if let Some(password) = &self.options.password {
-            command.args(["--requirepass", password]);
-        }
-        command.args(&self.options.args);
-        command
+    /// The arguments of `kvorum server` for `node`.
+    pub(super) fn server_args(&self, node: usize) -> Vec<String> {
+        let (Options { n, r, w, .. }, ports) = (&self.options, &self.nodes[node - 1]);
+        let (port, peer_port) = (ports.port, ports.peer_port);
+        let fixed = format!(
+            "--node-id {node} --port {port} --peer-port {peer_port} --n {n} --r {r} --w {w}"
+        );
+        let optional = [
+            ("--members", (!self.options.omits_members).then(|| self.members(node - 1))),
+            ("--secret", Some(self.options.secret.clone()).filter(|secret| !secret.is_empty())),
+            ("--layout", (!self.options.is_together).then(|| "spread".to_owned())),
+            ("--requirepass", self.options.password.clone()),
+        ];
+        let given = optional.into_iter().filter_map(|(flag, value)| Some([flag.into(), value?]));
+        let fixed = fixed.split(' ').map(str::to_owned);
+        fixed.chain(given.flatten()).chain(self.options.args.clone()).collect()
     }
 
     fn await_ready(&mut self) -> Result<(), String> {
@@ -379,9 +285,7 @@ impl Cluster {
     fn ready(&mut self, node: usize, within: Duration) -> Result<(), String> {
         let start = Instant::now();
         loop {
-            let child =
-                self.nodes[node - 1].child.as_mut().expect("only a running node is awaited");
-            if let Some(status) = child.try_wait().expect("a child can be asked") {
+            if let Some(status) = self.try_wait(node) {
                 return Err(format!("node {node} exited ({status}): {}", self.log_tail(node)));
             }
             let answer = self.health(node);
@@ -410,7 +314,7 @@ impl Cluster {
     /// Waits until every running node is ready.
     pub(crate) fn await_all(&mut self) {
         for node in 1..=self.options.nodes {
-            if self.nodes[node - 1].child.is_some() {
+            if self.is_started(node) {
                 self.ready(node, READY_WITHIN).expect("the node becomes ready");
             }
         }
@@ -435,49 +339,10 @@ impl Cluster {
         client
     }
 
-    fn child(&mut self, node: usize) -> &mut Child {
-        self.nodes[node - 1].child.as_mut().expect("the node was started and not yet ended")
-    }
-
-    /// Sends a signal to the process.
-    pub(crate) fn signal(&mut self, node: usize, signal: Signal) {
-        let pid = Pid::from_child(self.child(node));
-        kill_process(pid, signal).expect("a child of ours can be signalled");
-    }
-
-    /// `kill -9`: the process is gone when this returns.
-    pub(crate) fn kill(&mut self, node: usize) {
-        let mut child = self.nodes[node - 1].child.take().expect("the node runs");
-        child.kill().expect("a child of ours can be killed");
-        child.wait().expect("a killed child ends");
-    }
-
-    /// The machine of `node`.
-    pub(crate) fn machine(&self, node: usize) -> &Machine {
-        let machine = self.machines.get(node - 1).expect("start the cluster on machines");
-        assert!(machine.has_hosted(), "the node has not loaded the machine's library");
-        machine
-    }
-
-    /// Cuts the power of these nodes together: they die, and lose writes that were not synced.
-    pub(crate) fn cut_power(&mut self, nodes: &[usize]) {
-        nodes.iter().for_each(|&node| self.signal(node, Signal::KILL));
-        for &node in nodes {
-            self.kill(node);
-            let data_dir = self.data_dir(node);
-            self.machines[node - 1].cut_power(&data_dir, &mut fastrand::Rng::new());
-        }
-    }
-
-    /// Freezes the process with SIGSTOP: its sockets stay open and silent. The signal reaches one
-    /// thread first and the others keep running until that one is scheduled, so this waits until
-    /// all have stopped.
-    pub(crate) fn freeze(&mut self, node: usize) {
-        self.signal(node, Signal::STOP);
-        let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-        let status = waitid(WaitId::Pid(Pid::from_child(self.child(node))), options);
-        let status = status.expect("a child of ours can be waited for");
-        assert!(status.is_some_and(|status| status.stopped()), "node {node} has ended");
+    /// Kills `node` and deletes its data directory.
+    pub(crate) fn kill_and_wipe(&mut self, node: usize) {
+        self.kill(node);
+        self.wipe(node);
     }
 
     /// Resumes a frozen process.
@@ -493,18 +358,9 @@ impl Cluster {
 
     /// Waits for the exit of a process that is shutting down.
     pub(crate) fn await_exit(&mut self, node: usize) -> ExitStatus {
-        let mut child = self.nodes[node - 1].child.take().expect("the node runs");
-        let start = Instant::now();
-        loop {
-            if let Some(status) = child.try_wait().expect("a child can be asked") {
-                return status;
-            }
-            if start.elapsed() > READY_WITHIN {
-                let _ = child.kill();
-                panic!("node {node} did not end when it was asked to; {}", self.log_tail(node));
-            }
-            thread::sleep(Duration::from_millis(20));
-        }
+        until(&format!("node {node} exits"), READY_WITHIN, || {
+            self.try_wait(node).ok_or_else(|| "it runs".to_owned())
+        })
     }
 
     /// Restarts a stopped node with its old directory and ports, and waits until it is ready.
@@ -515,7 +371,7 @@ impl Cluster {
 
     /// Starts a stopped node without waiting for it.
     pub(crate) fn launch(&mut self, node: usize) {
-        assert!(self.nodes[node - 1].child.is_none(), "node {node} still runs");
+        assert!(!self.is_started(node), "node {node} still runs");
         self.spawn(node);
     }
 
@@ -528,20 +384,18 @@ impl Cluster {
     /// Starts a stopped node and waits until it exits by itself. Returns its status and what it
     /// logged in this run.
     pub(crate) fn launch_expecting_exit(&mut self, node: usize) -> (ExitStatus, String) {
-        let log_len_before = fs::read(self.log(node)).map_or(0, |log| log.len());
+        let log_len_before = self.log_text(node).len();
         self.launch(node);
-        let status = until("the node exits", READY_WITHIN, || {
-            let status = self.child(node).try_wait().expect("a child can be asked");
-            status.ok_or_else(|| "it runs".to_owned())
-        });
-        self.nodes[node - 1].child = None;
-        let log = fs::read(self.log(node)).unwrap_or_default();
-        (status, String::from_utf8_lossy(&log[log_len_before..]).into_owned())
+        (self.await_exit(node), self.log_text(node).split_off(log_len_before))
     }
 
-    /// Everything that `node` has logged, across restarts.
-    pub(crate) fn log_text(&self, node: usize) -> String {
-        String::from_utf8_lossy(&fs::read(self.log(node)).unwrap_or_default()).into_owned()
+    pub(super) fn log_tail(&self, node: usize) -> String {
+        let log = self.log_text(node);
+        let end = String::from_utf8_lossy(&log.as_bytes()[log.len().saturating_sub(3_000)..]);
+        // A panic's message may be above the tail, so show it too.
+        let panic = log.find("panicked at").map(|at| log[at..].lines().take(40));
+        let panic: String = panic.into_iter().flatten().map(|line| format!("{line}\n")).collect();
+        format!("{panic}the end of its log:\n{end}")
     }
 
     /// Sets R, W and the extra arguments (separated by spaces) for all later starts.
@@ -571,12 +425,6 @@ impl Cluster {
         self.options.n = n;
     }
 
-    /// Lists one more member, at unused ports, in all later starts.
-    pub(crate) fn add_phantom_member(&mut self, host: &str) {
-        let ports = free_ports(2);
-        self.options.phantom_member = Some(format!("9={host}:{}@{}", ports[0], ports[1]));
-    }
-
     /// Replaces the extra arguments for all later starts.
     pub(crate) fn set_arg_list(&mut self, words: &[&str]) {
         self.options.args = words.iter().map(|&word| word.to_owned()).collect();
@@ -600,212 +448,11 @@ impl Cluster {
     pub(crate) fn set_args(&mut self, words: &str) {
         self.options = self.options.clone().args(words);
     }
-
-    /// A command that would start a second process on the data directory of `node`, with other
-    /// ports and as a cluster of its own.
-    pub(crate) fn second_process_command(&self, node: usize) -> Command {
-        let ports = free_ports(2);
-        let mut command = program();
-        command.args(["server", "--node-id", "1", "--secret", SECRET]);
-        command.arg("--port").arg(ports[0].to_string());
-        command.arg("--peer-port").arg(ports[1].to_string());
-        command.arg("--data-dir").arg(self.data_dir(node));
-        command
-    }
-
-    /// Creates a network partition: cuts every link between the two sides. Nodes on neither side
-    /// are unaffected.
-    pub(crate) fn partition(&self, one: &[usize], other: &[usize]) {
-        assert!(!self.links.is_empty(), "start the cluster with cuttable links");
-        for (from, to, link) in &self.links {
-            let (from, to) = (from + 1, to + 1);
-            let crosses = (one.contains(&from) && other.contains(&to))
-                || (other.contains(&from) && one.contains(&to));
-            if crosses {
-                link.cut();
-            }
-        }
-    }
-
-    /// Limits the links of `node` to `rate` bytes per second in each direction.
-    pub(crate) fn throttle(&self, node: usize, rate: u64) {
-        assert!(!self.links.is_empty(), "start the cluster with cuttable links");
-        let its = self.links.iter().filter(|link| link.0 + 1 == node || link.1 + 1 == node);
-        its.for_each(|link| link.2.throttle(rate));
-    }
-
-    /// All bytes that have passed between the nodes, for each connection and direction.
-    pub(crate) fn recording(&self) -> Vec<Vec<u8>> {
-        self.links.iter().flat_map(|link| link.2.recording()).collect()
-    }
-
-    /// Restores every link.
-    pub(crate) fn heal(&self) {
-        self.links.iter().for_each(|link| link.2.heal());
-    }
-
-    /// Current resident memory of `node`, in bytes.
-    pub(crate) fn rss_bytes(&mut self, node: usize) -> u64 {
-        let path = format!("/proc/{}/status", self.child(node).id());
-        let status = fs::read_to_string(path).expect("a running process has a status");
-        let line = status.lines().find(|line| line.starts_with("VmRSS:")).expect("VmRSS");
-        let kib = line.split_ascii_whitespace().nth(1).and_then(|word| word.parse::<u64>().ok());
-        kib.expect("VmRSS is a number of kB") << 10
-    }
-
-    /// Whether the process of `node` still runs.
-    pub(crate) fn is_alive(&mut self, node: usize) -> bool {
-        self.child(node).try_wait().expect("a child can be asked").is_none()
-    }
-
-    /// Replaces the data directory of a stopped node by its snapshot.
-    pub(crate) fn restore_snapshot(&self, node: usize) {
-        let dir = self.data_dir(node);
-        let old = dir.with_extension("old");
-        fs::rename(&dir, &old).expect("a data directory");
-        fs::rename(old.join("snapshot"), dir).expect("a snapshot");
-    }
-
-    /// The data directory of `node`.
-    pub(crate) fn data_dir(&self, node: usize) -> PathBuf {
-        let parent = self.options.data_root.as_deref().unwrap_or(self.dir.path());
-        parent.join(format!("node-{node}"))
-    }
-
-    fn log(&self, node: usize) -> PathBuf {
-        self.dir.path().join(format!("node-{node}.log"))
-    }
-
-    fn log_tail(&self, node: usize) -> String {
-        let log = fs::read(self.log(node)).unwrap_or_default();
-        let end = String::from_utf8_lossy(&log[log.len().saturating_sub(3_000)..]).into_owned();
-        let text = String::from_utf8_lossy(&log);
-        // A panic's message may be above the tail, so show it too.
-        let panic = text.find("panicked at").map(|at| text[at..].lines().take(40));
-        let panic: String = panic.into_iter().flatten().map(|line| format!("{line}\n")).collect();
-        format!("{panic}the end of its log:\n{end}")
-    }
-
-    /// Runs a CLI subcommand against the port of `node`. Returns its status and all its output.
-    pub(crate) fn tool(&self, node: usize, args: &[&str]) -> (ExitStatus, String) {
-        let mut command = program();
-        command.args(args).arg("--port").arg(self.nodes[node - 1].port.to_string());
-        let output = command.output().expect("the program starts");
-        let printed = [output.stdout, output.stderr].concat();
-        (output.status, String::from_utf8_lossy(&printed).into_owned())
-    }
-
-    /// The log of the outside node.
-    pub(crate) fn outsider_log(&self) -> String {
-        fs::read_to_string(self.dir.path().join("stranger.log")).unwrap_or_default()
-    }
-
-    /// Runs a node that does not belong to this cluster, until the guard is dropped.
-    pub(crate) fn spawn_outsider(&self, args: &[String]) -> Outsider {
-        let log = File::create(self.dir.path().join("stranger.log")).expect("a log");
-        let dir = self.dir.path().join("stranger");
-        let mut command = program();
-        command.arg("server").args(args).arg("--data-dir").arg(dir);
-        command.stdin(Stdio::null()).stderr(log).stdout(Stdio::null());
-        Outsider(command.spawn().expect("the program starts"))
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for node in &mut self.nodes {
-            if let Some(mut child) = node.child.take() {
-                let _ = child.kill();
-                let _ = child.wait();
-            }
-        }
-        if thread::panicking() {
-            for node in 1..=self.options.nodes {
-                eprintln!("node {node}, {}", self.log_tail(node));
-            }
-        }
-    }
-}
-
-/// A process that belongs to no cluster; killed when dropped.
-#[derive(Debug)]
-pub(crate) struct Outsider(Child);
-
-impl Drop for Outsider {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 /// The cluster secret of the test nodes.
 pub(crate) const SECRET: &str = "a secret of the tests";
 
-fn local(port: u16) -> SocketAddr {
+pub(super) fn local(port: u16) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, port).into()
-}
-
-/// Runs a CLI subcommand on a directory. Returns its status and all its output.
-pub(crate) fn tool(args: &[&str], dir: &Path) -> (ExitStatus, String) {
-    output_of(program().args(args).arg(dir))
-}
-
-/// Runs a CLI subcommand that contacts nodes. Returns its status and all its output.
-pub(crate) fn tool_at(args: &[&str]) -> (ExitStatus, String) {
-    output_of(program().args(args))
-}
-
-fn output_of(command: &mut Command) -> (ExitStatus, String) {
-    let output = command.output().expect("the program starts");
-    let printed = [output.stdout, output.stderr].concat();
-    (output.status, String::from_utf8_lossy(&printed).into_owned())
-}
-
-/// Wraps `command` in a program that changes its privileges or limits.
-fn wrap_command(program: &str, flag: &str, command: &Command) -> Command {
-    let mut other = Command::new(program);
-    other.arg(flag).arg(command.get_program()).args(command.get_args());
-    for (name, value) in command.get_envs() {
-        match value {
-            Some(value) => other.env(name, value),
-            None => other.env_remove(name),
-        };
-    }
-    other
-}
-
-/// A command for the binary under test, with all `KVORUM_*` variables removed.
-pub(crate) fn program() -> Command {
-    let path =
-        std::env::var_os("KVORUM_BIN").unwrap_or_else(|| env!("CARGO_BIN_EXE_kvorum").into());
-    let mut command = Command::new(path);
-    for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("KVORUM_") {
-            command.env_remove(name);
-        }
-    }
-    command
-}
-
-/// Returns ports that were free a moment ago. They are below the kernel's ephemeral range, or a
-/// restarted node might find its port taken by an outgoing connection.
-pub(crate) fn free_ports(count: usize) -> Vec<u16> {
-    static NEXT: Mutex<u32> = Mutex::new(0);
-    let mut next = NEXT.lock().expect("the lock is not poisoned");
-    if *next == 0 {
-        *next = std::process::id().wrapping_mul(7_919);
-    }
-    let mut ports = Vec::new();
-    while ports.len() < count {
-        *next = next.wrapping_add(1);
-        let port = 11_000 + (*next % 20_000) as u16;
-        // The probe must not listen: a process that another test is spawning holds a copy of it
-        // until exec, and a listening copy would keep the port taken.
-        let probe = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
-        probe.set_reuse_address(true).expect("a socket option");
-        if probe.bind(&local(port).into()).is_ok() {
-            ports.push(port);
-        }
-    }
-    ports
 }

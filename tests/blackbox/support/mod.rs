@@ -3,6 +3,8 @@
 //!
 //! Nothing here uses the crate. Kvorum is only a program, with its ports and its exit status.
 
+#[allow(dead_code, reason = "the simulation uses more of it")]
+pub(crate) mod admin;
 pub(crate) mod bank;
 pub(crate) mod client;
 pub(crate) mod cluster;
@@ -10,6 +12,7 @@ pub(crate) mod divergence;
 pub(crate) mod env;
 pub(crate) mod filler;
 pub(crate) mod group_view;
+pub(crate) mod hosts;
 pub(crate) mod http;
 pub(crate) mod linearizable;
 pub(crate) mod links;

@@ -1,7 +1,8 @@
 //! Polling with a deadline, instead of sleeping for a guessed time.
 
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use crate::platform::{Instant, POLL_INTERVAL, thread};
 
 /// Polls until the closure returns `Ok`.
 ///
@@ -18,7 +19,7 @@ pub(crate) fn until<T>(
             Ok(answer) => return answer,
             Err(why) => {
                 assert!(start.elapsed() < timeout, "not within {timeout:?}: {what}: {why}");
-                thread::sleep(Duration::from_millis(5));
+                thread::sleep(POLL_INTERVAL);
             }
         }
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use super::client::{Client, Value};
-use super::cluster::free_ports;
+use super::hosts::free_ports;
 use super::poll;
 
 /// A running server with its own directory. It is killed when dropped.

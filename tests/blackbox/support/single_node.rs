@@ -8,7 +8,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::NamedTempFile;
 
-use super::cluster::program;
+use super::hosts::program;
 use super::poll::until;
 
 /// How long a node may take to start or stop, on a machine that is busy with tests.

@@ -3,11 +3,9 @@
 
 use std::fs;
 
+use crate::support::admin::{WITHIN, await_change, check_keys, launch_joiner, status, write_keys};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::poll::until;
-use crate::topology::member_changes::{
-    WITHIN, await_change, check_keys, launch_joiner, status, write_keys,
-};
 
 const FEW_VNODES: &str = "--vnodes 32";
 

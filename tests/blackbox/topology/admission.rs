@@ -1,9 +1,10 @@
 //! What a new node needs in order to join a cluster.
 
+use crate::support::admin::status;
 use crate::support::client::Value;
-use crate::support::cluster::{Cluster, Options, SECRET, free_ports};
+use crate::support::cluster::{Cluster, Options, SECRET};
+use crate::support::hosts::free_ports;
 use crate::support::single_node::SingleNode;
-use crate::topology::member_changes::status;
 
 /// Starts node 2 with `flags` and `variables`, and waits until it is admitted or exits.
 fn join(cluster: &Cluster, flags: &str, variables: &[(&str, &str)]) -> Result<(), String> {

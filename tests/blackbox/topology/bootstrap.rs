@@ -2,9 +2,9 @@
 
 use std::thread;
 
+use crate::support::admin::{WITHIN, check_keys, status, write_keys};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::poll::until;
-use crate::topology::member_changes::{WITHIN, check_keys, status, write_keys};
 
 #[test]
 fn concurrent_cluster_init_bootstraps_exactly_one_cluster() {

@@ -4,7 +4,8 @@
 use std::time::{Duration, Instant};
 
 use crate::support::client::{Client, Value};
-use crate::support::cluster::{Cluster, Options, SECRET, tool_at};
+use crate::support::cluster::{Cluster, Options, SECRET};
+use crate::support::hosts::tool_at;
 use crate::support::permits;
 use crate::support::poll::until;
 

@@ -207,6 +207,12 @@ impl SimDisk {
         SimDisk(Arc::new(Mutex::new(state)))
     }
 
+    /// Makes this disk a copy of `other`. Open handles fail from now on.
+    pub(crate) fn replace_by(&self, other: &SimDisk) {
+        let mut state = self.0.lock();
+        *state = DiskState { epoch: state.epoch + 1, ..other.0.lock().clone() };
+    }
+
     /// The number of changes to files and directories that are not durable.
     pub(crate) fn unsynced(&self) -> usize {
         let state = self.0.lock();

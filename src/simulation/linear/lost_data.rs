@@ -1,0 +1,151 @@
+//! Power cuts, wiped disks, and the loss of a majority.
+
+use crate::simulation::seeds::simulate;
+use crate::support::client::Value;
+use crate::support::cluster::Cluster;
+
+use super::group::{
+    ALL, await_down, await_field, await_health, await_leader, make_leader, number, options, others,
+    run, start,
+};
+use super::traffic::Traffic;
+
+/// Aerospike lost acknowledged writes when nodes crashed before a flush.
+#[test]
+fn power_cut_on_all_nodes_loses_no_acknowledged_write() {
+    simulate(|| {
+        let (mut cluster, _) = start(options(3, "--appendfsync no"));
+        let traffic = Traffic::start(&cluster, &ALL);
+        for _ in 0..2 {
+            ALL.iter().for_each(|&node| cluster.set_sync_delay_ms(node, 10));
+            traffic.await_progress(&ALL);
+            cluster.cut_power(&ALL);
+            ALL.iter().for_each(|&node| cluster.launch(node));
+            traffic.await_progress(&ALL);
+        }
+        traffic.finish(&cluster, 1);
+    });
+}
+
+/// etcd #14370: a write was acknowledged before the leader's own fsync.
+#[test]
+fn single_node_with_a_slow_disk_syncs_before_it_replies() {
+    simulate(|| {
+        let (mut cluster, _) = start(options(1, ""));
+        for count in 1..=3 {
+            cluster.set_sync_delay_ms(1, 200);
+            assert_eq!(run(&cluster, 1, "INCR counter"), Value::Integer(count));
+            cluster.cut_power(&[1]);
+            cluster.restart(1);
+        }
+        assert_eq!(run(&cluster, 1, "GET counter"), Value::bulk("3"));
+    });
+}
+
+/// etcd #14370 with three nodes: the leader's copy makes the majority, so it must be synced.
+#[test]
+fn leader_with_a_slow_disk_counts_itself_only_after_its_sync() {
+    simulate(|| {
+        let (mut cluster, _) = start(options(3, ""));
+        for count in 1..=2 {
+            let leader = await_health(&cluster, &ALL);
+            let [witness, absent] = others(leader);
+            cluster.kill(absent);
+            cluster.set_sync_delay_ms(leader, 200);
+            assert_eq!(run(&cluster, leader, "INCR counter"), Value::Integer(count));
+            cluster.cut_power(&[leader, witness]);
+            [leader, absent].iter().for_each(|&node| cluster.launch(node));
+            assert_eq!(run(&cluster, absent, "GET counter"), Value::bulk(count.to_string()));
+            cluster.restart(witness);
+        }
+    });
+}
+
+/// Redpanda showed on Kafka that one node's unsynced tail can lose data everywhere.
+#[test]
+fn everysec_group_stops_rather_than_forgets() {
+    simulate(|| {
+        let (mut cluster, leader) = start(options(3, "--linear-fsync everysec"));
+        let [isolated, witness] = others(leader);
+        cluster.partition(&[isolated], &[leader, witness]);
+        assert_eq!(run(&cluster, leader, "SET precious 1"), Value::ok());
+        cluster.cut_power(&[witness]);
+        cluster.kill(leader);
+        cluster.heal();
+        cluster.launch(witness);
+        // Two of three are up, and neither can be sure that it has the write.
+        await_field(&cluster, witness, "amnesiac", "1");
+        [witness, isolated].iter().for_each(|&node| await_down(&cluster, node));
+        cluster.launch(leader);
+        assert_eq!(run(&cluster, isolated, "GET precious"), Value::bulk("1"));
+        await_health(&cluster, &ALL);
+    });
+}
+
+#[test]
+fn wiped_leader_takes_a_copy_and_can_lead_again() {
+    simulate(|| {
+        let (mut cluster, leader) = start(options(3, ""));
+        let traffic = Traffic::start(&cluster, &ALL);
+        cluster.kill_and_wipe(leader);
+        cluster.launch(leader);
+        make_leader(&mut cluster, &ALL, leader);
+        assert!(number(&cluster, leader, "copies") > 0);
+        traffic.await_progress(&ALL);
+        traffic.finish(&cluster, leader);
+    });
+}
+
+/// Makes a write that the first of the leader's [`others`] certainly has on its disk. INFO cannot
+/// show that, because it lags by a few milliseconds.
+fn write_to_first_follower(cluster: &mut Cluster, leader: usize, words: &str) {
+    let [_, second] = others(leader);
+    cluster.freeze(second);
+    assert_eq!(run(cluster, leader, words), Value::ok());
+    cluster.resume(second);
+}
+
+#[test]
+fn recover_continues_the_newest_log_after_a_majority_is_wiped() {
+    simulate(|| {
+        let (mut cluster, leader) = start(options(3, ""));
+        let [survivor, other] = others(leader);
+        write_to_first_follower(&mut cluster, leader, "SET key kept");
+        let refused = run(&cluster, survivor, "KV.LINEAR RECOVER");
+        assert!(refused.text().contains("no majority is lost"), "{refused:?}");
+        await_health(&cluster, &ALL);
+        cluster.freeze(other);
+        [leader, other].iter().for_each(|&node| cluster.kill_and_wipe(node));
+        [leader, other].iter().for_each(|&node| cluster.launch(node));
+        // Two empty nodes are a majority, but must not start an empty group.
+        ALL.iter().for_each(|&node| await_down(&cluster, node));
+        let recovered = run(&cluster, survivor, "KV.LINEAR RECOVER");
+        assert_eq!(
+            recovered,
+            Value::Array(vec![Value::bulk(""), Value::bulk(format!("n{survivor}"))])
+        );
+        make_leader(&mut cluster, &ALL, other);
+        assert_eq!(run(&cluster, other, "GET key"), Value::bulk("kept"));
+    });
+}
+
+#[test]
+fn replicas_that_return_after_a_recovery_adopt_its_history() {
+    simulate(|| {
+        let (mut cluster, leader) = start(options(3, ""));
+        let [survivor, other] = others(leader);
+        write_to_first_follower(&mut cluster, leader, "SET key early");
+        cluster.kill(survivor);
+        assert_eq!(run(&cluster, leader, "SET abandoned 1"), Value::ok());
+        [leader, other].iter().for_each(|&node| cluster.kill(node));
+        cluster.launch(survivor);
+        await_down(&cluster, survivor);
+        assert_eq!(run(&cluster, survivor, "KV.LINEAR RECOVER").error_code(), None);
+        assert_eq!(await_leader(&cluster, &[survivor]), survivor);
+        assert_eq!(run(&cluster, survivor, "APPEND key +late"), Value::Integer(10));
+        [leader, other].iter().for_each(|&node| cluster.launch(node));
+        make_leader(&mut cluster, &ALL, leader);
+        let both = Value::Array(vec![Value::bulk("early+late"), Value::Nil]);
+        assert_eq!(run(&cluster, leader, "MGET key abandoned"), both);
+    });
+}

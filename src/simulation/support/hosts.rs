@@ -1,0 +1,247 @@
+//! The nodes of a [`Cluster`] as simulated processes, with fault injection.
+//! `tests/blackbox/support/hosts.rs` runs real ones.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
+use std::process::{ExitCode, ExitStatus};
+use std::rc::Rc;
+use std::time::Duration;
+
+use rustix::process::Signal;
+
+use crate::cli;
+use crate::net::simulated::{self as network, address_of};
+use crate::platform::{Cut, Edge, Testbed};
+use crate::runtime::simulator::{self, Machine};
+use crate::simulation::log;
+use crate::storage::log::disk::{Disk, FileMode};
+use crate::storage::log::tests::sim_disk::SimDisk;
+
+use super::cluster::{Cluster, Options, Ports};
+
+/// Code takes no time here, so only this keeps clients from sending requests faster than the
+/// simulation can run them.
+const CLIENT_ROUND_TRIP: Duration = Duration::from_millis(1);
+
+/// A machine that no cluster has.
+const NOWHERE: usize = 99;
+
+/// The machines of a cluster. A later cluster of the same test takes their addresses over.
+#[derive(Debug)]
+pub(super) struct Hosts {
+    testbed: Testbed,
+    started: BTreeSet<usize>,
+}
+
+/// A copy of a node's disk.
+pub(crate) struct Backup(SimDisk);
+
+impl Hosts {
+    pub(super) fn new(options: &Options) -> (Hosts, Vec<Ports>) {
+        network::set_client_round_trip(CLIENT_ROUND_TRIP);
+        log::clear();
+        let mut testbed = Testbed::default();
+        let ports = (1..=options.nodes + options.joiners).map(|id| {
+            let at = testbed.add_host(id);
+            Ports { port: at.clients.port(), peer_port: at.peers.port(), stale_ports: None }
+        });
+        let ports = ports.collect();
+        (Hosts { testbed, started: BTreeSet::new() }, ports)
+    }
+
+    /// Any link can be cut without one.
+    pub(super) fn relay_port(&self, _: usize, _: usize) -> Option<u16> {
+        None
+    }
+}
+
+/// Processes.
+impl Cluster {
+    pub(super) fn spawn(&mut self, node: usize) {
+        self.hosts.testbed.start_with(node, self.server_args(node)).expect("valid flags");
+        self.hosts.started.insert(node);
+    }
+
+    pub(super) fn is_started(&self, node: usize) -> bool {
+        self.hosts.started.contains(&node)
+    }
+
+    pub(super) fn try_wait(&mut self, node: usize) -> Option<ExitStatus> {
+        assert!(self.is_started(node), "n{node} was not started");
+        self.hosts.testbed.try_wait(node).inspect(|_| _ = self.hosts.started.remove(&node))
+    }
+
+    pub(crate) fn signal(&mut self, node: usize, signal: Signal) {
+        self.hosts.testbed.log(&format!("{signal:?} n{node}"));
+        self.hosts.testbed.signal(node, signal);
+    }
+
+    pub(crate) fn kill(&mut self, node: usize) {
+        self.signal(node, Signal::KILL);
+        self.try_wait(node).expect("a killed process is gone");
+    }
+
+    pub(crate) fn freeze(&mut self, node: usize) {
+        self.signal(node, Signal::STOP);
+    }
+
+    /// Everything that `node` has logged, across restarts.
+    pub(crate) fn log_text(&self, node: usize) -> String {
+        log::lines_of(node)
+    }
+
+    /// Runs a subcommand against the port of `node`. Returns its status and all its output.
+    pub(crate) fn tool(&self, node: usize, args: &[&str]) -> (ExitStatus, String) {
+        tool_at(&[args, &["--port", &self.address(node).port().to_string()]].concat())
+    }
+}
+
+/// Machines and their disks.
+impl Cluster {
+    pub(crate) fn set_clock_offset_s(&self, node: usize, offset_s: i64) {
+        self.hosts.testbed.set_clock_offset_s(node, offset_s);
+    }
+
+    pub(crate) fn set_sync_delay_ms(&self, node: usize, delay_ms: i64) {
+        self.hosts.testbed.set_sync_delay_ms(node, delay_ms);
+    }
+
+    pub(crate) fn set_disk_full(&self, node: usize, is_full: bool) {
+        self.hosts.testbed.set_disk_full(node, is_full);
+    }
+
+    /// Kills these nodes, which lose or tear some of what they have not synced.
+    pub(crate) fn cut_power(&mut self, nodes: &[usize]) {
+        for &node in nodes {
+            self.kill(node);
+            self.hosts.testbed.cut_power(node, &mut fastrand::Rng::new());
+        }
+    }
+
+    /// A power cut that happens to lose nothing. The node cannot know that.
+    pub(crate) fn crash_machine(&mut self, node: usize) {
+        self.cut_power_keeping(node, usize::MAX);
+    }
+
+    /// A power cut that loses all that was not synced.
+    pub(crate) fn lose_unsynced(&mut self, node: usize) {
+        self.cut_power_keeping(node, 0);
+    }
+
+    fn cut_power_keeping(&mut self, node: usize, changes: usize) {
+        self.kill(node);
+        self.disk(node).power_cut_prefix(changes);
+        self.hosts.testbed.reboot(node);
+    }
+
+    fn disk(&self, node: usize) -> &SimDisk {
+        self.hosts.testbed.disk(node)
+    }
+
+    /// Deletes the data directory of a stopped node.
+    pub(crate) fn wipe(&self, node: usize) {
+        self.hosts.testbed.wipe(node);
+    }
+
+    pub(crate) fn back_up(&self, node: usize) -> Backup {
+        Backup(self.disk(node).fork())
+    }
+
+    pub(crate) fn restore(&self, node: usize, backup: &Backup) {
+        assert!(!self.is_started(node), "n{node} still runs");
+        self.disk(node).replace_by(&backup.0);
+    }
+
+    /// Replaces the data directory of a stopped node by its snapshot.
+    pub(crate) fn restore_snapshot(&self, node: usize) {
+        let (disk, dir) = (self.disk(node), self.hosts.testbed.data_dir(node));
+        let old = dir.with_extension("old");
+        disk.rename(&dir, &old).expect("a data directory");
+        disk.rename(&old.join("snapshot"), &dir).expect("a snapshot");
+    }
+
+    /// A file of the data directory.
+    pub(crate) fn read_file(&self, node: usize, name: &str) -> Option<Vec<u8>> {
+        self.disk(node).bytes(&self.hosts.testbed.data_dir(node).join(name))
+    }
+
+    pub(crate) fn write_file(&self, node: usize, name: &str, bytes: &[u8]) {
+        let (disk, path) = (self.disk(node), self.hosts.testbed.data_dir(node).join(name));
+        disk.open_or_create(&path, FileMode::Normal).expect("a file");
+        disk.set_bytes(&path, bytes);
+    }
+
+    /// The names of the WAL segments below a directory of the data directory.
+    pub(crate) fn segments(&self, node: usize, below: &str) -> Vec<String> {
+        let dir = self.hosts.testbed.data_dir(node).join(below);
+        let files = self.disk(node).paths().into_iter().filter(|path| path.starts_with(&dir));
+        files.map(|path| path.display().to_string()).filter(|name| name.ends_with(".seg")).collect()
+    }
+
+    /// Runs `work` on the machine of a stopped node, with its data directory.
+    pub(crate) fn run_on(&self, node: usize, work: impl FnOnce(&Path) + 'static) {
+        let dir = self.hosts.testbed.data_dir(node);
+        run_process(self.hosts.testbed.machine(node), move || work(&dir));
+    }
+}
+
+/// The network.
+impl Cluster {
+    /// Resets and refuses the connections between the two sides, until [`Cluster::heal`].
+    pub(crate) fn partition(&self, one: &[usize], other: &[usize]) {
+        self.cut(one, other, Cut::Reset);
+        self.cut(other, one, Cut::Reset);
+    }
+
+    /// Holds back what these nodes send to those, until [`Cluster::heal`] or a partition.
+    pub(crate) fn stall(&self, from: &[usize], to: &[usize]) {
+        self.cut(from, to, Cut::Stall);
+    }
+
+    fn cut(&self, from: &[usize], to: &[usize], how: Cut) {
+        self.hosts.testbed.log(&format!("{how:?} from {from:?} to {to:?}"));
+        let mut cuts: BTreeMap<Edge, Cut> = network::cuts();
+        cuts.extend(from.iter().flat_map(|&from| to.iter().map(move |&to| ((from, to), how))));
+        network::set_cuts(cuts);
+    }
+
+    pub(crate) fn heal(&self) {
+        self.hosts.testbed.log("heal");
+        network::set_cuts(BTreeMap::new());
+    }
+
+    /// Limits each connection of `node` to other nodes to `rate` bytes per second; 0 lifts that.
+    pub(crate) fn throttle(&self, node: usize, rate: u64) {
+        network::set_rate(node, rate);
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            (1..=self.nodes.len()).for_each(|node| self.hosts.testbed.remove_host(node));
+            self.heal();
+        }
+    }
+}
+
+fn run_process<T: 'static>(machine: Rc<Machine>, work: impl FnOnce() -> T + 'static) -> T {
+    let (sender, result) = tokio::sync::oneshot::channel();
+    simulator::start_process(machine, async move { drop(sender.send(work())) });
+    simulator::block_on(result).expect("nothing kills it")
+}
+
+/// Runs a subcommand that contacts nodes. Returns its status and all its output.
+pub(crate) fn tool_at(args: &[&str]) -> (ExitStatus, String) {
+    let matches = cli::command().try_get_matches_from([&["kvorum"], args].concat());
+    let (matches, machine) = (matches.expect("valid arguments"), Rc::<Machine>::default());
+    let has_failed = run_process(machine.clone(), move || cli::run(&matches)) != ExitCode::SUCCESS;
+    let output = String::from_utf8(machine.output.take()).expect("text");
+    (ExitStatus::from_raw(i32::from(has_failed) << 8), output)
+}
+
+/// Ports at which nothing listens.
+pub(crate) fn free_ports(count: usize) -> Vec<u16> {
+    (0..count).map(|nth| address_of(NOWHERE, nth).port()).collect()
+}
