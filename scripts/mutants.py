@@ -2,7 +2,7 @@
 """Checks that the simulation of real nodes finds each fault of tests/mutants.toml.
 
 It builds a copy of the source with all mutants, switches one on at a time, and runs seeds until one
-fails. Exits with 1 if a mutant survives.
+of its test fails. Exits with 1 if a mutant survives.
 """
 
 import argparse
@@ -13,10 +13,9 @@ import subprocess
 import sys
 import tomllib
 from pathlib import Path
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 ROOT = Path(__file__).resolve().parent.parent
-TEST = "simulation::seeds::cluster_keeps_its_promises_whatever_fails"
 
 SWITCH = """
 fn is_mutant(name: &str) -> bool {
@@ -34,7 +33,8 @@ class Edit(TypedDict):
 
 class Mutant(TypedDict):
     fault: str
-    scenario: str
+    test: str
+    scenario: NotRequired[str]
     edits: list[Edit]
 
 
@@ -67,22 +67,25 @@ def build(copy: Path) -> str:
     return next(str(message["executable"]) for message in messages if message.get("executable"))
 
 
-def find(binary: str, name: str, mutant: Mutant, seconds: int) -> str | None:
-    """The first seed that fails, and how; None if the time is over before."""
-    variables = {
-        "SIM_MUTANT": name,
-        "SIM_SCENARIO": mutant["scenario"],
-        "SIM_TO": "1000000",
-        "SIM_SECONDS": str(seconds),
-        "SIM_FAILURES": "1",
-        "RUST_BACKTRACE": "0",
-    }
-    command = [binary, "--exact", "--nocapture", TEST]
-    run = subprocess.run(
-        command, env=os.environ | variables, capture_output=True, text=True, check=False
-    )
-    failure = re.search(r"^(seed \d+) FAILED.*\n.*panicked at .*\n(.*\n.*)", run.stdout, re.M)
-    return failure and f"{failure[1]}: {' '.join(failure[2].split()):.200}"
+def run_test(binary: str, mutant: Mutant, variables: dict[str, str]) -> tuple[bool, str]:
+    """Whether the mutant's test passes, and what it prints."""
+    command = [binary, "--exact", "--nocapture", f"simulation::{mutant['test']}"]
+    environment = os.environ | {"RUST_BACKTRACE": "0"} | variables
+    run = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    return run.returncode == 0, run.stdout
+
+
+def find(binary: str, name: str, mutant: Mutant, seconds: int) -> tuple[bool, str]:
+    """Whether a seed fails in time, and only with the mutant; and what to say about it."""
+    search = {"SIM_TO": "1000000", "SIM_SECONDS": str(seconds), "SIM_FAILURES": "1"}
+    search |= {"SIM_MUTANT": name, "SIM_SCENARIO": mutant.get("scenario", "")}
+    _, output = run_test(binary, mutant, search)
+    failure = re.search(r"seed (\d+) FAILED.*\n.*panicked at .*\n(.*\n.*)", output)
+    if not failure:
+        return False, "SURVIVED" if "0 failed" in output else f"NO VERDICT: {output[-300:]}"
+    seed, how = failure[1], " ".join(failure[2].split())[:160]
+    passes, _ = run_test(binary, mutant, {"SIM_FROM": seed, "SIM_TO": str(int(seed) + 1)})
+    return passes, f"seed {seed}{'' if passes else ' FAILS WITHOUT THE MUTANT TOO'}: {how}"
 
 
 def main() -> int:
@@ -97,9 +100,9 @@ def main() -> int:
     write_copy(copy, mutants)
     binary, has_survivor = build(copy), False
     for name in options.names or mutants:
-        found = find(binary, name, mutants[name], options.seconds)
-        print(f"{name}: {found or 'SURVIVED'}", flush=True)
-        has_survivor |= found is None
+        is_found, verdict = find(binary, name, mutants[name], options.seconds)
+        print(f"{name}: {verdict}", flush=True)
+        has_survivor |= not is_found
     return int(has_survivor)
 
 

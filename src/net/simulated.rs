@@ -199,6 +199,12 @@ pub fn address_of(machine: usize, nth: usize) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, port).into()
 }
 
+/// The only name is `localhost`.
+pub fn resolve(at: &str) -> io::Result<Vec<SocketAddr>> {
+    let address = at.replace("localhost", "127.0.0.1").parse();
+    address.map(|address| vec![address]).map_err(|_| io::Error::other("unknown name"))
+}
+
 pub fn cuts() -> BTreeMap<Edge, Cut> {
     NETWORK.with_borrow(|network| network.cuts.clone())
 }

@@ -73,6 +73,7 @@ struct TlsWriter {
 /// # Errors
 /// The name is unknown.
 pub async fn resolve(at: &str) -> io::Result<Vec<SocketAddr>> {
+    if_simulated!(super::simulated::resolve(at));
     Ok(tokio::net::lookup_host(at).await?.collect())
 }
 

@@ -24,6 +24,7 @@ mod linear;
 mod log;
 pub(crate) mod platform;
 mod replication;
+mod rules;
 mod scenario;
 mod seeds;
 pub(crate) mod support;

@@ -1,0 +1,191 @@
+//! A node that has lost writes neither reuses their dots, nor answers without them.
+
+use std::time::Duration;
+
+use crate::platform::thread;
+use crate::simulation::seeds::simulate;
+use crate::support::client::Value;
+use crate::support::cluster::Cluster;
+use crate::support::hosts::Backup;
+use crate::support::poll::until;
+
+use super::{
+    WITHIN, assert_never_wrong, await_equal, run, run_each, settle, slow_down_links, start, try_run,
+};
+
+const EVENTUAL: (usize, usize, usize) = (3, 1, 2);
+const QUORUM: (usize, usize, usize) = (3, 2, 2);
+
+fn await_log(cluster: &Cluster, node: usize, text: &str) {
+    until(text, WITHIN, || {
+        cluster.log_text(node).contains(text).then_some(()).ok_or_else(|| "not logged".to_owned())
+    });
+}
+
+/// Copies the disk of n1 while it is shut down. The peers meet a later start of it.
+fn back_up_first(cluster: &mut Cluster) -> Backup {
+    assert!(cluster.terminate(1).success());
+    let backup = cluster.back_up(1);
+    cluster.restart(1);
+    cluster.await_settled();
+    backup
+}
+
+/// Asserts that n1 and n3 wait for n2, which has the only copy of `key`.
+fn assert_key_waits_for_second(cluster: &mut Cluster) {
+    let value = Value::bulk("kept");
+    // A restart must not end the wait.
+    for _ in 0..2 {
+        cluster.launch(1);
+        assert_never_wrong(cluster, 1, "GET key", &value);
+        assert!(cluster.terminate(1).success());
+    }
+    [1, 2].into_iter().for_each(|node| cluster.launch(node));
+    assert_eq!(run(cluster, 1, "GET key"), value);
+}
+
+#[test]
+fn write_after_a_power_cut_does_not_remove_the_lost_ones() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "--appendfsync no");
+        run(cluster, 1, "SADD set before");
+        cluster.lose_unsynced(1);
+        [2, 3].into_iter().for_each(|node| cluster.kill(node));
+        cluster.launch(1);
+        run(cluster, 1, "KV.QUORUM W 1 SADD set after");
+        [2, 3].into_iter().for_each(|node| cluster.restart(node));
+        await_equal(cluster);
+        assert_eq!(run(cluster, 2, "SCARD set"), Value::Integer(2));
+    });
+}
+
+#[test]
+fn older_directory_waits_for_the_only_other_copy() {
+    simulate(|| {
+        let cluster = &mut start(3, QUORUM, "");
+        let backup = back_up_first(cluster);
+        cluster.partition(&[3], &[1, 2]);
+        run(cluster, 1, "SET key kept");
+        [1, 2].into_iter().for_each(|node| cluster.kill(node));
+        cluster.restore(1, &backup);
+        cluster.heal();
+        assert_key_waits_for_second(cluster);
+    });
+}
+
+/// Its starts then outnumber those that the peers have met, and they have restarted too.
+#[test]
+fn older_directory_is_recognised_after_it_was_started_in_isolation() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        let backup = back_up_first(cluster);
+        (1..=3).for_each(|node| assert!(cluster.terminate(node).success()));
+        cluster.restore(1, &backup);
+        for _ in 0..3 {
+            cluster.launch(1);
+            run(cluster, 1, "PING");
+            assert!(cluster.terminate(1).success());
+        }
+        (1..=3).for_each(|node| cluster.launch(node));
+        await_log(cluster, 1, "data directory is older than a peer's record");
+    });
+}
+
+#[test]
+fn peer_is_recorded_as_absent_only_when_its_writes_are_synced() {
+    simulate(|| {
+        let cluster = &mut start(3, QUORUM, "--appendfsync no");
+        cluster.partition(&[3], &[1, 2]);
+        settle();
+        run(cluster, 1, "SET key kept");
+        cluster.kill(2);
+        settle();
+        cluster.lose_unsynced(1);
+        cluster.heal();
+        cluster.launch(1);
+        assert_eq!(run(cluster, 1, "GET key"), Value::bulk("kept"));
+    });
+}
+
+#[test]
+fn peer_that_has_returned_is_awaited_again_after_a_power_cut() {
+    simulate(|| {
+        let cluster = &mut start(3, QUORUM, "--appendfsync no");
+        cluster.kill(2);
+        settle();
+        cluster.restart(2);
+        cluster.await_settled();
+        cluster.partition(&[3], &[1, 2]);
+        settle();
+        run(cluster, 1, "SET key kept");
+        cluster.lose_unsynced(1);
+        cluster.kill(2);
+        cluster.heal();
+        assert_key_waits_for_second(cluster);
+    });
+}
+
+/// Fills the disk of n3 with writes through n1, until it notices.
+fn fill_third_disk(cluster: &Cluster) {
+    let write = format!("KV.QUORUM W 1 SET filler {}", fastrand::u128(..).to_string().repeat(20));
+    cluster.set_disk_full(3, true);
+    until("n3 cannot write its WAL", WITHIN, || {
+        (0..100).for_each(|_| drop(try_run(cluster, 1, &write)));
+        let has_failed = cluster.log_text(3).contains("WAL is not writable; rejecting");
+        has_failed.then_some(()).ok_or_else(|| "it can".to_owned())
+    });
+}
+
+#[test]
+fn writes_dropped_on_a_full_disk_are_restored_during_an_unfinished_recovery() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "--segment-size 1mb");
+        cluster.kill(2);
+        cluster.kill_and_wipe(3);
+        cluster.restart(3);
+        run(cluster, 1, "SET key acknowledged-by-n3");
+        fill_third_disk(cluster);
+        settle();
+        run_each(cluster, 1, 0..20, "KV.QUORUM W 1 SADD dropped #");
+        cluster.set_disk_full(3, false);
+        run(cluster, 1, "SET key acknowledged-by-n3-again");
+        cluster.kill(1);
+        assert_eq!(run(cluster, 3, "SCARD dropped"), Value::Integer(20));
+    });
+}
+
+/// Its links break at that moment, and it does not store what arrives on the new ones.
+#[test]
+fn replica_whose_disk_fills_up_acknowledges_only_what_it_stores() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "--segment-size 1mb");
+        cluster.kill(2);
+        run(cluster, 1, "SET key acknowledged-by-n3");
+        slow_down_links();
+        fill_third_disk(cluster);
+        let mut client = cluster.client(1);
+        let mut replies = client.try_clone().expect("a connection");
+        for nth in 0..2_000 {
+            client.send(&["SET", &format!("key:{nth}"), "1"]).expect("it is sent");
+            thread::sleep(Duration::from_micros(500));
+        }
+        for nth in 0..2_000 {
+            assert_ne!(replies.receive().expect("a reply"), Value::ok(), "key:{nth}");
+        }
+    });
+}
+
+#[test]
+fn watermark_does_not_pass_writes_that_a_full_disk_has_dropped() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "--segment-size 1mb");
+        fill_third_disk(cluster);
+        settle();
+        run_each(cluster, 1, 0..40, "MSET kept:# 1 gone:# 1");
+        run_each(cluster, 1, 0..40, "DEL gone:#");
+        settle();
+        cluster.set_disk_full(3, false);
+        await_equal(cluster);
+        assert_eq!(run(cluster, 1, "DBSIZE"), Value::Integer(41));
+    });
+}

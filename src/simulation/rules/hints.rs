@@ -1,0 +1,52 @@
+//! A fallback replica keeps a hint until every replica has it, and knows nothing once it has gone.
+
+use crate::simulation::seeds::simulate;
+use crate::support::client::Value;
+use crate::support::cluster::Cluster;
+use crate::support::poll::until;
+
+use super::{WITHIN, drop_backlogs, run, settle, start};
+
+/// Beside them, n4 and n5 are fallback replicas.
+const REPLICAS: [usize; 3] = [1, 2, 3];
+
+fn start_with_fallbacks() -> Cluster {
+    start(5, (3, 1, 2), "")
+}
+
+#[test]
+fn hint_outlives_the_first_replica_that_has_received_it() {
+    simulate(|| {
+        let cluster = &mut start_with_fallbacks();
+        REPLICAS.into_iter().for_each(|node| cluster.kill(node));
+        run(cluster, 4, "SET key kept");
+        cluster.launch(1);
+        settle();
+        cluster.kill(1);
+        // Their streams must not bring it either.
+        [4, 5].into_iter().for_each(|node| drop_backlogs(cluster, node));
+        [2, 3].into_iter().for_each(|node| cluster.launch(node));
+        settle();
+        assert_eq!(run(cluster, 2, "GET key"), Value::bulk("kept"));
+    });
+}
+
+#[test]
+fn second_increment_on_a_fallback_keeps_the_first() {
+    simulate(|| {
+        let cluster = &mut start_with_fallbacks();
+        for count in ["1", "2"] {
+            REPLICAS.into_iter().for_each(|node| cluster.kill(node));
+            settle();
+            run(cluster, 4, "INCR counter");
+            REPLICAS.into_iter().for_each(|node| cluster.launch(node));
+            cluster.await_all();
+            until("the hints are delivered", WITHIN, || {
+                let hints = [4, 5].map(|node| cluster.client(node).info("peers", "hints_keys"));
+                let hints = hints.map(|count| count.expect("INFO"));
+                if hints == ["0"; 2] { Ok(()) } else { Err(format!("{hints:?}")) }
+            });
+            assert_eq!(run(cluster, 1, "GET counter"), Value::bulk(count));
+        }
+    });
+}

@@ -1,0 +1,90 @@
+//! For each rule of the replication protocol, a situation in which clients would notice that it is
+//! missing. Random faults reach most of them too rarely. `tests/mutants.toml` takes the rules out.
+//!
+//! No periodic exchange runs here, because that would repair what a missing rule has caused.
+
+mod data_loss;
+mod failover;
+mod hints;
+mod quorums;
+mod tombstones;
+
+use std::ops::Range;
+use std::time::Duration;
+
+use crate::net::simulated as network;
+use crate::platform::{Instant, thread};
+use crate::support::client::{Client, Value};
+use crate::support::cluster::{Cluster, Options};
+use crate::support::divergence;
+use crate::support::poll::until;
+
+const WITHIN: Duration = Duration::from_secs(60);
+
+/// Longer than failure detection, a failover, the wait for an absent peer, and a round of GC.
+const SETTLING_TIME: Duration = Duration::from_secs(10);
+
+/// Of slow links.
+const ROUND_TRIP: Duration = Duration::from_millis(60);
+
+const VNODES: i64 = 8;
+
+/// A cluster in which n1 coordinates all keys.
+fn start(nodes: usize, (n, r, w): (usize, usize, usize), args: &str) -> Cluster {
+    let args = format!("--vnodes {VNODES} --exchange-interval 0 --uncertain-closes no {args}");
+    Cluster::with(
+        Options::new(nodes, n, r, w).together().args(&format!("{args} --layout together")),
+    )
+}
+
+/// Widens the time between two steps of a protocol.
+fn slow_down_links() {
+    network::set_round_trip(ROUND_TRIP);
+}
+
+/// The reply to one attempt; a failed connection is an error reply too.
+fn try_run(cluster: &Cluster, node: usize, words: &str) -> Value {
+    let reply = Client::connect(cluster.address(node)).and_then(|mut client| client.run(words));
+    reply.unwrap_or_else(|why| Value::Error(format!("TRYAGAIN {why}")))
+}
+
+/// Repeats a command until it succeeds.
+fn run(cluster: &Cluster, node: usize, words: &str) -> Value {
+    until(words.get(..60).unwrap_or(words), WITHIN, || match try_run(cluster, node, words) {
+        Value::Error(why) => Err(format!("n{node}: {why}")),
+        reply => Ok(reply),
+    })
+}
+
+/// Runs `words` for each of `numbers`, which stands in place of `#`.
+fn run_each(cluster: &Cluster, node: usize, numbers: Range<usize>, words: &str) {
+    numbers.for_each(|nth| drop(run(cluster, node, &words.replace('#', &nth.to_string()))));
+}
+
+/// Asserts for some time that `node` replies to a read as expected, or not at all.
+fn assert_never_wrong(cluster: &Cluster, node: usize, words: &str, expected: &Value) {
+    let began = Instant::now();
+    while began.elapsed() < SETTLING_TIME {
+        let reply = try_run(cluster, node, words);
+        assert!(reply == *expected || reply.is_rejection(), "n{node}, {words}: {reply:?}");
+        // The first moments matter most.
+        thread::sleep(began.elapsed() / 20);
+    }
+}
+
+/// Waits until all replicas are equal. It reads no key, so there is no read repair.
+fn await_equal(cluster: &Cluster) {
+    cluster.await_settled();
+    divergence::await_equal(cluster, VNODES, WITHIN);
+}
+
+/// Drops the writes that wait in the streams of `node`. It keeps its actor id.
+fn drop_backlogs(cluster: &mut Cluster, node: usize) {
+    assert!(cluster.terminate(node).success());
+    cluster.launch(node);
+}
+
+/// Lets the nodes react to a fault in all ways that they have.
+fn settle() {
+    thread::sleep(SETTLING_TIME);
+}

@@ -1,0 +1,132 @@
+//! What a reply says about the replicas is true.
+
+use std::time::Duration;
+
+use crate::platform::thread;
+use crate::simulation::seeds::simulate;
+use crate::support::client::{Client, Value};
+use crate::support::cluster::Cluster;
+use crate::support::filler::noise;
+
+use super::{
+    ROUND_TRIP, assert_never_wrong, await_equal, drop_backlogs, run, run_each, settle, slow_down_links, start,
+    try_run,
+};
+
+#[test]
+fn write_that_reaches_no_second_replica_is_not_acknowledged() {
+    simulate(|| {
+        let cluster = &start(3, (3, 1, 2), "");
+        cluster.stall(&[1], &[2, 3]);
+        assert_eq!(try_run(cluster, 1, "SET key 1").error_code(), Some("UNCERTAIN"));
+    });
+}
+
+/// n3 reaches both n1 and n2, and each of those takes the other for dead.
+#[test]
+fn two_coordinators_at_quorum_see_each_others_writes() {
+    simulate(|| {
+        let cluster = &start(3, (3, 2, 2), "");
+        cluster.partition(&[1], &[2]);
+        settle();
+        for count in 1..=6 {
+            assert_eq!(run(cluster, count as usize % 2 + 1, "INCR counter"), Value::Integer(count));
+        }
+    });
+}
+
+/// Returns when n1 has run a write after its precheck, and no other replica has received it.
+fn begin_write(cluster: &Cluster, words: &[&str]) -> Client {
+    slow_down_links();
+    let mut client = cluster.client(1);
+    client.send(words).expect("it is sent");
+    thread::sleep(ROUND_TRIP * 5 / 4);
+    client
+}
+
+/// Only n1 and n2 of five have the write. A long value is compared by its summary.
+fn check_read_of_an_unfinished_write(size: usize) {
+    let cluster = &start(5, (5, 3, 3), "");
+    let [old, new] = [1, 2].map(|seed| {
+        noise(seed, size).iter().map(|byte| char::from(b'A' + byte % 26)).collect::<String>()
+    });
+    assert_eq!(cluster.client(1).call(&["SET", "key", &old]).expect("a reply"), Value::ok());
+    await_equal(cluster);
+    let _writer = begin_write(cluster, &["SET", "key", &new]);
+    cluster.stall(&[1], &[3, 4, 5]);
+    thread::sleep(ROUND_TRIP);
+    assert!(run(cluster, 2, "GET key") == Value::bulk(&new));
+    cluster.partition(&[1, 2], &[3, 4, 5]);
+    assert!(run(cluster, 3, "GET key") == Value::bulk(&new), "a later read has the old value");
+}
+
+#[test]
+fn value_that_a_quorum_read_has_returned_stays() {
+    simulate(|| check_read_of_an_unfinished_write(10));
+}
+
+#[test]
+fn long_value_that_a_quorum_read_has_returned_stays() {
+    simulate(|| check_read_of_an_unfinished_write(40_000));
+}
+
+/// n1 has a tombstone, n2 the value, and n3 neither.
+#[test]
+fn deletion_that_a_quorum_read_has_shown_stays() {
+    simulate(|| {
+        let cluster = &mut start(3, (3, 2, 2), "");
+        // An exchange of an empty vnode would bring the tombstone.
+        run(cluster, 1, "KV.QUORUM W 3 SET {key}filler 1");
+        cluster.partition(&[3], &[1, 2]);
+        run(cluster, 1, "SET key deleted");
+        let _writer = begin_write(cluster, &["DEL", "key"]);
+        cluster.partition(&[2], &[1]);
+        cluster.kill(1);
+        cluster.launch(1);
+        cluster.heal();
+        cluster.partition(&[2], &[1, 3]);
+        assert_eq!(run(cluster, 3, "GET key"), Value::Nil);
+        cluster.kill(1);
+        cluster.heal();
+        assert_eq!(run(cluster, 3, "GET key"), Value::Nil);
+    });
+}
+
+#[test]
+fn returning_coordinator_reads_what_only_an_exchange_brings() {
+    simulate(|| {
+        let cluster = &mut start(3, (3, 1, 2), "");
+        run(cluster, 1, "KV.QUORUM W 3 SET key old");
+        cluster.kill(1);
+        run(cluster, 2, "SET key new");
+        for node in [2, 3] {
+            drop_backlogs(cluster, node);
+            settle();
+        }
+        slow_down_links();
+        cluster.launch(1);
+        assert_never_wrong(cluster, 1, "GET key", &Value::bulk("new"));
+        await_equal(cluster);
+    });
+}
+
+/// The stream brings n3 later writes of the same actor before an exchange brings the earlier ones.
+#[test]
+fn write_that_overtakes_a_missed_one_does_not_remove_it() {
+    simulate(|| {
+        let cluster = &mut start(3, (3, 1, 2), "");
+        run(cluster, 1, "KV.QUORUM W 3 SADD set first");
+        cluster.kill(3);
+        run_each(cluster, 1, 0..5, "SADD set missed:#");
+        drop_backlogs(cluster, 1);
+        settle();
+        slow_down_links();
+        cluster.launch(3);
+        for nth in 0..200 {
+            run(cluster, 1, &format!("KV.QUORUM W 1 SADD set later:{nth}"));
+            thread::sleep(Duration::from_millis(5));
+        }
+        await_equal(cluster);
+        assert_eq!(run(cluster, 1, "SCARD set"), Value::Integer(206));
+    });
+}

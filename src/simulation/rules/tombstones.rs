@@ -1,0 +1,123 @@
+//! Tombstones reach every replica, and a GC watermark never passes a write that one lacks.
+
+use std::time::Duration;
+
+use crate::platform::thread;
+use crate::simulation::seeds::simulate;
+use crate::support::client::Value;
+use crate::support::cluster::{Cluster, Options};
+use crate::support::divergence;
+use crate::support::filler::noise;
+
+use super::{WITHIN, await_equal, drop_backlogs, run, run_each, settle, start};
+
+const EVENTUAL: (usize, usize, usize) = (3, 1, 2);
+
+/// Puts a key into every vnode, because an empty one is always compared in full.
+fn fill_vnodes(cluster: &Cluster) {
+    run_each(cluster, 1, 0..64, "KV.QUORUM W 3 SET filler:# 1");
+}
+
+/// n3 keeps the values. Their author is gone before it reports them, so no watermark covers them.
+#[test]
+fn tombstones_pass_from_one_restored_disk_to_the_next() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        fill_vnodes(cluster);
+        let keys: Vec<String> = (0..32).map(|nth| format!("gone:{nth}")).collect();
+        run(cluster, 1, &format!("KV.QUORUM W 3 MSET {} 1", keys.join(" 1 ")));
+        cluster.partition(&[3], &[1, 2]);
+        run(cluster, 1, &format!("DEL {}", keys.join(" ")));
+        for node in [1, 2] {
+            cluster.kill_and_wipe(node);
+            cluster.launch(node);
+            settle();
+        }
+        cluster.kill_and_wipe(1);
+        cluster.launch(1);
+        settle();
+        cluster.heal();
+        await_equal(cluster);
+        assert_eq!(run(cluster, 1, &format!("EXISTS {}", keys.join(" "))), Value::Integer(0));
+    });
+}
+
+/// n3 is compared with n1, which has only the tombstone, and then receives the value from n2.
+#[test]
+fn late_value_is_removed_before_its_tombstone_is_purged() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        fill_vnodes(cluster);
+        cluster.partition(&[3], &[1, 2]);
+        run(cluster, 1, "SET key deleted");
+        cluster.partition(&[1], &[2]);
+        run(cluster, 1, "KV.QUORUM W 1 DEL key");
+        [1, 2].into_iter().for_each(|node| drop_backlogs(cluster, node));
+        settle();
+        for (one, other) in [([1], [2]), ([2], [1])] {
+            cluster.heal();
+            cluster.partition(&other, &[3]);
+            cluster.partition(&one, &other);
+            thread::sleep(Duration::from_millis(1_500));
+        }
+        cluster.heal();
+        settle();
+        await_equal(cluster);
+        assert_eq!(run(cluster, 1, "EXISTS key"), Value::Integer(0));
+    });
+}
+
+/// n2 has missed more than a backlog holds, and its exchange lasts for several rounds of GC.
+fn check_slow_exchange_loses_nothing(is_third_away: bool) {
+    const KEYS: u64 = 150;
+    let cluster = &mut start(3, EVENTUAL, "--stream-backlog-size 1mb --exchange-rate 100kb");
+    fill_vnodes(cluster);
+    cluster.partition(&[2], &[1, 3]);
+    settle();
+    let mut client = cluster.client(1);
+    for nth in 0..KEYS {
+        let set = [b"SET".to_vec(), format!("kept:{nth}").into_bytes(), noise(nth, 10_000)];
+        assert_eq!(client.call(&set).expect("a reply"), Value::ok());
+    }
+    if is_third_away {
+        cluster.kill(3);
+    }
+    cluster.heal();
+    run_each(cluster, 1, 0..64, "KV.QUORUM W 1 DEL filler:#");
+    (0..3).for_each(|_| settle());
+    if is_third_away {
+        cluster.restart(3);
+    }
+    await_equal(cluster);
+    assert_eq!(run(cluster, 1, "DBSIZE"), Value::Integer(KEYS as i64));
+}
+
+#[test]
+fn common_watermark_waits_for_a_slow_exchange() {
+    simulate(|| check_slow_exchange_loses_nothing(false));
+}
+
+#[test]
+fn author_watermark_waits_for_a_slow_exchange() {
+    simulate(|| check_slow_exchange_loses_nothing(true));
+}
+
+/// Most vnodes are not written between two rounds of GC, so their own clocks do not help.
+#[test]
+fn write_while_the_clock_is_set_back_is_above_the_watermark() {
+    simulate(|| {
+        const WRITES: usize = 400;
+        let options = Options::new(3, 3, 1, 2).together().args("--exchange-interval 0");
+        let cluster = &Cluster::with(options);
+        for nth in 0..WRITES {
+            run(cluster, 1, "SET gone 1");
+            run(cluster, 1, "DEL gone");
+            cluster.set_clock_offset_s(1, -10);
+            run(cluster, 1, &format!("SET kept:{nth} 1"));
+            cluster.set_clock_offset_s(1, 0);
+            thread::sleep(Duration::from_millis(20));
+        }
+        divergence::await_equal(cluster, 256, WITHIN);
+        assert_eq!(run(cluster, 2, "DBSIZE"), Value::Integer(WRITES as i64));
+    });
+}
