@@ -83,7 +83,7 @@ def find(binary: str, name: str, mutant: Mutant, seconds: int) -> tuple[bool, st
     failure = re.search(r"seed (\d+) FAILED.*\n.*panicked at .*\n(.*\n.*)", output)
     if not failure:
         return False, "SURVIVED" if "0 failed" in output else f"NO VERDICT: {output[-300:]}"
-    seed, how = failure[1], " ".join(failure[2].split())[:160]
+    seed, how = failure[1], " ".join(failure[2].split("note: ")[0].split())[:160]
     passes, _ = run_test(binary, mutant, {"SIM_FROM": seed, "SIM_TO": str(int(seed) + 1)})
     return passes, f"seed {seed}{'' if passes else ' FAILS WITHOUT THE MUTANT TOO'}: {how}"
 

@@ -7,7 +7,6 @@
 #   scripts/sim.sh --test healing 0 20   the tests of this module or name in src/simulation instead
 #   scripts/sim.sh --of members 0 20000  one protocol instead, which is much faster:
 #
-#     model      quorums, repair and GC, around a hand-written node with an oracle
 #     members    the group that decides on members and on who holds what
 #     moves      what moves from node to node while clients read and write
 #     consensus  the log that the group agrees on
@@ -23,14 +22,13 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 source scripts/stages.sh
 
-usage() { sed -n '2,21s/^# \{0,1\}//p' "$0"; }
+usage() { sed -n '2,20s/^# \{0,1\}//p' "$0"; }
 
 test=simulation::scenario::cluster_keeps_its_promises_whatever_fails
 while [[ ${1-} == --* ]]; do
   case $1:${2-} in
     --test:?*) test=simulation::${2#simulation::} ;;
     --of:clusters) ;;
-    --of:model) test=model::tests::seeds ;;
     --of:members) test=meta::tests::group::there_is_one_document_whatever_fails ;;
     --of:moves) test=meta::tests::migration::members_come_and_go_and_no_read_is_stale ;;
     --of:consensus) test=raft::tests::simulation::groups_agree_whatever_fails ;;

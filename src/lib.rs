@@ -12,7 +12,7 @@
 //! | 10 | [`cli`]: the command line |
 //! | 9 | [`admin`]: the HTTP port for probes, metrics and the console |
 //! | 8 | [`server`]: the client listener, sessions and their command handlers |
-//! | 7 | [`node`]: request execution, replication, repair and topology changes · `model`\*: a hand-written node around the protocol rules, for tests |
+//! | 7 | [`node`]: request execution, replication, repair and topology changes |
 //! | 6 | [`peer`]: the framed protocol and the links between nodes · [`transfer`]: import from Redis, and export |
 //! | 5 | [`command`]\*: Redis commands · [`coordinator`]\*: routing and quorums · [`handoff`]\*: hinted handoff · [`linear`]\*: strong consistency · [`storage`]: the write-ahead log and the store |
 //! | 4 | [`value`]\*: the CRDTs · [`net`]: sockets and TLS |
@@ -50,8 +50,6 @@ pub mod storage;
 pub(crate) mod peer;
 pub(crate) mod transfer;
 
-#[cfg(test)]
-mod model;
 pub mod node;
 
 pub mod server;

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //!  seed ─► scenario ─► harness: clients, faults, checks       tests/blackbox/harness
-//!      └─► healing, linear, replication, topology … ─► Cluster  tests/blackbox/support
+//!      └─► healing, rules, topology … ─► Cluster               tests/blackbox/support
 //!                         │ RESP, signals, cuts               platform, support
 //!                         ▼
 //!                      cli::serve ─► runtime::simulator · net::simulated · SimDisk

@@ -86,12 +86,6 @@ impl Fragment {
         self.entry.hlc_max()
     }
 
-    /// All writes that it references: itself, what it removed, and what it built on.
-    #[cfg(test)]
-    pub fn referenced_dots(&self) -> impl Iterator<Item = Dot> + '_ {
-        self.entry.context().cloud().iter().map(|mark| mark.dot)
-    }
-
     /// Pretends that this is the author's first write, for mutation tests.
     #[cfg(test)]
     pub(crate) fn without_prev(self) -> Fragment {

@@ -43,7 +43,6 @@ pub(crate) const MODULES: &[Module] = &[
     module(6, "peer", DOES_IO),
     module(6, "transfer", DOES_IO),
     module(7, "node", DOES_IO),
-    module(7, "model", SANS_IO),
     module(8, "server", DOES_IO),
     module(9, "admin", DOES_IO),
     module(10, "cli", DOES_IO),

@@ -9,8 +9,7 @@ use crate::support::poll::until;
 
 use super::status_reports::{await_up, peer_status, write};
 
-/// A frozen node's sockets stay open, so only missing heartbeats reveal it. Half of this timeout is
-/// margin for a machine that runs other tests.
+/// A frozen node's sockets stay open, so only missing heartbeats reveal it.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[test]

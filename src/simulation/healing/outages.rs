@@ -12,7 +12,7 @@ use super::status_reports::{assert_stored_locally, await_equal, await_up, fill, 
 
 const KEYS: usize = 60;
 
-/// How long the remaining nodes may take to serve, on a machine that is busy with tests.
+/// How long the remaining nodes may take to serve.
 const READY_TIMEOUT: Duration = Duration::from_secs(40);
 
 fn state_file(cluster: &Cluster, node: usize) -> String {

@@ -1,12 +1,9 @@
 //! Hedged requests and read failover: a frozen node delays no request that other replicas can
 //! serve.
 
-use std::time::Duration;
-
 use crate::simulation::seeds::simulate;
 use crate::support::client::{Client, Value};
 use crate::support::cluster::Cluster;
-use crate::support::poll::until;
 
 /// The preference list of `key`, coordinator first.
 fn replicas(client: &mut Client, key: &str) -> Vec<usize> {
@@ -50,26 +47,17 @@ fn check_replies(client: &mut Client, all: &[(Vec<&str>, Value)]) -> Result<(), 
 }
 
 /// Freezes node 3 while node 1 sends it requests. All must complete before node 3 is declared dead,
-/// which takes over a second. Retries if the machine is too busy for that.
+/// which takes over a second.
 fn assert_served_while_frozen(
     cluster: &mut Cluster,
     client: &mut Client,
     keys: &[String],
     ask: impl Fn(&mut Client, &str) -> Result<(), String>,
 ) {
-    until(
-        "all requests complete before the frozen node is declared dead",
-        Duration::from_secs(60),
-        || {
-            cluster.await_settled();
-            cluster.freeze(3);
-            let answered = keys.iter().try_for_each(|key| ask(client, key));
-            let peers = client.info("peers", "connected_peers").expect("node 1 answers");
-            cluster.resume(3);
-            answered?;
-            if peers == "2" { Ok(()) } else { Err(format!("connected_peers:{peers}")) }
-        },
-    );
+    cluster.await_settled();
+    cluster.freeze(3);
+    assert_eq!(keys.iter().try_for_each(|key| ask(client, key)), Ok(()));
+    assert_eq!(client.info("peers", "connected_peers").expect("node 1 answers"), "2");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::poll::until;
 
-/// Longest time until all nodes have detected a crash, on a machine busy with tests.
+/// Longest time until all nodes have detected a crash.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Longest time until all hints for restarted nodes have been delivered.

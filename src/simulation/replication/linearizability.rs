@@ -64,6 +64,8 @@ impl Workload {
             };
             let event = self.run_op(&mut client, node, key, op);
             histories.entry(key.clone()).or_default().extend(event);
+            // Limits the rate.
+            thread::sleep(Duration::from_micros(draw(12_000)));
         }
         histories
     }

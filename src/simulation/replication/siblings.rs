@@ -1,4 +1,4 @@
-//! Siblings in a real cluster: both sides of a network partition write one key, both values are
+//! Siblings in a cluster: both sides of a network partition write one key, both values are
 //! shown after it heals, and a client that has read both resolves them.
 
 use std::time::Duration;

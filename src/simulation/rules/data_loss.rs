@@ -1,20 +1,15 @@
 //! A node that has lost writes neither reuses their dots, nor answers without them.
 
-use std::time::Duration;
-
-use crate::platform::thread;
 use crate::simulation::seeds::simulate;
 use crate::support::client::Value;
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, Options};
 use crate::support::hosts::Backup;
 use crate::support::poll::until;
 
 use super::{
-    WITHIN, assert_never_wrong, await_equal, run, run_each, settle, slow_down_links, start, try_run,
+    EVENTUAL, QUORUM, WITHIN, assert_never_wrong, await_equal, run, run_each, settle,
+    slow_down_links, start, try_run,
 };
-
-const EVENTUAL: (usize, usize, usize) = (3, 1, 2);
-const QUORUM: (usize, usize, usize) = (3, 2, 2);
 
 fn await_log(cluster: &Cluster, node: usize, text: &str) {
     until(text, WITHIN, || {
@@ -125,15 +120,15 @@ fn peer_that_has_returned_is_awaited_again_after_a_power_cut() {
     });
 }
 
-/// Fills the disk of n3 with writes through n1, until it notices.
-fn fill_third_disk(cluster: &Cluster) {
-    let write = format!("KV.QUORUM W 1 SET filler {}", fastrand::u128(..).to_string().repeat(20));
-    cluster.set_disk_full(3, true);
-    until("n3 cannot write its WAL", WITHIN, || {
-        (0..100).for_each(|_| drop(try_run(cluster, 1, &write)));
-        let has_failed = cluster.log_text(3).contains("WAL is not writable; rejecting");
-        has_failed.then_some(()).ok_or_else(|| "it can".to_owned())
-    });
+/// Fills the disk of `full` with writes through `writer`, until it notices.
+fn fill_disk(cluster: &Cluster, full: usize, writer: usize) {
+    cluster.set_disk_full(full, true);
+    let value = (0..100).map(|_| fastrand::u128(..).to_string()).collect::<String>();
+    let has_failed = |nth: usize| {
+        try_run(cluster, writer, &format!("KV.QUORUM W 1 SET filler:{} {value}", nth % 8));
+        cluster.log_text(full).contains("WAL is not writable; rejecting")
+    };
+    assert!((0..10_000).any(has_failed), "n{full} still writes");
 }
 
 #[test]
@@ -144,9 +139,10 @@ fn writes_dropped_on_a_full_disk_are_restored_during_an_unfinished_recovery() {
         cluster.kill_and_wipe(3);
         cluster.restart(3);
         run(cluster, 1, "SET key acknowledged-by-n3");
-        fill_third_disk(cluster);
+        fill_disk(cluster, 3, 1);
         settle();
         run_each(cluster, 1, 0..20, "KV.QUORUM W 1 SADD dropped #");
+        slow_down_links();
         cluster.set_disk_full(3, false);
         run(cluster, 1, "SET key acknowledged-by-n3-again");
         cluster.kill(1);
@@ -154,23 +150,26 @@ fn writes_dropped_on_a_full_disk_are_restored_during_an_unfinished_recovery() {
     });
 }
 
-/// Its links break at that moment, and it does not store what arrives on the new ones.
+/// Its links break at that moment, and it does not store what arrives on the new ones. Which of
+/// the two nodes dials decides which one sees the new link first.
 #[test]
 fn replica_whose_disk_fills_up_acknowledges_only_what_it_stores() {
     simulate(|| {
-        let cluster = &mut start(3, EVENTUAL, "--segment-size 1mb");
-        cluster.kill(2);
-        run(cluster, 1, "SET key acknowledged-by-n3");
-        slow_down_links();
-        fill_third_disk(cluster);
-        let mut client = cluster.client(1);
-        let mut replies = client.try_clone().expect("a connection");
-        for nth in 0..2_000 {
-            client.send(&["SET", &format!("key:{nth}"), "1"]).expect("it is sent");
-            thread::sleep(Duration::from_micros(500));
-        }
-        for nth in 0..2_000 {
-            assert_ne!(replies.receive().expect("a reply"), Value::ok(), "key:{nth}");
+        for (full, writer) in [(2, 3), (3, 2)] {
+            let args = "--vnodes 8 --segment-size 1mb --uncertain-closes no";
+            let cluster = &mut Cluster::with(Options::new(3, 3, 1, 2).args(args));
+            cluster.kill(1);
+            settle();
+            slow_down_links();
+            fill_disk(cluster, full, writer);
+            let send = |nth: usize| {
+                let mut client = cluster.client(writer);
+                client.send(&["SET", &format!("key:{nth}"), "1"]).expect("it is sent");
+                client
+            };
+            for (nth, mut client) in Vec::from_iter((0..500).map(send)).into_iter().enumerate() {
+                assert_ne!(client.receive().expect("a reply"), Value::ok(), "key:{nth}");
+            }
         }
     });
 }
@@ -179,13 +178,13 @@ fn replica_whose_disk_fills_up_acknowledges_only_what_it_stores() {
 fn watermark_does_not_pass_writes_that_a_full_disk_has_dropped() {
     simulate(|| {
         let cluster = &mut start(3, EVENTUAL, "--segment-size 1mb");
-        fill_third_disk(cluster);
+        fill_disk(cluster, 3, 1);
         settle();
         run_each(cluster, 1, 0..40, "MSET kept:# 1 gone:# 1");
         run_each(cluster, 1, 0..40, "DEL gone:#");
         settle();
         cluster.set_disk_full(3, false);
         await_equal(cluster);
-        assert_eq!(run(cluster, 1, "DBSIZE"), Value::Integer(41));
+        assert_eq!(run(cluster, 1, "DBSIZE"), Value::Integer(48));
     });
 }

@@ -4,11 +4,11 @@ use crate::simulation::seeds::simulate;
 use crate::support::client::Value;
 use crate::support::cluster::Cluster;
 
-use super::{run, slow_down_links, start};
+use super::{EVENTUAL, run, slow_down_links, start};
 
 /// n1 grants a lock that only n3 learns of, and fails. n2 must not grant it again.
 fn check_lock_survives(fail: impl FnOnce(&mut Cluster)) {
-    let cluster = &mut start(3, (3, 1, 2), "");
+    let cluster = &mut start(3, EVENTUAL, "");
     slow_down_links();
     cluster.stall(&[1], &[2]);
     assert_eq!(run(cluster, 1, "SETNX lock first"), Value::Integer(1));

@@ -2,22 +2,17 @@
 
 use crate::simulation::seeds::simulate;
 use crate::support::client::Value;
-use crate::support::cluster::Cluster;
 use crate::support::poll::until;
 
-use super::{WITHIN, drop_backlogs, run, settle, start};
+use super::{EVENTUAL, WITHIN, drop_backlogs, run, settle, start};
 
 /// Beside them, n4 and n5 are fallback replicas.
 const REPLICAS: [usize; 3] = [1, 2, 3];
 
-fn start_with_fallbacks() -> Cluster {
-    start(5, (3, 1, 2), "")
-}
-
 #[test]
 fn hint_outlives_the_first_replica_that_has_received_it() {
     simulate(|| {
-        let cluster = &mut start_with_fallbacks();
+        let cluster = &mut start(5, EVENTUAL, "");
         REPLICAS.into_iter().for_each(|node| cluster.kill(node));
         run(cluster, 4, "SET key kept");
         cluster.launch(1);
@@ -34,7 +29,7 @@ fn hint_outlives_the_first_replica_that_has_received_it() {
 #[test]
 fn second_increment_on_a_fallback_keeps_the_first() {
     simulate(|| {
-        let cluster = &mut start_with_fallbacks();
+        let cluster = &mut start(5, EVENTUAL, "");
         for count in ["1", "2"] {
             REPLICAS.into_iter().for_each(|node| cluster.kill(node));
             settle();

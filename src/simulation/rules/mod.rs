@@ -29,12 +29,23 @@ const ROUND_TRIP: Duration = Duration::from_millis(60);
 
 const VNODES: i64 = 8;
 
+/// N, R and W.
+const EVENTUAL: (usize, usize, usize) = (3, 1, 2);
+const QUORUM: (usize, usize, usize) = (3, 2, 2);
+
+/// Enough keys to have some in each vnode.
+const FILLERS: usize = 64;
+
 /// A cluster in which n1 coordinates all keys.
 fn start(nodes: usize, (n, r, w): (usize, usize, usize), args: &str) -> Cluster {
-    let args = format!("--vnodes {VNODES} --exchange-interval 0 --uncertain-closes no {args}");
-    Cluster::with(
-        Options::new(nodes, n, r, w).together().args(&format!("{args} --layout together")),
-    )
+    let common = "--layout together --exchange-interval 0 --uncertain-closes no";
+    let args = format!("--vnodes {VNODES} {common} {args}");
+    Cluster::with(Options::new(nodes, n, r, w).together().args(&args))
+}
+
+/// Puts a key into every vnode, because an empty one is always compared in full.
+fn fill_vnodes(cluster: &Cluster) {
+    run_each(cluster, 1, 0..FILLERS, "KV.QUORUM W 3 SET filler:# 1");
 }
 
 /// Widens the time between two steps of a protocol.

@@ -9,14 +9,14 @@ use crate::support::cluster::Cluster;
 use crate::support::filler::noise;
 
 use super::{
-    ROUND_TRIP, assert_never_wrong, await_equal, drop_backlogs, run, run_each, settle, slow_down_links, start,
-    try_run,
+    EVENTUAL, QUORUM, ROUND_TRIP, assert_never_wrong, await_equal, drop_backlogs, fill_vnodes, run,
+    run_each, settle, slow_down_links, start, try_run,
 };
 
 #[test]
 fn write_that_reaches_no_second_replica_is_not_acknowledged() {
     simulate(|| {
-        let cluster = &start(3, (3, 1, 2), "");
+        let cluster = &start(3, EVENTUAL, "");
         cluster.stall(&[1], &[2, 3]);
         assert_eq!(try_run(cluster, 1, "SET key 1").error_code(), Some("UNCERTAIN"));
     });
@@ -26,7 +26,7 @@ fn write_that_reaches_no_second_replica_is_not_acknowledged() {
 #[test]
 fn two_coordinators_at_quorum_see_each_others_writes() {
     simulate(|| {
-        let cluster = &start(3, (3, 2, 2), "");
+        let cluster = &start(3, QUORUM, "");
         cluster.partition(&[1], &[2]);
         settle();
         for count in 1..=6 {
@@ -74,9 +74,8 @@ fn long_value_that_a_quorum_read_has_returned_stays() {
 #[test]
 fn deletion_that_a_quorum_read_has_shown_stays() {
     simulate(|| {
-        let cluster = &mut start(3, (3, 2, 2), "");
-        // An exchange of an empty vnode would bring the tombstone.
-        run(cluster, 1, "KV.QUORUM W 3 SET {key}filler 1");
+        let cluster = &mut start(3, QUORUM, "");
+        fill_vnodes(cluster);
         cluster.partition(&[3], &[1, 2]);
         run(cluster, 1, "SET key deleted");
         let _writer = begin_write(cluster, &["DEL", "key"]);
@@ -95,7 +94,7 @@ fn deletion_that_a_quorum_read_has_shown_stays() {
 #[test]
 fn returning_coordinator_reads_what_only_an_exchange_brings() {
     simulate(|| {
-        let cluster = &mut start(3, (3, 1, 2), "");
+        let cluster = &mut start(3, EVENTUAL, "");
         run(cluster, 1, "KV.QUORUM W 3 SET key old");
         cluster.kill(1);
         run(cluster, 2, "SET key new");
@@ -114,7 +113,7 @@ fn returning_coordinator_reads_what_only_an_exchange_brings() {
 #[test]
 fn write_that_overtakes_a_missed_one_does_not_remove_it() {
     simulate(|| {
-        let cluster = &mut start(3, (3, 1, 2), "");
+        let cluster = &mut start(3, EVENTUAL, "");
         run(cluster, 1, "KV.QUORUM W 3 SADD set first");
         cluster.kill(3);
         run_each(cluster, 1, 0..5, "SADD set missed:#");

@@ -9,14 +9,10 @@ use crate::support::cluster::{Cluster, Options};
 use crate::support::divergence;
 use crate::support::filler::noise;
 
-use super::{WITHIN, await_equal, drop_backlogs, run, run_each, settle, start};
-
-const EVENTUAL: (usize, usize, usize) = (3, 1, 2);
-
-/// Puts a key into every vnode, because an empty one is always compared in full.
-fn fill_vnodes(cluster: &Cluster) {
-    run_each(cluster, 1, 0..64, "KV.QUORUM W 3 SET filler:# 1");
-}
+use super::{
+    EVENTUAL, FILLERS, WITHIN, await_equal, drop_backlogs, fill_vnodes, run, run_each, settle,
+    start,
+};
 
 /// n3 keeps the values. Their author is gone before it reports them, so no watermark covers them.
 #[test]
@@ -39,6 +35,22 @@ fn tombstones_pass_from_one_restored_disk_to_the_next() {
         cluster.heal();
         await_equal(cluster);
         assert_eq!(run(cluster, 1, &format!("EXISTS {}", keys.join(" "))), Value::Integer(0));
+        assert_eq!(run(cluster, 1, "DBSIZE"), Value::Integer(FILLERS as i64));
+    });
+}
+
+#[test]
+fn key_that_was_deleted_long_ago_does_not_return_with_a_member() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        fill_vnodes(cluster);
+        cluster.partition(&[3], &[1, 2]);
+        run_each(cluster, 1, 0..FILLERS, "DEL filler:#");
+        drop_backlogs(cluster, 1);
+        settle();
+        cluster.heal();
+        await_equal(cluster);
+        assert_eq!(run(cluster, 3, "DBSIZE"), Value::Integer(0));
     });
 }
 
@@ -83,7 +95,7 @@ fn check_slow_exchange_loses_nothing(is_third_away: bool) {
         cluster.kill(3);
     }
     cluster.heal();
-    run_each(cluster, 1, 0..64, "KV.QUORUM W 1 DEL filler:#");
+    run_each(cluster, 1, 0..FILLERS, "KV.QUORUM W 1 DEL filler:#");
     (0..3).for_each(|_| settle());
     if is_third_away {
         cluster.restart(3);
@@ -100,6 +112,23 @@ fn common_watermark_waits_for_a_slow_exchange() {
 #[test]
 fn author_watermark_waits_for_a_slow_exchange() {
     simulate(|| check_slow_exchange_loses_nothing(true));
+}
+
+/// Later writes and the rounds of GC overtake it.
+#[test]
+fn watermark_waits_for_a_large_record_on_a_slow_link() {
+    simulate(|| {
+        let cluster = &start(3, EVENTUAL, "");
+        fill_vnodes(cluster);
+        cluster.throttle(3, 500 << 10);
+        let members = (0..700).map(|seed| noise(seed, 10_000));
+        let add = Vec::from_iter([b"SADD".to_vec(), b"large".to_vec()].into_iter().chain(members));
+        assert_eq!(cluster.client(1).call(&add).expect("a reply"), Value::Integer(700));
+        run_each(cluster, 1, 0..FILLERS, "DEL filler:#");
+        (0..3).for_each(|_| settle());
+        await_equal(cluster);
+        assert_eq!(run(cluster, 1, "EXISTS large"), Value::Integer(1));
+    });
 }
 
 /// Most vnodes are not written between two rounds of GC, so their own clocks do not help.

@@ -39,6 +39,7 @@ pub(crate) struct Backup(SimDisk);
 
 impl Hosts {
     pub(super) fn new(options: &Options) -> (Hosts, Vec<Ports>) {
+        network::set_round_trip(Duration::ZERO);
         network::set_client_round_trip(CLIENT_ROUND_TRIP);
         log::clear();
         let mut testbed = Testbed::default();

@@ -279,7 +279,7 @@ fn vnodes_migrate_while_clients_write() {
     });
 }
 
-/// Writes successive keys until `stop` is set and enough were acknowledged, even on a slow machine.
+/// Writes successive keys until `stop` is set and enough were acknowledged.
 /// Returns the numbers of the acknowledged keys.
 fn write_until(stop: &AtomicBool, at: SocketAddr) -> Vec<usize> {
     let mut acknowledged = Vec::new();

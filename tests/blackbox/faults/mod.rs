@@ -24,7 +24,11 @@ const RUN: Duration = Duration::from_secs(45);
 fn no_acknowledged_write_is_lost() {
     // Every run begins with the commonest partition.
     let plan = Plan { conditions: None, opening: vec![Fault::Isolate], duration: RUN };
-    run_setups(Setup::all(), |setup, seed, totals| run(setup, &plan, seed, totals));
+    // Half of the set-ups have every pair of the three choices. The simulation runs all.
+    let is_short = env_or("FAULT_SECONDS", 0) == 0 && env::var_os("FAULT_SETUP").is_none();
+    let is_in_half = |setup: &Setup| setup.is_quorum ^ setup.is_together ^ (setup.nodes == 5);
+    let setups = Setup::all().filter(|setup| !is_short || is_in_half(setup));
+    run_setups(setups, |setup, seed, totals| run(setup, &plan, seed, totals));
 }
 
 /// Runs the set-ups that the environment selects, several at once, and prints the totals.

@@ -441,7 +441,8 @@ fn set_clocks(nodes: &mut Nodes, ids: &[usize], offset_s: i64) {
 /// The directions that a partition around `victim` cuts.
 fn partition(fault: Fault, victim: usize, all: &[usize], rng: &mut Rng) -> BTreeSet<Edge> {
     if fault == Scatter {
-        return all.iter().flat_map(|&from| all.iter().map(move |&to| (from, to))).collect();
+        let edges = all.iter().flat_map(|&from| all.iter().map(move |&to| (from, to)));
+        return edges.filter(|(from, to)| from != to).collect();
     }
     let mut others: Vec<usize> = all.iter().copied().filter(|&id| id != victim).collect();
     rng.shuffle(&mut others);
