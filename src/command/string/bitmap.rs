@@ -160,37 +160,31 @@ fn count_ones(string: &[u8], bits: Range<u64>) -> u64 {
         return 0;
     }
     let (first, last) = ((bits.start >> 3) as usize, ((bits.end - 1) >> 3) as usize);
-    let (blocks, rest) = string[first..=last].as_chunks();
-    let (words, rest) = rest.as_chunks::<8>();
-    let in_words: u32 = words.iter().map(|word| u64::from_le_bytes(*word).count_ones()).sum();
+    let (words, rest) = string[first..=last].as_chunks();
     let in_rest: u32 = rest.iter().map(|byte| byte.count_ones()).sum();
     let before = string[first] & !(0xFF >> (bits.start & 7));
     let after = u32::from(string[last]) & (0xFF >> (((bits.end - 1) & 7) + 1));
     let at_ends = u64::from(before.count_ones() + after.count_ones());
-    count_in_blocks(blocks) + u64::from(in_words + in_rest) - at_ends
+    count_in_words(words) + u64::from(in_rest) - at_ends
 }
 
-/// Counts set bits by carry-save adders (Harley and Seal), which leave one word in sixteen to be
-/// counted. That needs no instruction that an older processor lacks.
-fn count_in_blocks(blocks: &[[u8; 256]]) -> u64 {
-    type Lanes = [u64; 2];
-    // Adds two words to `sum`, and returns the carry.
-    let add = |sum: &mut Lanes, a: Lanes, b: Lanes| -> Lanes {
-        let carry = [0, 1].map(|at| sum[at] & a[at] | (sum[at] ^ a[at]) & b[at]);
-        *sum = [0, 1].map(|at| sum[at] ^ a[at] ^ b[at]);
-        carry
-    };
-    let count = |[a, b]: Lanes| u64::from(a.count_ones() + b.count_ones());
-    let ([mut ones, mut twos, mut fours, mut eights], mut sixteens) = ([[0; 2]; 4], 0);
-    for block in blocks {
-        let words = block.as_chunks::<8>().0;
-        let lanes = |nth: usize| [0, 1].map(|at| u64::from_le_bytes(words[2 * nth + at]));
-        let mut add_2 = |at| add(&mut ones, lanes(at), lanes(at + 1));
-        let mut add_4 = |at| add(&mut twos, add_2(at), add_2(at + 2));
-        let mut add_8 = |at| add(&mut fours, add_4(at), add_4(at + 4));
-        sixteens += count(add(&mut eights, add_8(0), add_8(8)));
+/// The same loop is four times as fast with instructions that an older x86 processor lacks.
+#[allow(unsafe_code)]
+fn count_in_words(words: &[[u8; 8]]) -> u64 {
+    #[inline(always)]
+    fn count(words: &[[u8; 8]]) -> u64 {
+        words.iter().map(|word| u64::from(u64::from_le_bytes(*word).count_ones())).sum()
     }
-    16 * sixteens + 8 * count(eights) + 4 * count(fours) + 2 * count(twos) + count(ones)
+    #[cfg(target_arch = "x86_64")]
+    if is_x86_feature_detected!("avx2") && is_x86_feature_detected!("popcnt") {
+        #[target_feature(enable = "avx2,popcnt")]
+        fn count_with_avx2(words: &[[u8; 8]]) -> u64 {
+            count(words)
+        }
+        // SAFETY: this processor has both features.
+        return unsafe { count_with_avx2(words) };
+    }
+    count(words)
 }
 
 /// Finds the first bit equal to `wanted` in a range, which must be within the string.
@@ -404,7 +398,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn count_of_many_blocks_matches_that_of_their_bytes(string in prop::collection::vec(any::<u8>(), 1..2_000)) {
+        fn count_of_many_words_matches_that_of_their_bytes(string in prop::collection::vec(any::<u8>(), 1..2_000)) {
             let ones = string.iter().map(|byte| u64::from(byte.count_ones())).sum::<u64>();
             prop_assert_eq!(count_ones(&string, 0..8 * string.len() as u64), ones);
         }
