@@ -9,7 +9,6 @@
 
 pub mod acl;
 pub mod bind;
-pub(crate) mod child_args;
 pub mod descriptor;
 mod encoding;
 pub(crate) mod environment;

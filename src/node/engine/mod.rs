@@ -11,7 +11,6 @@ mod cold_read;
 pub(super) mod data_loss;
 pub mod jobs;
 mod maintenance;
-mod merkle_scrub;
 mod usage;
 
 use std::fmt;

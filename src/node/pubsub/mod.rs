@@ -11,7 +11,6 @@
 //! Invariant: a node that has acknowledged a change number knows all subscriptions as of that
 //! change.
 
-mod expiry_watermarks;
 mod introspect;
 pub(super) mod monitor;
 mod notify_config;
@@ -23,9 +22,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use tokio::sync::Notify;
+use tracing::error;
 
+use crate::base::id::{MemberIndex, VnodeId};
 use crate::peer::message::{Message, PUBLISH_TO_ALL};
 use crate::ring::topology::MEMBERS_MAX;
 use crate::runtime::lock::{Mutex, RwLock};
@@ -37,7 +38,6 @@ use super::common::publish_batch::{ChannelKind, PendingMessage};
 use super::common::reply_queue::ReplyQueue;
 use super::replication::Replication;
 
-use expiry_watermarks::EXPIRY_WATERMARKS;
 use monitor::{MonitorState, SCRIPT_CALL, SLOW_COMMAND};
 use notify_config::NotifyConfig;
 use subscription_sync::{PeerSubscriptionSync, UnsentChanges};
@@ -236,6 +236,44 @@ impl PubSub {
     pub(super) fn deliver(&self, batch: &mut Batch) {
         if !batch.publishes.is_empty() {
             batch.publishes.deliver(self.push_limit.load(Ordering::Relaxed));
+        }
+    }
+}
+
+/// The kind of a `Publish` message that carries watermarks. Earlier releases ignore it.
+const EXPIRY_WATERMARKS: u8 = 8;
+
+/// Sends the [expiry watermarks](crate::node::common::expired_events) to peers and merges theirs.
+impl PubSub {
+    /// Sends the watermarks of `vnodes` to all peers, together with the batch's events.
+    pub(in crate::node) fn broadcast_expiry_watermarks(
+        &self,
+        batch: &mut Batch,
+        vnodes: impl Iterator<Item = VnodeId>,
+    ) {
+        let channel = &self.expired_events.encode(vnodes)[..];
+        if channel.is_empty() {
+            return;
+        }
+        for peer in self.cluster.peers().filter(|&peer| self.is_peer_active(peer)) {
+            batch.to(peer).send(&Message::Publish { kind: EXPIRY_WATERMARKS, channel, text: &[] });
+        }
+    }
+
+    /// Sends all watermarks to a peer that is about to coordinate again: it has missed the earlier
+    /// ones.
+    pub(in crate::node) fn send_expiry_watermarks(&self, peer: MemberIndex) {
+        if self.is_peer_active(peer) {
+            let (channel, mut frames) =
+                (&self.expired_events.encode(self.cluster.vnodes())[..], BytesMut::new());
+            Message::Publish { kind: EXPIRY_WATERMARKS, channel, text: &[] }.encode(&mut frames);
+            self.send(peer, &frames);
+        }
+    }
+
+    fn merge_expiry_watermarks(&self, encoded: &[u8]) {
+        if let Err(why) = self.expired_events.merge(encoded) {
+            error!(%why, "a peer sent malformed expiry watermarks; expired events may repeat");
         }
     }
 }

@@ -60,7 +60,6 @@ pub mod no_touch;
 pub mod off_lock_write;
 mod packed_change;
 mod page_file;
-mod resize;
 mod single_node;
 mod spill;
 mod state_parts;

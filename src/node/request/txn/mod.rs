@@ -16,7 +16,6 @@ pub mod function_library;
 mod function_repeat;
 pub(super) mod publish;
 pub(crate) mod script;
-mod script_user;
 
 use std::time::Duration;
 
