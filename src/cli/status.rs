@@ -100,7 +100,7 @@ pub(crate) fn run_status(flags: &ArgMatches) -> ExitCode {
                 }
                 if *is_healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE }
             }
-            Err(why) => fail((host, port), &why),
+            Err(why) => fail((host, port), why),
         };
         match every {
             None => return code,
