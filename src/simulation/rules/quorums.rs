@@ -129,3 +129,25 @@ fn write_that_overtakes_a_missed_one_does_not_remove_it() {
         assert_eq!(run(cluster, 1, "SCARD set"), Value::Integer(206));
     });
 }
+
+/// n3 forwards no request to n1, so nothing but its reads shows it that n1 answers again.
+#[test]
+fn coordinator_that_was_slow_evicts_no_key_that_is_read_elsewhere() {
+    simulate(|| {
+        let cluster = &start(3, QUORUM, "--maxmemory 4mb --maxmemory-policy allkeys-lru");
+        run_each(cluster, 1, 0..20, "SET used:# 1");
+        cluster.stall(&[1], &[3]);
+        run(cluster, 3, "GET used:0");
+        cluster.heal();
+        let page = |nth| vec![b"SET".to_vec(), format!("page:{nth}").into(), noise(nth, 10_000)];
+        for first in (0..1_200).step_by(40) {
+            run_each(cluster, 3, 0..20, "GET used:#");
+            cluster.client(1).pipeline((first..first + 40).map(page)).expect("replies");
+            thread::sleep(Duration::from_millis(200));
+        }
+        assert_eq!(run(cluster, 1, "EXISTS page:0 page:1 page:2"), Value::Integer(0));
+        // A key loses its access time when one with the same fingerprint is evicted.
+        let is_lost = |nth: &usize| run(cluster, 1, &format!("GET used:{nth}")).is_nil();
+        assert!((0..20).filter(is_lost).count() <= 1);
+    });
+}

@@ -29,6 +29,9 @@ impl QuorumCoordinator {
             Err(rejection) => return Ok(self.reply_rejection(request, rejection, out)),
         };
         if plan.needs_quorum_round(request.writes()) {
+            if self.engine.store.has_eviction_limit() && !request.writes() {
+                self.check_at_slow_coordinator(batch, task);
+            }
             let reply_to = match self.digest_read_peer(task, &plan) {
                 Some(peer) => {
                     match self.begin_digest_read(batch, task, &plan, peer, out, reply_to)? {

@@ -14,6 +14,7 @@ use crate::base::time::UnixMs;
 use crate::causality::summary::EntrySummary;
 use crate::causality::watermark::Watermark;
 use crate::coordinator::operation::{ReplicaRequest, ReplicaResponse};
+use crate::node::common::VnodeRequest;
 use crate::node::common::batch::Batch;
 use crate::node::common::slab::SlabKey;
 use crate::node::replication::pending_rpc::{PendingRpc, QuorumRpc};
@@ -24,6 +25,9 @@ use crate::value::record;
 
 use super::long_script::ASK_AGAIN_MS;
 use super::{QuorumCoordinator, QuorumTask};
+
+/// The id of a check that no RPC or digest read has.
+const NO_RPC: u64 = !CHECK_DIGEST_READ;
 
 impl QuorumCoordinator {
     /// Asks a peer whether its state of one key matches what the operation last read.
@@ -44,6 +48,18 @@ impl QuorumCoordinator {
             return self.check_later(id, after_ms);
         }
         self.send_check(batch, operation, rpc, id, if all { CHECK_FULL_RECORD } else { 0 });
+    }
+
+    /// Checks the keys of a read at their coordinator, if the read passes it over as slow: it evicts
+    /// by the reads that it has seen. Nothing waits for the reply, which ends its being slow.
+    pub(super) fn check_at_slow_coordinator(&self, batch: &mut Batch, task: VnodeRequest<'_, '_>) {
+        let routes = &self.cluster.routes;
+        let coordinator = routes.route(task.vnode).coordinator;
+        let Some(peer) = coordinator.filter(|&peer| routes.is_slow(peer)) else { return };
+        for (vnode, key) in self.engine.keys_with_vnodes(task.request, task.vnode) {
+            let digest = self.engine.store.read(vnode, batch.now, |keys| keys.state_digest(key));
+            batch.to(peer).send(&Message::Check { id: NO_RPC, vnode, flags: 0, digest, key });
+        }
     }
 
     /// Registers an RPC and returns its id.
