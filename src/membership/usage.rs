@@ -26,6 +26,10 @@ impl ResourceUsage {
         self.limit > 0 && self.used > self.limit
     }
 
+    pub(crate) fn is_full(self) -> bool {
+        self.limit > 0 && self.used >= self.limit
+    }
+
     /// The usage in percent. It can exceed 100 if the limit was lowered or is not enforced exactly.
     pub(crate) fn percent(self) -> f64 {
         self.used as f64 * 100.0 / self.limit.max(1) as f64

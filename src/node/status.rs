@@ -85,7 +85,7 @@ impl Node {
         let line = |member: MemberStatus| {
             let disk = member.report.and_then(|own| own.fullness).unwrap_or_default().disk;
             // The WAL may still have preallocated space while no topology can be saved.
-            let is_full = disk.limit > 0 && disk.used >= disk.limit;
+            let is_full = disk.is_full();
             let usage = match disk.limit {
                 0 => String::new(),
                 limit => format!(" ({} of {} used)", format_bytes(disk.used), format_bytes(limit)),

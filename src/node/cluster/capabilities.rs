@@ -35,6 +35,8 @@ pub(in crate::node) enum Capability {
     LinearDiskFull = 14,
     /// Changes of the users as deltas.
     UserDeltas = 15,
+    /// Several files of a `linear` group's copy in one message.
+    LinearFileBatches = 16,
 }
 
 /// A set of up to 64 capabilities. Bits that this release does not know have no effect.
@@ -54,6 +56,7 @@ impl Capabilities {
         Capability::Handover,
         Capability::Linear,
         Capability::LinearDiskFull,
+        Capability::LinearFileBatches,
         Capability::PartialValues,
         Capability::Users,
         Capability::UserDeltas,

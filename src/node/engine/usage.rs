@@ -38,10 +38,12 @@ impl Engine {
         };
         let disk = self.log.as_ref().map_or(ResourceUsage::default(), |log| disk_usage(log.dir()));
         let maxdisk = self.data_limits().disk;
-        let disk = match maxdisk > 0 && disk.used < disk.limit {
-            // To the other members, a disk at its limit is one that cannot be written.
-            true => ResourceUsage { used: self.disk_claim().min(maxdisk - 1), limit: maxdisk },
-            false => disk,
+        // The other members lower their own limit to this one, so a full disk must not change it.
+        // To them, a disk at its limit is one that cannot be written.
+        let disk = match maxdisk {
+            0 => disk,
+            limit if disk.is_full() => ResourceUsage { used: limit, limit },
+            limit => ResourceUsage { used: self.disk_claim().min(limit - 1), limit },
         };
         *self.usage.lock() = MemberUsage { memory, disk };
     }

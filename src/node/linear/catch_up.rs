@@ -3,11 +3,16 @@
 //!
 //! ```text
 //!  request:  0 │ last entry │ file v │ offset v                                  (v = varint)
-//!  chunk:    1 │ last entry │ file v │ offset v │ files v │ segment v │ length v │ bytes
+//!  chunk:    1 │ last entry │ file v │ offset v │ files v │ piece │ piece …
+//!  piece:    segment v │ length of its file v │ bytes
 //! ```
+//!
+//! The first piece starts at the offset. The others are the next files, whole, so that a copy of
+//! small segments takes no more round trips than one of large ones.
 
 use std::collections::BTreeMap;
 use std::io;
+use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -17,6 +22,7 @@ use tracing::{info, warn};
 use crate::base::id::NodeId;
 use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::linear::lane::{LanePosition, StoredEntries};
+use crate::node::cluster::capabilities::Capability;
 use crate::raft::log::{LogId, LogIndex, Term};
 use crate::raft::message::{decode_log_id, put_log_id};
 use crate::ring::topology::groups::GroupId;
@@ -50,18 +56,24 @@ pub(super) struct CopyOffset {
     offset: u64,
 }
 
-/// Part of a file.
-#[derive(Debug)]
+/// Consecutive parts of a copy's files.
+#[derive(PartialEq, Eq, Debug)]
 pub(super) struct CopyChunk {
     at: CopyOffset,
     files: u64,
+    pieces: Vec<FilePiece>,
+}
+
+/// Part of one file. Only a chunk's last piece may end before its file does.
+#[derive(PartialEq, Eq, Debug)]
+struct FilePiece {
     segment: u32,
     file_len: u64,
     bytes: Vec<u8>,
 }
 
 /// A message about a copy.
-#[derive(Debug)]
+#[derive(PartialEq, Eq, Debug)]
 pub(super) enum CopyMessage {
     Request(CopyOffset),
     Chunk(CopyChunk),
@@ -74,10 +86,12 @@ impl CopyMessage {
         put_log_id(out, at.last);
         [at.file, at.offset].into_iter().for_each(|number| out.put_varint(number));
         if let CopyMessage::Chunk(chunk) = self {
-            [chunk.files, chunk.segment.into(), chunk.file_len]
-                .into_iter()
-                .for_each(|number| out.put_varint(number));
-            out.put(&chunk.bytes);
+            out.put_varint(chunk.files);
+            for piece in &chunk.pieces {
+                out.put_varint(piece.segment.into());
+                out.put_varint(piece.file_len);
+                out.put(&piece.bytes);
+            }
         }
     }
 
@@ -88,17 +102,16 @@ impl CopyMessage {
         if !is_chunk {
             return cursor.end().map(|()| CopyMessage::Request(at));
         }
-        let files = cursor.varint()?;
-        let segment =
-            u32::try_from(cursor.varint()?).map_err(|_| WireError::Malformed("segment"))?;
-        let file_len = cursor.varint()?;
-        Ok(CopyMessage::Chunk(CopyChunk {
-            at,
-            files,
-            segment,
-            file_len,
-            bytes: cursor.rest().to_vec(),
-        }))
+        let (files, mut pieces, mut offset) = (cursor.varint()?, Vec::new(), at.offset);
+        while pieces.is_empty() || !cursor.is_empty() {
+            let segment =
+                u32::try_from(cursor.varint()?).map_err(|_| WireError::Malformed("segment"))?;
+            let file_len = cursor.varint()?;
+            let len = file_len.saturating_sub(offset).min(cursor.rest().len() as u64);
+            pieces.push(FilePiece { segment, file_len, bytes: cursor.take(len as usize)?.into() });
+            offset = 0;
+        }
+        Ok(CopyMessage::Chunk(CopyChunk { at, files, pieces }))
     }
 }
 
@@ -196,27 +209,28 @@ impl LaneCopies {
         self.sources.get(&to).is_some_and(|source| source.last == at.last)
     }
 
-    /// Sends a chunk of that copy, and returns where its segment starts. `None` if that is gone.
+    /// Sends a chunk of that copy, and returns where its first segment starts. `None` if that is gone.
     pub(super) fn send_chunk(&self, to: NodeId, at: CopyOffset) -> Option<LanePosition> {
         let parts = &self.sources.get(&to)?.parts;
-        let &(segment, ref file, file_len) = parts.get(at.file as usize)?;
-        let (file, files) = (file.upgrade()?, parts.len() as u64);
-        let (links, group) = (self.links.clone(), self.group);
-        spawn_blocking(move || {
-            let mut bytes =
-                vec![0; file_len.saturating_sub(at.offset).min(CHUNK_SIZE as u64) as usize];
-            match file.read_at(at.offset, &mut bytes) {
-                Ok(len) if len == bytes.len() => {
-                    let chunk =
-                        CopyMessage::Chunk(CopyChunk { at, files, segment, file_len, bytes });
-                    links.send(to, group, GroupChannel::Copy, Urgency::Immediate, |out| {
-                        chunk.encode(out)
-                    });
-                }
-                read => warn!(%to, segment, ?read, "cannot read a segment for a follower's copy"),
+        let ((segment, file, file_len), later) = parts.get(at.file as usize..)?.split_first()?;
+        let mut size = file_len.saturating_sub(at.offset);
+        let mut reads = vec![(*segment, file.upgrade()?, *file_len, at.offset)];
+        if self.links.supports(to, Capability::LinearFileBatches) {
+            reads.extend(later.iter().map_while(|(segment, file, file_len)| {
+                size += file_len;
+                (size <= CHUNK_SIZE as u64).then_some((*segment, file.upgrade()?, *file_len, 0))
+            }));
+        }
+        let (links, group, files) = (self.links.clone(), self.group, parts.len() as u64);
+        spawn_blocking(move || match reads.into_iter().map(read_piece).collect() {
+            Ok(pieces) => {
+                let chunk = CopyMessage::Chunk(CopyChunk { at, files, pieces });
+                let encode = |out: &mut Vec<u8>| chunk.encode(out);
+                links.send(to, group, GroupChannel::Copy, Urgency::Immediate, encode);
             }
+            Err(why) => warn!(%to, %why, "cannot read a segment for a follower's copy"),
         });
-        Some(pack_position(segment, 0))
+        Some(pack_position(*segment, 0))
     }
 
     fn enqueue(&mut self, work: impl Future<Output = ()> + Send + 'static) {
@@ -267,6 +281,17 @@ impl LaneCopies {
     }
 }
 
+/// Reads a chunk's worth of a segment's file from `offset` on. Blocks on the disk.
+fn read_piece(
+    (segment, file, file_len, offset): (u32, Arc<dyn DiskFile>, u64, u64),
+) -> io::Result<FilePiece> {
+    let mut bytes = vec![0; file_len.saturating_sub(offset).min(CHUNK_SIZE as u64) as usize];
+    match file.read_at(offset, &mut bytes)? == bytes.len() {
+        true => Ok(FilePiece { segment, file_len, bytes }),
+        false => Err(io::Error::other(format!("segment {segment} is truncated"))),
+    }
+}
+
 async fn fetch_files(
     links: &GroupLinks,
     group: GroupId,
@@ -276,49 +301,92 @@ async fn fetch_files(
     mut received: mpsc::Receiver<CopyChunk>,
 ) -> io::Result<()> {
     let log_dir = spawn_blocking(move || files.begin_copy()).await??;
-    let (dir, mut at) = (log_dir.join(lane_dir(0)), CopyOffset { last, file: 0, offset: 0 });
-    loop {
-        let mut chunk = None;
-        for _ in 0..CHUNK_ATTEMPTS {
-            links.send(from, group, GroupChannel::Copy, Urgency::Immediate, |out| {
-                CopyMessage::Request(at).encode(out)
-            });
-            let next = async {
-                loop {
-                    match received.recv().await {
-                        Some(chunk) if chunk.at != at => {}
-                        chunk => return chunk,
-                    }
-                }
-            };
-            chunk = timeout(CHUNK_TIMEOUT, next).await.ok().flatten();
-            if chunk.is_some() {
-                break;
-            }
-        }
-        let chunk = chunk.ok_or(io::ErrorKind::TimedOut)?;
-        size_max = size_max.checked_sub(chunk.bytes.len() as u64).ok_or_else(|| {
+    let (dir, mut next) =
+        (log_dir.join(lane_dir(0)), Some(CopyOffset { last, file: 0, offset: 0 }));
+    while let Some(at) = next {
+        let request = || {
+            let encode = |out: &mut Vec<u8>| CopyMessage::Request(at).encode(out);
+            links.send(from, group, GroupChannel::Copy, Urgency::Immediate, encode);
+        };
+        let chunk = receive_chunk(at, request, &mut received).await?;
+        let size = chunk.pieces.iter().map(|piece| piece.bytes.len() as u64).sum();
+        size_max = size_max.checked_sub(size).ok_or_else(|| {
             io::Error::new(io::ErrorKind::QuotaExceeded, "it exceeds maxdisk beside the old log")
         })?;
-        let end = at.offset + chunk.bytes.len() as u64;
-        let is_file_done = end >= chunk.file_len;
-        let is_done = is_file_done && at.file + 1 >= chunk.files;
         let dir = dir.clone();
-        spawn_blocking(move || {
-            let (path, disk) = (dir.join(segment_name(chunk.segment)), local_disk());
-            disk.create_dir(&dir)?;
-            let file = disk.open_or_create(&path, FileMode::Normal)?;
-            file.write_at(chunk.at.offset, &chunk.bytes)?;
-            if is_file_done {
-                file.sync()?;
+        next = spawn_blocking(move || write_chunk(&dir, chunk)).await??;
+    }
+    Ok(())
+}
+
+/// Sends `request` until the chunk that starts `at` arrives.
+async fn receive_chunk(
+    at: CopyOffset,
+    request: impl Fn(),
+    received: &mut mpsc::Receiver<CopyChunk>,
+) -> io::Result<CopyChunk> {
+    for _ in 0..CHUNK_ATTEMPTS {
+        request();
+        let next = async {
+            while let Some(chunk) = received.recv().await {
+                if chunk.at == at {
+                    return Ok(chunk);
+                }
             }
-            dir.ancestors().take(if is_done { 2 } else { 0 }).try_for_each(sync_dir)
-        })
-        .await??;
-        at = match is_file_done {
-            _ if is_done => return Ok(()),
-            true => CopyOffset { file: at.file + 1, offset: 0, last },
-            false => CopyOffset { offset: end, ..at },
+            Err(io::Error::other("the leader has given it up, and offers a newer one"))
         };
+        if let Ok(chunk) = timeout(CHUNK_TIMEOUT, next).await {
+            return chunk;
+        }
+    }
+    Err(io::ErrorKind::TimedOut.into())
+}
+
+/// Writes a chunk below `dir`. Returns where the next one starts, or `None` once the copy is
+/// complete and durable. Blocks on the disk.
+fn write_chunk(dir: &Path, chunk: CopyChunk) -> io::Result<Option<CopyOffset>> {
+    let (disk, mut at) = (local_disk(), chunk.at);
+    disk.create_dir(dir)?;
+    for piece in chunk.pieces {
+        let file = disk.open_or_create(&dir.join(segment_name(piece.segment)), FileMode::Normal)?;
+        file.write_at(at.offset, &piece.bytes)?;
+        at.offset += piece.bytes.len() as u64;
+        if at.offset >= piece.file_len {
+            file.sync()?;
+            (at.file, at.offset) = (at.file + 1, 0);
+        }
+    }
+    if at.file < chunk.files {
+        return Ok(Some(at));
+    }
+    dir.ancestors().take(2).try_for_each(sync_dir).map(|()| None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// With one piece, these are the bytes of release `7fadfef4`.
+    #[test]
+    fn chunk_has_its_layout_with_one_piece_or_several() {
+        let last = LogId { term: Term(1), index: LogIndex(2) };
+        let piece =
+            |segment, file_len, bytes: &[u8]| FilePiece { segment, file_len, bytes: bytes.into() };
+        let cases: [(_, &[u8]); 2] = [
+            (vec![piece(7, 99, b"ab")], b"\x03\x04\x09\x07\x63ab"),
+            (
+                vec![piece(7, 6, b"ab"), piece(8, 0, b""), piece(9, 1, b"c")],
+                b"\x03\x04\x09\x07\x06ab\x08\x00\x09\x01c",
+            ),
+        ];
+        for (pieces, tail) in cases {
+            let at = CopyOffset { last, file: 3, offset: 4 };
+            let chunk = CopyMessage::Chunk(CopyChunk { at, files: 9, pieces });
+            let (mut bytes, mut head) = (Vec::new(), vec![1]);
+            chunk.encode(&mut bytes);
+            put_log_id(&mut head, last);
+            assert_eq!(bytes, [&head, tail].concat());
+            assert_eq!(CopyMessage::decode(&bytes), Ok(chunk));
+        }
     }
 }

@@ -25,6 +25,7 @@ use crate::linear::message::{GroupRpc, Message};
 use crate::linear::replica::{
     Effect, Environment, GroupRoute, LoadedLane, Options, Replica, ReplicaState,
 };
+use crate::node::cluster::capabilities::Capability;
 use crate::node::common::batch::Batch;
 use crate::node::common::clock;
 use crate::node::common::held_output::HeldOutput;
@@ -413,7 +414,7 @@ impl GroupDriver {
             Effect::Persist(state) => self.persist(state).await,
             _ if self.handle.is_stopped.load(Ordering::Acquire) => {}
             Effect::Send(to, Message { body: GroupRpc::DiskFull, .. })
-                if !self.links.supports_disk_full(to) => {}
+                if !self.links.supports(to, Capability::LinearDiskFull) => {}
             Effect::Send(to, message) => {
                 let group = self.handle.loader.group.spec.id;
                 let urgency = match self.replica.can_coalesce(to, &message) {

@@ -153,11 +153,9 @@ impl GroupLinks {
         }
     }
 
-    pub(super) fn supports_disk_full(&self, peer: NodeId) -> bool {
-        self.cluster
-            .routes
-            .index(peer)
-            .is_some_and(|peer| self.replication.supports(peer, Capability::LinearDiskFull))
+    pub(super) fn supports(&self, peer: NodeId, capability: Capability) -> bool {
+        let peer = self.cluster.routes.index(peer);
+        peer.is_some_and(|peer| self.replication.supports(peer, capability))
     }
 
     fn is_linked(&self, peer: NodeId) -> bool {

@@ -2,6 +2,7 @@
 //! comment names each.
 
 mod clocks;
+mod disk_space;
 mod failover;
 #[path = "../../../tests/blackbox/linear/group.rs"]
 mod group;
