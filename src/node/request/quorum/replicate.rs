@@ -29,22 +29,17 @@ impl QuorumCoordinator {
             Err(rejection) => return Ok(self.reply_rejection(request, rejection, out)),
         };
         if plan.needs_quorum_round(request.writes()) {
+            let outcome = match self.digest_read_peer(task, &plan) {
+                Some(peer) => self.begin_digest_read(batch, task, &plan, peer, out, reply_to)?,
+                None => {
+                    self.local.require_hot(request, vnode, batch.now)?;
+                    Err(reply_to())
+                }
+            };
             if self.engine.store.has_eviction_limit() && !request.writes() {
                 self.check_at_slow_coordinator(batch, task);
             }
-            let reply_to = match self.digest_read_peer(task, &plan) {
-                Some(peer) => {
-                    match self.begin_digest_read(batch, task, &plan, peer, out, reply_to)? {
-                        Ok(outcome) => return Ok(outcome),
-                        Err(reply_to) => reply_to,
-                    }
-                }
-                None => {
-                    self.local.require_hot(request, vnode, batch.now)?;
-                    reply_to()
-                }
-            };
-            return Ok(self.begin_quorum(batch, task, &plan, reply_to));
+            return Ok(outcome.unwrap_or_else(|to| self.begin_quorum(batch, task, &plan, to)));
         }
         if request.writes() {
             return self.run_write(batch, task, &plan, out, reply_to);
