@@ -3,6 +3,7 @@
 
 #[macro_use]
 pub(crate) mod branch_hint;
+pub(crate) mod cpu_features;
 pub(crate) mod events;
 pub(crate) mod eviction_policy;
 pub(crate) mod fsync;

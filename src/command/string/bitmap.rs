@@ -13,6 +13,7 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
+use crate::base::cpu_features::with_wide_vectors;
 use crate::base::events::EventClass;
 use crate::base::limits::VALUE_SIZE_MAX;
 use crate::command::spec::CommandContext;
@@ -168,23 +169,11 @@ fn count_ones(string: &[u8], bits: Range<u64>) -> u64 {
     count_in_words(words) + u64::from(in_rest) - at_ends
 }
 
-/// The same loop is four times as fast with instructions that an older x86 processor lacks.
-#[allow(unsafe_code)]
 fn count_in_words(words: &[[u8; 8]]) -> u64 {
-    #[inline(always)]
-    fn count(words: &[[u8; 8]]) -> u64 {
-        words.iter().map(|word| u64::from(u64::from_le_bytes(*word).count_ones())).sum()
-    }
-    #[cfg(target_arch = "x86_64")]
-    if is_x86_feature_detected!("avx2") && is_x86_feature_detected!("popcnt") {
-        #[target_feature(enable = "avx2,popcnt")]
-        fn count_with_avx2(words: &[[u8; 8]]) -> u64 {
-            count(words)
-        }
-        // SAFETY: this processor has both features.
-        return unsafe { count_with_avx2(words) };
-    }
-    count(words)
+    with_wide_vectors(
+        #[inline(always)]
+        || words.iter().map(|word| u64::from(u64::from_le_bytes(*word).count_ones())).sum(),
+    )
 }
 
 /// Finds the first bit equal to `wanted` in a range, which must be within the string.

@@ -20,6 +20,7 @@ use std::cmp::Reverse;
 
 use smallvec::SmallVec;
 
+use crate::base::cpu_features::with_wide_vectors;
 use crate::command::spec::error::CommandError;
 use crate::value::string_patch::StringEdit;
 
@@ -417,13 +418,15 @@ impl HllRegisters {
     /// Takes the register-wise maximum with `sketch`.
     pub fn merge(&mut self, sketch: &HllSketch<'_>) {
         match sketch.encoding {
-            SketchEncoding::Dense => {
-                for (ours, theirs) in
-                    self.0.as_chunks_mut().0.iter_mut().zip(sketch.dense_registers())
-                {
-                    *ours = max_of_each_byte(u64::from_le_bytes(*ours), theirs).to_le_bytes();
-                }
-            }
+            SketchEncoding::Dense => with_wide_vectors(
+                #[inline(always)]
+                || {
+                    let words = self.0.as_chunks_mut().0.iter_mut();
+                    for (ours, theirs) in words.zip(sketch.dense_registers()) {
+                        *ours = max_of_each_byte(u64::from_le_bytes(*ours), theirs).to_le_bytes();
+                    }
+                },
+            ),
             SketchEncoding::Sparse => {
                 let mut at = 0;
                 for run in sketch.runs().flatten() {

@@ -476,19 +476,34 @@ impl Store {
         }
     }
 
-    /// How many of the [live keys](Store::live_in) of `database` have expired and wait for the
+    /// The [live keys](Store::live_in) of `database`, less those that have expired and wait for the
     /// watermark, as far as `budget` lookups show. It does not wait for a script that has the vnode.
-    #[inline]
-    pub fn expired_in(
+    #[inline(always)]
+    pub fn unexpired_in(
         &self,
         vnode: VnodeId,
         database: Database,
         now: UnixMs,
         budget: &mut usize,
     ) -> usize {
-        if self.published[vnode.index()].live().is_some() {
-            return 0;
+        match self.published[vnode.index()].live() {
+            Some(live) if database == Database::FIRST => live,
+            Some(_) => 0,
+            None => match self.live_in(vnode, database) {
+                0 => 0,
+                live => live.saturating_sub(self.expired_in(vnode, database, now, budget)),
+            },
         }
+    }
+
+    #[inline(never)]
+    fn expired_in(
+        &self,
+        vnode: VnodeId,
+        database: Database,
+        now: UnixMs,
+        budget: &mut usize,
+    ) -> usize {
         let hashes = self.state(vnode).gc.expired_hashes(now, budget);
         if hashes.is_empty() || self.is_script_running() && self.is_write_locked(vnode) {
             return 0;

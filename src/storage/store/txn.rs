@@ -255,7 +255,7 @@ impl TxnGuard<'_> {
         }
     }
 
-    /// See [`Store::expired_in`].
+    /// How many live keys [`Store::unexpired_in`] leaves out.
     pub fn expired_in(&self, vnode: VnodeId, database: Database, budget: &mut usize) -> usize {
         let Some(locked) = self.locked.iter().find(|locked| locked.vnode == vnode) else {
             return 0;
