@@ -85,12 +85,15 @@ const MUTANTS: [Mutant; 24] = [
 /// Each mutant must be caught within this many seeds.
 const MUTANT_SEEDS_MAX: u64 = 10_000;
 
+/// Tried first, to save the search: the seeds that catch the rarest mutants.
+const RARE_SEEDS: [u64; 5] = [947, 1_020, 2_076, 4_720, 5_089];
+
 /// Only a violation of safety counts: not a panic, a lack of progress or a search that gave up.
 #[test]
 fn every_mutant_is_caught() {
     let mut unnoticed = Vec::new();
     for mutant in MUTANTS {
-        let found = (0..MUTANT_SEEDS_MAX).find_map(|seed| {
+        let found = RARE_SEEDS.into_iter().chain(0..MUTANT_SEEDS_MAX).find_map(|seed| {
             let mut cluster = Cluster::new(seed, Some(mutant));
             let violation = catch_unwind(AssertUnwindSafe(|| cluster.run())).ok()?.err()?;
             let is_unsafe = !["long after", "gave up", "without a fault", "recover", "minority"]

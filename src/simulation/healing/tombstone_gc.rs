@@ -34,6 +34,8 @@ fn await_collected(cluster: &Cluster, node: usize, least: u64) {
     until("the tombstones are collected", HEAL_TIMEOUT, || {
         match tombstones_collected(cluster, node) {
             collected if collected >= least => Ok(()),
+            // A merge with a peer that has collected it drops a tombstone too, uncounted.
+            _ if sum_counter(cluster, &[node], "hot_keys") == 0 => Ok(()),
             collected => Err(format!("n{node} has collected {collected} of {least}")),
         }
     });

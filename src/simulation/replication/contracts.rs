@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use crate::simulation::seeds::simulate;
-use crate::support::admin::{await_keyspaces_active, create_keyspace, launch_joiner};
+use crate::support::admin::{await_keyspaces_active, await_status, create_keyspace, launch_joiner};
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::poll::until;
@@ -25,15 +25,6 @@ fn await_contract(cluster: &Cluster, nodes: &[usize], r: &str, w: &str) {
     }
 }
 
-fn await_change(cluster: &Cluster, node: usize) {
-    until("the change ends", SOON, || {
-        let status =
-            cluster.client(node).run("KV.CLUSTER STATUS").map_err(|why| why.to_string())?;
-        let text = status.text();
-        if text.contains("change none") { Ok(()) } else { Err(text) }
-    });
-}
-
 /// Follows the manual from R=1 W=2 to R=2 W=2, in a cluster whose topology has already changed.
 #[test]
 fn flags_change_r_and_w_after_a_membership_change() {
@@ -41,7 +32,7 @@ fn flags_change_r_and_w_after_a_membership_change() {
         let mut cluster = Cluster::with(Options::new(3, 3, 1, 2).joiners(1));
         launch_joiner(&mut cluster, 1);
         cluster.await_all();
-        await_change(&cluster, 1);
+        await_status(&cluster, 1, |line| line == "change none");
 
         cluster.set_contract(1, 2, "--r-also 2 --w-also 2");
         cluster.rolling_restart();
@@ -53,7 +44,7 @@ fn flags_change_r_and_w_after_a_membership_change() {
 
         let committed = cluster.client(1).run("KV.CLUSTER COMMIT REMOVE n2").expect("an answer");
         assert!(matches!(committed, Value::Integer(_)), "{committed:?}");
-        await_change(&cluster, 1);
+        await_status(&cluster, 1, |line| line == "change none");
         await_contract(&cluster, &[1, 3, 4], "2", "2");
     });
 }
@@ -143,7 +134,7 @@ fn new_member_learns_keyspaces_and_invalid_ones_are_rejected() {
         assert!(status.success() && shown.contains("q:cache:"), "{shown}");
         launch_joiner(&mut cluster, 1);
         cluster.await_all();
-        await_change(&cluster, 1);
+        await_status(&cluster, 1, |line| line == "change none");
         await_keyspaces_active(&cluster, &[1, 2, 3, 4], 3);
         for (key, level) in [("q:a", "q:"), ("q:cache:a", "q:cache:"), ("a", "")] {
             let shown = cluster.client(4).call(&["KV.EXPLAIN", key]).expect("an answer").lines();

@@ -105,7 +105,9 @@ fn value_resolved_on_the_other_side_does_not_reappear() {
         for client in &mut clients {
             until("both sides have converged", SOON, || {
                 let (values, clock, _) = read_siblings(client, &key);
-                let healed = values == ["fresh"] && clock == "D([n1,1],[n2,1])";
+                // GC may have dropped the history of the replaced value.
+                let healed =
+                    values == ["fresh"] && ["D([n1,1],[n2,1])", "D([n2,1])"].contains(&&*clock);
                 if healed { Ok(()) } else { Err(format!("{values:?} {clock}")) }
             });
         }

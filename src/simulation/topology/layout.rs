@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use crate::harness::StopOnDrop;
 use crate::platform::thread;
 use crate::simulation::seeds::simulate;
 use crate::support::admin::{await_status, check_keys, commit, member_spec, status, write_keys};
@@ -17,15 +18,6 @@ const FEW_VNODES: &str = "--vnodes 32";
 const LAYOUT_TOGETHER: &str = "--vnodes 32 --layout together";
 
 const SPREAD_COMMAND: &str = "kvorum cluster commit layout spread";
-
-/// Stops client threads even if the test fails.
-struct StopOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for StopOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::SeqCst);
-    }
-}
 
 /// Increments two counters of different slots and returns the reply to EXEC.
 fn increment_both(client: &mut Client) -> Value {

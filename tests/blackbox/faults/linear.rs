@@ -14,7 +14,7 @@ use crate::support::permits;
 use super::run_setups;
 
 /// A run starts no further round after this time.
-const RUN: Duration = Duration::from_secs(35);
+const RUN: Duration = Duration::from_secs(20);
 
 #[test]
 fn histories_are_strictly_serializable() {

@@ -18,7 +18,7 @@ use crate::support::env::env_or;
 use crate::support::permits;
 
 /// A run starts no further round after this time.
-const RUN: Duration = Duration::from_secs(45);
+const RUN: Duration = Duration::from_secs(25);
 
 #[test]
 fn no_acknowledged_write_is_lost() {

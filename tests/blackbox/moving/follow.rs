@@ -5,6 +5,7 @@ use std::thread;
 
 use super::importer::{Importer, TIMEOUT};
 use super::{assert_equal, fail, fill, run_all};
+use crate::harness::StopOnDrop;
 use crate::support::client::Value;
 use crate::support::cluster::{Cluster, Options};
 use crate::support::divergence::await_equal;
@@ -15,12 +16,6 @@ use crate::support::redis::Redis;
 /// gets a function that allows more writes, and returns in their midst. So the load is bounded, and
 /// even a slow cluster catches up.
 fn under_load(source: &Redis, work: impl FnOnce(&dyn Fn())) {
-    struct StopOnDrop<'a>(&'a AtomicBool);
-    impl Drop for StopOnDrop<'_> {
-        fn drop(&mut self) {
-            self.0.store(true, Ordering::Relaxed);
-        }
-    }
     let (is_stopped, rounds) = (AtomicBool::new(false), AtomicU64::new(0));
     let allowed = AtomicU64::new(0);
     thread::scope(|scope| {
