@@ -9,6 +9,9 @@
 //! slice starts, the key is checked: expired parts are removed, and the rest moves to a narrower
 //! slice. So a key costs about eight bytes and a few checks until it expires, regardless of what
 //! else the vnode holds. Repeatedly extending its TTL costs nothing until the next check.
+//!
+//! A key that is deleted or evicted stays in its slice until that check. If such keys outnumber the
+//! stored ones, all are checked early, so that the index is bounded by the vnode's size.
 
 use std::collections::BTreeMap;
 
@@ -20,11 +23,19 @@ const SLICE_MIN: u64 = 64;
 /// A slice of at least this length is deduplicated before it grows further.
 const DEDUP_LEN_MIN: usize = 64;
 
+/// Slices that start within this time are never checked early.
+const IMMINENT_MS: u64 = 5_000;
+
+/// So many entries are tolerated even in an empty vnode.
+const SURPLUS_MIN: usize = 64;
+
 /// The keys of one vnode that have an expiry, in time slices.
 #[derive(Debug, Default)]
 pub(super) struct ExpiryIndex {
     /// Key hashes, by the start time of their slice.
     slices: BTreeMap<u64, Vec<u64>>,
+    /// Calls of [`ExpiryIndex::bound`] since the entries were last counted.
+    writes: usize,
 }
 
 impl ExpiryIndex {
@@ -46,6 +57,26 @@ impl ExpiryIndex {
             }
         }
         slice.push(hash);
+    }
+
+    /// Call after a write has added a key, with the number of keys that are stored. The checks that
+    /// this brings forward are a constant number for each call.
+    #[inline]
+    pub(super) fn bound(&mut self, key_count: usize, now: UnixMs) {
+        self.writes += 1;
+        if unlikely!(self.writes > key_count / 2 + SURPLUS_MIN) {
+            self.writes = 0;
+            self.check_early_above(2 * key_count + SURPLUS_MIN, now);
+        }
+    }
+
+    #[inline(never)]
+    fn check_early_above(&mut self, len_max: usize, now: UnixMs) {
+        let horizon = now.0.saturating_add(IMMINENT_MS);
+        if self.slices.range(horizon..).map(|(_, slice)| slice.len()).sum::<usize>() > len_max {
+            let later = self.slices.split_off(&horizon).into_values();
+            self.slices.entry(now.0).or_default().extend(later.flatten());
+        }
     }
 
     /// Whether any key is due for a check by `now`.
@@ -99,6 +130,27 @@ mod tests {
         assert!(index.slices.values().map(Vec::capacity).sum::<usize>() < 1_000);
     }
 
+    /// A cache of 1,000 keys that evicts the oldest, long before it expires.
+    #[test]
+    fn removed_keys_leave_before_their_expiry() {
+        const KEYS: u64 = 1_000;
+        let (mut index, expiry) = (ExpiryIndex::default(), |hash| UnixMs(hash + 3_600_000));
+        let (mut len_max, mut checks) = (0, 0);
+        for hash in 0..100 * KEYS {
+            let now = UnixMs(hash);
+            index.add(hash, expiry(hash), now);
+            index.bound(KEYS as usize, now);
+            while let Some(due) = index.take(now) {
+                checks += 1;
+                if due + KEYS > hash {
+                    index.add(due, expiry(due), now);
+                }
+            }
+            len_max = len_max.max(index.slices.values().map(Vec::len).sum());
+        }
+        assert!(len_max < 3 * KEYS as usize && checks < 200 * KEYS, "{len_max}, {checks} checks");
+    }
+
     proptest! {
         /// Expiries are reported as a vnode reports them: only when they are new or earlier.
         #[test]
@@ -111,6 +163,7 @@ mod tests {
                 let at = now + left;
                 if held.insert(hash, at).is_none_or(|old| at < old) {
                     index.add(hash, UnixMs(at), UnixMs(now));
+                    index.bound(0, UnixMs(now));
                 }
                 now += passed;
                 let mut again = Vec::new();

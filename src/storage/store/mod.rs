@@ -360,6 +360,7 @@ impl VnodeState {
             && old.is_none_or(|old| at < old || old.0 <= now.0 + SLICE_MS)
         {
             self.expiry_index.add(hash, at, self.hlc.ms());
+            self.expiry_index.bound(self.key_count, self.hlc.ms());
         }
     }
 

@@ -297,6 +297,18 @@ fn field_written_concurrently_after_expiry_survives() {
     }
 }
 
+#[test]
+fn keys_that_lose_their_expiry_are_checked_long_before_it() {
+    let mut replicas = ReplicaPair::new();
+    let now = UnixMs(replicas.now);
+    for nth in 1..1_000 {
+        for expire in [Expire::At(UnixMs(now.0 + 3_600_000 * nth)), Expire::Clear] {
+            replicas.write(&string(nth as u8 % 8), &Mutation::Put { value: b"v".into(), expire });
+        }
+    }
+    assert!(replicas.ours.has_expiry_due(VNODE, UnixMs(now.0 + 1_000)));
+}
+
 /// An expired key that waits for the watermark is not in the expiry index. Writing it again must
 /// put it back.
 #[test]
