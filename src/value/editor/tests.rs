@@ -144,7 +144,9 @@ fn is_same_in_place(
     };
     let entry = Entry::decode(changed.entry).unwrap();
     assert_eq!(&entry, after);
-    assert!(entry.is_packable() && !entry.is_large() && entry.verify());
+    assert!(entry.is_packable() && entry.verify());
+    // Encoding several leaves as one may lengthen their timestamps beyond the limit.
+    assert!(!entry.is_large() || Entry::decode(&bytes).is_ok_and(|before| before.is_large()));
     assert!(!hashes || before.digest(SEED, 1).plus(changed.digest) == after.digest(SEED, 1));
     true
 }
