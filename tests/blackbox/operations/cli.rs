@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
-use crate::support::hosts::{free_ports, program, tool, tool_at};
+use crate::support::hosts::{dev_port, free_ports, program, tool, tool_at};
 
 /// A cluster of `kvorum dev`. Its nodes stop when their parent is killed.
 struct DevCluster(Child);
@@ -20,10 +20,8 @@ impl DevCluster {
     /// Starts the cluster in a directory, with `log` in `KVORUM_LOG`. Also returns the address of
     /// its last node, and the lines before its welcome text.
     fn start(dir: &TempDir, log: &str) -> (DevCluster, SocketAddr, Vec<String>) {
-        // It uses consecutive ports. Other tests use lower ones.
-        let port = 31_000 + std::process::id() % 1_700;
         let mut command = program();
-        command.args(["dev", "--nodes", "2", "--port", &port.to_string(), "--data-dir"]);
+        command.args(["dev", "--nodes", "2", "--port", &dev_port().to_string(), "--data-dir"]);
         let child = command.arg(dir.path()).env("KVORUM_LOG", log).stdout(Stdio::piped()).spawn();
         let mut dev = DevCluster(child.expect("the program starts"));
         let lines = BufReader::new(dev.0.stdout.take().expect("it is piped")).lines();

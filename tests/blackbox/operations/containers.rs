@@ -189,6 +189,10 @@ impl PreStopHook {
         let (_, hook) = yaml.split_once("- -ec\n").expect("the hook is run by a shell");
         let (_, script) = hook.split_once("- |\n").expect("its script");
         let (script, _) = script.split_once("\n  volumeClaimTemplates:").expect("what follows it");
+        // Not the account of the machine that runs the test.
+        let account = self.0.path().to_str().expect("UTF-8");
+        let script = script.replace("/var/run/secrets/kubernetes.io/serviceaccount", account);
+        fs::write(self.0.path().join("token"), "token").expect("a file");
         let path = std::env::var("PATH").unwrap_or_default();
         let mut command = Command::new("sh");
         command.arg("-ec").arg(script).env("PATH", format!("{}:{path}", self.0.path().display()));

@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::support::client::{Client, Value, pairs, text};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::filler::noise;
-use crate::support::hosts::{free_ports, program, tool};
+use crate::support::hosts::{dev_port, program, tool};
 use crate::support::machine::segments;
 use crate::support::poll::until;
 
@@ -114,7 +114,7 @@ fn status_slot_map_and_explain_follow_the_leader() {
 
 #[test]
 fn dev_cluster_serves_at_level_linear_once_it_is_ready() {
-    let port = free_ports(1)[0].to_string();
+    let port = dev_port().to_string();
     let mut command = program();
     command.args(["dev", "--level", "linear", "--nodes", "1", "--port", &port]);
     let mut dev = command.stdout(Stdio::piped()).spawn().expect("the program starts");

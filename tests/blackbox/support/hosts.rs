@@ -7,6 +7,7 @@ use std::fs::{self, File, OpenOptions};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
@@ -353,7 +354,7 @@ pub(crate) fn free_ports(count: usize) -> Vec<u16> {
     let mut ports = Vec::new();
     while ports.len() < count {
         *next = next.wrapping_add(1);
-        let port = 11_000 + (*next % 20_000) as u16;
+        let port = 12_700 + (*next % 20_000) as u16;
         // The probe must not listen: a process that another test is spawning holds a copy of it
         // until exec, and a listening copy would keep the port taken.
         let probe = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
@@ -363,4 +364,12 @@ pub(crate) fn free_ports(count: usize) -> Vec<u16> {
         }
     }
     ports
+}
+
+/// A `--port` for `kvorum dev`, which takes the next free ports, and those 2,000 and 10,000 above
+/// them. None is ephemeral, or one of [`free_ports`].
+pub(crate) fn dev_port() -> u32 {
+    static CLUSTERS: AtomicU32 = AtomicU32::new(0);
+    let nth = CLUSTERS.fetch_add(1, Ordering::Relaxed);
+    2_000 + (std::process::id() + nth) % 68 * 10
 }
