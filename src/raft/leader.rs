@@ -185,7 +185,8 @@ impl Raft {
         let deadline = MonotonicMs(now.0 + SNAPSHOT_TIMEOUTS * self.timing.election_timeout_ms);
         // Nothing is read from the disk for a follower that is away.
         let is_away = now.since(follower.responded_at) >= self.timing.election_timeout_ms;
-        let must_wait = follower.is_catching_up(now) || is_away && self.storage == LogStorage::Wal;
+        let must_wait = follower.is_catching_up(now)
+            || self.storage == LogStorage::Wal && (is_away || !follower.can_send());
         let (body, has_entries) = match log.term_at(at) {
             Some(term) => {
                 let entries = match follower.can_send() {
@@ -196,20 +197,21 @@ impl Raft {
                 if !has_entries && !force {
                     return false;
                 }
-                follower.on_sent(&entries);
                 let prev = LogId { term, index: at };
+                follower.on_sent(prev, &entries);
                 (RaftRpc::Append { prev, entries, committed, round }, has_entries)
             }
             None if must_wait && !force => return false,
             // A catch-up may take long, and both sides need heartbeats meanwhile.
             None if must_wait => {
-                let (prev, entries) = (log.snapshot().last, Vec::new());
+                let prev = follower.prev_term().map(|term| LogId { term, index: at });
+                let (prev, entries) = (prev.unwrap_or(log.snapshot().last), Vec::new());
                 (RaftRpc::Append { prev, entries, committed, round }, false)
             }
             None if self.storage == LogStorage::Wal => {
-                follower.on_stored_sent(at.next(), deadline);
+                follower.on_read_started(deadline);
                 out.push(Effect::ReadStored(to, at));
-                return false;
+                return self.send(to, force, now, out);
             }
             None => {
                 let snapshot = log.snapshot().clone();
@@ -227,14 +229,12 @@ impl Raft {
         to: NodeId,
         prev: LogId,
         entries: Vec<LogEntry>,
-        now: MonotonicMs,
         out: &mut Vec<Effect>,
     ) {
         let RaftRole::Leader(leader) = &mut self.role else { return };
-        let is_next = |follower: &&mut FollowerProgress| follower.next == prev.index.next();
+        let is_next = |it: &&mut FollowerProgress| it.next == prev.index.next() && it.can_send();
         let Some(follower) = leader.followers.get_mut(&to).filter(is_next) else { return };
-        let deadline = MonotonicMs(now.0 + SNAPSHOT_TIMEOUTS * self.timing.election_timeout_ms);
-        follower.on_stored_sent(LogIndex(prev.index.0 + entries.len() as u64), deadline);
+        follower.on_sent(prev, &entries);
         let (committed, round) = (self.committed, leader.round);
         self.send_body(to, RaftRpc::Append { prev, entries, committed, round }, out);
     }

@@ -3,23 +3,24 @@
 //! ```text
 //!  probing ──accepted──► streaming: entries are sent as they are appended
 //!     ▲ one message at a time │
-//!     └──────rejected─────────┘      behind the log in memory: catching up comes first
+//!     └──────rejected─────────┘
 //! ```
 //!
+//! Entries that have left memory are read from the disk first, and then sent by the same rules.
 //! Messages may be lost, duplicated or delayed, so a response may only raise the match index.
 
 use std::collections::VecDeque;
 
 use crate::base::time::MonotonicMs;
 
-use super::log::{LogEntry, LogIndex};
+use super::log::{LogEntry, LogId, LogIndex, Term};
 
 /// No further entries are sent to a follower while this many, or this many bytes, are
 /// unacknowledged.
 const IN_FLIGHT_MAX: u64 = 1_024;
 const IN_FLIGHT_SIZE_MAX: usize = 8 << 20;
 
-/// A snapshot, or entries read from disk, that the follower has not acknowledged yet.
+/// A snapshot that the follower has not acknowledged yet, or a read of entries for it.
 #[derive(Clone, Copy, Debug)]
 struct CatchUp {
     last: LogIndex,
@@ -50,6 +51,8 @@ pub struct FollowerProgress {
     in_flight: VecDeque<(LogIndex, usize)>,
     in_flight_size: usize,
     catch_up: Option<CatchUp>,
+    /// The entry that preceded `next` when entries were last sent.
+    prev: Option<LogId>,
 }
 
 impl FollowerProgress {
@@ -67,6 +70,7 @@ impl FollowerProgress {
             in_flight: VecDeque::new(),
             in_flight_size: 0,
             catch_up: None,
+            prev: None,
         }
     }
 
@@ -116,17 +120,17 @@ impl FollowerProgress {
         !self.is_paused && (self.is_probing || has_room)
     }
 
-    /// Records that these entries were sent.
-    pub(super) fn on_sent(&mut self, entries: &[LogEntry]) {
-        if entries.is_empty() {
-            return;
-        }
+    /// Records that these entries after `prev` were sent.
+    pub(super) fn on_sent(&mut self, prev: LogId, entries: &[LogEntry]) {
+        let Some(last) = entries.last() else { return };
+        self.catch_up = None;
         if self.is_probing {
-            self.is_paused = true;
+            (self.is_paused, self.prev) = (true, Some(prev));
             return;
         }
         let size = entries.iter().map(LogEntry::size).sum();
         self.next.0 += entries.len() as u64;
+        self.prev = Some(LogId { term: last.term, index: LogIndex(self.next.0 - 1) });
         self.in_flight.push_back((LogIndex(self.next.0 - 1), size));
         self.in_flight_size += size;
     }
@@ -137,12 +141,17 @@ impl FollowerProgress {
         self.probe(Some(CatchUp { last, deadline, is_snapshot: true }));
     }
 
-    /// The same for stored entries up to `last`.
-    pub(super) fn on_stored_sent(&mut self, last: LogIndex, deadline: MonotonicMs) {
-        self.probe(Some(CatchUp { last, deadline, is_snapshot: false }));
+    /// Records that the next entries are being read, and waits for them until `deadline`.
+    pub(super) fn on_read_started(&mut self, deadline: MonotonicMs) {
+        self.catch_up = Some(CatchUp { last: self.next, deadline, is_snapshot: false });
     }
 
-    /// Whether a snapshot or stored entries may still be on their way.
+    /// The term of the entry before `next`, if it is known from sending.
+    pub(super) fn prev_term(&self) -> Option<Term> {
+        self.prev.filter(|prev| prev.index.next() == self.next).map(|prev| prev.term)
+    }
+
+    /// Whether a snapshot or a read may still be under way.
     pub(super) fn is_catching_up(&self, now: MonotonicMs) -> bool {
         self.catch_up.is_some_and(|sent| now < sent.deadline)
     }

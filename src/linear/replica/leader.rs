@@ -312,7 +312,7 @@ impl<T> Replica<T> {
     ) {
         if term == self.term() {
             let (prev, entries) = (stored.base.id, stored.into_entries());
-            self.drive(env, |raft, now, out| raft.on_stored(to, prev, entries, now, out));
+            self.drive(env, |raft, _, out| raft.on_stored(to, prev, entries, out));
         }
     }
 

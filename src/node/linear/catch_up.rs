@@ -1,16 +1,10 @@
 //! Brings a follower up to date whose entries have left the leader's memory: by entries from the
 //! WAL, or else by a copy of its files, which the follower fetches chunk by chunk.
 //!
-//! ```text
-//!  request:  0 │ last entry │ file v │ offset v                                  (v = varint)
-//!  chunk:    1 │ last entry │ file v │ offset v │ files v │ piece │ piece …
-//!  piece:    segment v │ length of its file v │ bytes
-//! ```
-//!
-//! The first piece starts at the offset. The others are the next files, whole, so that a copy of
-//! small segments takes no more round trips than one of large ones.
+//! Each request acknowledges what is before it, and the leader keeps some chunks in flight beyond
+//! it. A repeated request makes it start again there.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Weak};
@@ -20,11 +14,9 @@ use tokio::sync::mpsc;
 use tracing::{info, warn};
 
 use crate::base::id::NodeId;
-use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::linear::lane::{LanePosition, StoredEntries};
 use crate::node::cluster::capabilities::Capability;
 use crate::raft::log::{LogId, LogIndex, Term};
-use crate::raft::message::{decode_log_id, put_log_id};
 use crate::ring::topology::groups::GroupId;
 use crate::runtime::task::{Task, spawn, spawn_blocking};
 use crate::runtime::time::timeout;
@@ -34,6 +26,7 @@ use crate::storage::log::entries::SegmentPart;
 use crate::storage::log::position::pack_position;
 use crate::storage::log::segment::{lane_dir, segment_name};
 
+use super::copy_message::{CopyChunk, CopyMessage, CopyOffset, FilePiece};
 use super::files::{GroupFiles, sync_dir};
 use super::link::{GroupChannel, GroupLinks, Urgency};
 use super::stored::{PlacedSeal, find_seal, read_entries};
@@ -41,79 +34,15 @@ use super::stored::{PlacedSeal, find_seal, read_entries};
 /// Bytes of entries, or of a file, in one message.
 const CHUNK_SIZE: usize = 2 << 20;
 
+/// As many bytes as replication has in flight. A follower of release `7fadfef4` queues no more.
+const CHUNKS_IN_FLIGHT: usize = 4;
+
 /// A chunk is requested again after this time, this many times.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(2);
 const CHUNK_ATTEMPTS: usize = 3;
 
 /// The sender of an offer, its term, and the last entry of the copy.
 pub(super) type CopyOffer = (NodeId, Term, LogId);
-
-/// A place in the copy that ends with `last`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct CopyOffset {
-    last: LogId,
-    file: u64,
-    offset: u64,
-}
-
-/// Consecutive parts of a copy's files.
-#[derive(PartialEq, Eq, Debug)]
-pub(super) struct CopyChunk {
-    at: CopyOffset,
-    files: u64,
-    pieces: Vec<FilePiece>,
-}
-
-/// Part of one file. Only a chunk's last piece may end before its file does.
-#[derive(PartialEq, Eq, Debug)]
-struct FilePiece {
-    segment: u32,
-    file_len: u64,
-    bytes: Vec<u8>,
-}
-
-/// A message about a copy.
-#[derive(PartialEq, Eq, Debug)]
-pub(super) enum CopyMessage {
-    Request(CopyOffset),
-    Chunk(CopyChunk),
-}
-
-impl CopyMessage {
-    fn encode(&self, out: &mut Vec<u8>) {
-        let (CopyMessage::Request(at) | CopyMessage::Chunk(CopyChunk { at, .. })) = self;
-        out.put_u8(u8::from(matches!(self, CopyMessage::Chunk(_))));
-        put_log_id(out, at.last);
-        [at.file, at.offset].into_iter().for_each(|number| out.put_varint(number));
-        if let CopyMessage::Chunk(chunk) = self {
-            out.put_varint(chunk.files);
-            for piece in &chunk.pieces {
-                out.put_varint(piece.segment.into());
-                out.put_varint(piece.file_len);
-                out.put(&piece.bytes);
-            }
-        }
-    }
-
-    pub(super) fn decode(bytes: &[u8]) -> Result<CopyMessage, WireError> {
-        let mut cursor = Cursor::new(bytes);
-        let (is_chunk, last) = (cursor.u8()? != 0, decode_log_id(&mut cursor)?);
-        let at = CopyOffset { last, file: cursor.varint()?, offset: cursor.varint()? };
-        if !is_chunk {
-            return cursor.end().map(|()| CopyMessage::Request(at));
-        }
-        let (files, mut pieces, mut offset) = (cursor.varint()?, Vec::new(), at.offset);
-        while pieces.is_empty() || !cursor.is_empty() {
-            let segment =
-                u32::try_from(cursor.varint()?).map_err(|_| WireError::Malformed("segment"))?;
-            let file_len = cursor.varint()?;
-            let len = file_len.saturating_sub(offset).min(cursor.rest().len() as u64);
-            pieces.push(FilePiece { segment, file_len, bytes: cursor.take(len as usize)?.into() });
-            offset = 0;
-        }
-        Ok(CopyMessage::Chunk(CopyChunk { at, files, pieces }))
-    }
-}
 
 /// Reads entries after `after`; `None` if the WAL no longer has them. `resume` is where the last
 /// read for this follower has ended. Blocks on the disk.
@@ -146,6 +75,33 @@ struct CopySource {
     last: LogId,
     /// Weak, since an open file would keep its disk space after compaction has removed it.
     parts: Vec<(u32, Weak<dyn DiskFile>, u64)>,
+    /// Where each unacknowledged chunk ends.
+    in_flight: VecDeque<CopyOffset>,
+    /// The last task that sends a chunk. Each waits for the one before.
+    task: Option<Task<()>>,
+}
+
+/// A segment, its file with its length, and the offset to read it from.
+type PieceRead = (u32, Arc<dyn DiskFile>, u64, u64);
+
+impl CopySource {
+    /// The pieces of the chunk that starts `at`, and its end. `None` if its first file is gone, or
+    /// past the last.
+    fn plan_chunk(&self, at: CopyOffset, can_batch: bool) -> Option<(Vec<PieceRead>, CopyOffset)> {
+        let ((segment, file, file_len), later) =
+            self.parts.get(at.file as usize..)?.split_first()?;
+        let mut size = file_len.saturating_sub(at.offset);
+        let mut reads = vec![(*segment, file.upgrade()?, *file_len, at.offset)];
+        if size > CHUNK_SIZE as u64 {
+            return Some((reads, CopyOffset { offset: at.offset + CHUNK_SIZE as u64, ..at }));
+        }
+        reads.extend(later.iter().filter(|_| can_batch).map_while(|(segment, file, file_len)| {
+            size += file_len;
+            (size <= CHUNK_SIZE as u64).then_some((*segment, file.upgrade()?, *file_len, 0))
+        }));
+        let end = CopyOffset { file: at.file + reads.len() as u64, offset: 0, ..at };
+        Some((reads, end))
+    }
 }
 
 /// A copy that this member is fetching.
@@ -183,7 +139,10 @@ impl LaneCopies {
         parts: impl FnOnce() -> Vec<SegmentPart>,
     ) -> LogId {
         let weaken = |(number, file, len): SegmentPart| (number, Arc::downgrade(&file), len);
-        let fresh = || CopySource { last, parts: parts().into_iter().map(weaken).collect() };
+        let fresh = || {
+            let parts = parts().into_iter().map(weaken).collect();
+            CopySource { last, parts, in_flight: VecDeque::new(), task: None }
+        };
         self.sources.entry(to).or_insert_with(fresh).last
     }
 
@@ -209,38 +168,29 @@ impl LaneCopies {
         self.sources.get(&to).is_some_and(|source| source.last == at.last)
     }
 
-    /// Sends a chunk of that copy, and returns where its first segment starts. `None` if that is gone.
-    pub(super) fn send_chunk(&self, to: NodeId, at: CopyOffset) -> Option<LanePosition> {
-        let parts = &self.sources.get(&to)?.parts;
-        let ((segment, file, file_len), later) = parts.get(at.file as usize..)?.split_first()?;
-        let mut size = file_len.saturating_sub(at.offset);
-        let mut reads = vec![(*segment, file.upgrade()?, *file_len, at.offset)];
-        if self.links.supports(to, Capability::LinearFileBatches) {
-            reads.extend(later.iter().map_while(|(segment, file, file_len)| {
-                size += file_len;
-                (size <= CHUNK_SIZE as u64).then_some((*segment, file.upgrade()?, *file_len, 0))
-            }));
+    /// Answers a request for that copy from `at` on, and returns where its segment starts. `None`
+    /// if that is gone.
+    pub(super) fn send_chunks(&mut self, to: NodeId, at: CopyOffset) -> Option<LanePosition> {
+        let source = self.sources.get_mut(&to)?;
+        let (segment, ..) = *source.parts.get(at.file as usize)?;
+        while source.in_flight.pop_front().is_some_and(|end| end != at) {}
+        let can_batch = self.links.supports(to, Capability::LinearFileBatches);
+        while source.in_flight.len() < CHUNKS_IN_FLIGHT {
+            let at = source.in_flight.back().copied().unwrap_or(at);
+            let Some((reads, end)) = source.plan_chunk(at, can_batch) else { break };
+            let (links, group, files) = (self.links.clone(), self.group, source.parts.len() as u64);
+            let send = move || match reads.into_iter().map(read_piece).collect() {
+                Ok(pieces) => {
+                    let chunk = CopyMessage::Chunk(CopyChunk { at, files, pieces });
+                    let encode = |out: &mut Vec<u8>| chunk.encode(out);
+                    links.send(to, group, GroupChannel::Copy, Urgency::Immediate, encode);
+                }
+                Err(why) => warn!(%to, %why, "cannot read a segment for a follower's copy"),
+            };
+            source.in_flight.push_back(end);
+            enqueue(&mut source.task, async move { _ = spawn_blocking(send).await });
         }
-        let (links, group, files) = (self.links.clone(), self.group, parts.len() as u64);
-        spawn_blocking(move || match reads.into_iter().map(read_piece).collect() {
-            Ok(pieces) => {
-                let chunk = CopyMessage::Chunk(CopyChunk { at, files, pieces });
-                let encode = |out: &mut Vec<u8>| chunk.encode(out);
-                links.send(to, group, GroupChannel::Copy, Urgency::Immediate, encode);
-            }
-            Err(why) => warn!(%to, %why, "cannot read a segment for a follower's copy"),
-        });
-        Some(pack_position(*segment, 0))
-    }
-
-    fn enqueue(&mut self, work: impl Future<Output = ()> + Send + 'static) {
-        let previous = self.task.take();
-        self.task = Some(spawn(async move {
-            if let Some(previous) = previous {
-                let _ = previous.await;
-            }
-            work.await;
-        }));
+        (!source.in_flight.is_empty()).then(|| pack_position(segment, 0))
     }
 
     /// Fetches an offered copy of up to `size_max` bytes in place of any other, and calls `done`
@@ -255,11 +205,11 @@ impl LaneCopies {
         if self.fetch.as_ref().is_some_and(|fetch| fetch.offer == offer) {
             return;
         }
-        let (chunks, received) = mpsc::channel(4);
+        let (chunks, received) = mpsc::channel(CHUNKS_IN_FLIGHT);
         let (links, group, files) = (self.links.clone(), self.group, files.clone());
         // This closes the channel of an earlier fetch, which ends it.
         self.fetch = Some(CopyFetch { offer, chunks });
-        self.enqueue(async move {
+        enqueue(&mut self.task, async move {
             info!(group = group.0, from = %offer.0, "fetching a copy of a linear group");
             let fetched = fetch_files(&links, group, offer, files, size_max, received).await;
             done(fetched.inspect_err(|why| {
@@ -277,14 +227,26 @@ impl LaneCopies {
     pub(super) fn discard_fetched(&mut self, files: &GroupFiles) {
         let files = files.clone();
         // After a failure, the next fetch or start removes it.
-        self.enqueue(async move { _ = spawn_blocking(move || files.abandon_copy()).await });
+        enqueue(
+            &mut self.task,
+            async move { _ = spawn_blocking(move || files.abandon_copy()).await },
+        );
     }
 }
 
+/// Makes `work` the `last` task, which starts when the one before has ended.
+fn enqueue(last: &mut Option<Task<()>>, work: impl Future<Output = ()> + Send + 'static) {
+    let previous = last.take();
+    *last = Some(spawn(async move {
+        if let Some(previous) = previous {
+            let _ = previous.await;
+        }
+        work.await;
+    }));
+}
+
 /// Reads a chunk's worth of a segment's file from `offset` on. Blocks on the disk.
-fn read_piece(
-    (segment, file, file_len, offset): (u32, Arc<dyn DiskFile>, u64, u64),
-) -> io::Result<FilePiece> {
+fn read_piece((segment, file, file_len, offset): PieceRead) -> io::Result<FilePiece> {
     let mut bytes = vec![0; file_len.saturating_sub(offset).min(CHUNK_SIZE as u64) as usize];
     match file.read_at(offset, &mut bytes)? == bytes.len() {
         true => Ok(FilePiece { segment, file_len, bytes }),
@@ -360,33 +322,4 @@ fn write_chunk(dir: &Path, chunk: CopyChunk) -> io::Result<Option<CopyOffset>> {
         return Ok(Some(at));
     }
     dir.ancestors().take(2).try_for_each(sync_dir).map(|()| None)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// With one piece, these are the bytes of release `7fadfef4`.
-    #[test]
-    fn chunk_has_its_layout_with_one_piece_or_several() {
-        let last = LogId { term: Term(1), index: LogIndex(2) };
-        let piece =
-            |segment, file_len, bytes: &[u8]| FilePiece { segment, file_len, bytes: bytes.into() };
-        let cases: [(_, &[u8]); 2] = [
-            (vec![piece(7, 99, b"ab")], b"\x03\x04\x09\x07\x63ab"),
-            (
-                vec![piece(7, 6, b"ab"), piece(8, 0, b""), piece(9, 1, b"c")],
-                b"\x03\x04\x09\x07\x06ab\x08\x00\x09\x01c",
-            ),
-        ];
-        for (pieces, tail) in cases {
-            let at = CopyOffset { last, file: 3, offset: 4 };
-            let chunk = CopyMessage::Chunk(CopyChunk { at, files: 9, pieces });
-            let (mut bytes, mut head) = (Vec::new(), vec![1]);
-            chunk.encode(&mut bytes);
-            put_log_id(&mut head, last);
-            assert_eq!(bytes, [&head, tail].concat());
-            assert_eq!(CopyMessage::decode(&bytes), Ok(chunk));
-        }
-    }
 }

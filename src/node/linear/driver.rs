@@ -37,7 +37,8 @@ use crate::runtime::time::{Instant, sleep, sleep_until};
 use crate::storage::log::disk::is_disk_full;
 use crate::storage::log::group_commit::yield_to_queue;
 
-use super::catch_up::{CopyMessage, CopyOffer, LaneCopies, read_stored};
+use super::catch_up::{CopyOffer, LaneCopies, read_stored};
+use super::copy_message::CopyMessage;
 use super::link::{GroupChannel, GroupLinks, Urgency};
 use super::store::{GroupStore, StoreLoader, spare_disk_bytes};
 use super::stored::PlacedSeal;
@@ -290,7 +291,7 @@ impl GroupDriver {
             GroupEvent::Copy(from, CopyMessage::Request(at))
                 if self.copies.is_offered(from, at) =>
             {
-                match self.copies.send_chunk(from, at) {
+                match self.copies.send_chunks(from, at) {
                     Some(position) => self.replica.advance_retention(from, position),
                     None => self.replica.end_retention(from),
                 }

@@ -3,6 +3,7 @@
 //! [`super::request::group`].
 
 mod catch_up;
+mod copy_message;
 mod driver;
 pub(crate) mod files;
 mod link;
@@ -34,7 +35,7 @@ use super::common::options::Options;
 use super::request::Executor;
 use super::request::group::LinearGroup;
 
-use catch_up::CopyMessage;
+use copy_message::CopyMessage;
 use driver::{DriverHandle, GroupEvent, TIMING, drive_group};
 use files::GroupFiles;
 use link::{GroupChannel, GroupLinks};

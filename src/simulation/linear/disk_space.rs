@@ -1,26 +1,18 @@
-//! A group near `maxdisk`, whose segments are small.
+//! A group near `maxdisk`, whose segments are small, and followers that catch up from the disk.
 
 use std::time::Duration;
 
 use crate::net::simulated as network;
 use crate::platform::Instant;
+use crate::simulation::harness::conditions::MAXDISK;
 use crate::simulation::seeds::simulate;
 use crate::support::client::Value;
 use crate::support::cluster::Cluster;
 use crate::support::filler::noise;
+use crate::support::group_view::GroupView;
 use crate::support::poll::until;
 
-use super::group::{WITHIN, await_field, call, connect, options, others, start};
-
-const MAXDISK: u64 = 36 << 20;
-
-/// Writes `mebibytes` to as many keys of 64 KiB.
-fn write(cluster: &Cluster, node: usize, mebibytes: usize) {
-    let (mut client, value) = (connect(cluster, node), noise(1, 64 << 10));
-    for key in (0..mebibytes * 16).map(|nth| format!("key:{nth}")) {
-        assert_eq!(call(&mut client, &[&b"SET"[..], key.as_bytes(), &value]), Value::ok());
-    }
-}
+use super::group::{WITHIN, await_field, connect, number, options, others, start, write};
 
 #[test]
 fn full_disk_of_a_follower_lowers_no_limit_of_the_others() {
@@ -32,18 +24,18 @@ fn full_disk_of_a_follower_lowers_no_limit_of_the_others() {
             let shown = connect(&cluster, leader).info("cluster", "fullest_disk_perc").unwrap();
             if shown == "100.00" { Ok(()) } else { Err(shown) }
         });
-        write(&cluster, leader, 10);
+        write(&cluster, leader, 10, 10);
     });
 }
 
-/// At one segment per round trip, a moderate load outruns the copy, which then never ends.
+/// At one segment per chunk, a moderate load outruns the copy, which then never ends.
 #[test]
 fn copy_of_small_segments_takes_fewer_round_trips_than_it_has_files() {
     simulate(|| {
         const ROUND_TRIP: Duration = Duration::from_millis(100);
         let (mut cluster, leader) = start(options(3, &format!("--maxdisk {MAXDISK}")));
         let node = others(leader)[0];
-        (0..3).for_each(|_| write(&cluster, leader, 10));
+        write(&cluster, leader, 30, 10);
         let files = cluster.segments(leader, "linear").len() as u32;
         cluster.kill_and_wipe(node);
         network::set_round_trip(ROUND_TRIP);
@@ -55,6 +47,52 @@ fn copy_of_small_segments_takes_fewer_round_trips_than_it_has_files() {
         });
         let start = Instant::now();
         await_field(&cluster, node, "copies", "1");
-        assert!(start.elapsed() < ROUND_TRIP * files / 2, "{files} files in {:?}", start.elapsed());
+        assert!(start.elapsed() < ROUND_TRIP * files / 3, "{files} files in {:?}", start.elapsed());
+    });
+}
+
+/// Writes 4 MiB per round trip, until `node` has all but the last few of those writes.
+fn catch_up_under_writes(cluster: &Cluster, leader: usize, node: usize) {
+    const ROUNDS_MAX: usize = 40;
+    let (mut client, value) = (connect(cluster, leader), noise(1, 128 << 10));
+    let mut commits = Vec::new();
+    for round in 0..ROUNDS_MAX {
+        let keys: Vec<_> = (0..32).map(|nth| format!("key:{nth}")).collect();
+        let sets = keys.iter().map(|key| vec![&b"SET"[..], key.as_bytes(), &value]);
+        let replies = client.pipeline(sets).unwrap();
+        assert!(replies.iter().all(|reply| *reply == Value::ok()), "round {round}: {replies:?}");
+        commits.push(number(cluster, leader, "commit_index"));
+        let last = GroupView::of(cluster, node).map_or(0, |view| view.number("last_index"));
+        if round > 0 && last >= commits[round - 1] {
+            return;
+        }
+    }
+    panic!("{:?} is still behind {:?}", GroupView::of(cluster, node), commits.last());
+}
+
+#[test]
+fn empty_follower_catches_up_under_half_of_what_replication_carries() {
+    simulate(|| {
+        let (mut cluster, leader) = start(options(3, "--maxdisk 64mb"));
+        let node = others(leader)[0];
+        write(&cluster, leader, 20, 10);
+        cluster.kill_and_wipe(node);
+        network::set_round_trip(Duration::from_millis(200));
+        cluster.launch(node);
+        catch_up_under_writes(&cluster, leader, node);
+    });
+}
+
+#[test]
+fn entries_from_the_disk_catch_up_with_half_of_what_replication_carries() {
+    simulate(|| {
+        let (mut cluster, leader) = start(options(3, "--segment-size 256mb"));
+        let node = others(leader)[0];
+        cluster.kill(node);
+        write(&cluster, leader, 24, 24);
+        network::set_round_trip(Duration::from_millis(200));
+        cluster.launch(node);
+        catch_up_under_writes(&cluster, leader, node);
+        assert_eq!(number(&cluster, node, "copies"), 0);
     });
 }

@@ -6,32 +6,14 @@ use std::os::unix::fs::symlink;
 
 use crate::support::client::Value;
 use crate::support::cluster::Cluster;
-use crate::support::filler::noise;
 use crate::support::machine::segments;
 use crate::support::poll::until;
 use crate::support::volume::Volume;
 
 use super::group::{
-    ALL, WITHIN, await_health, await_leader, call, connect, make_leader, number, options, others,
-    run, start,
+    ALL, WITHIN, await_health, await_leader, connect, make_leader, number, options, others, run,
+    start, write,
 };
-
-const VALUES_PER_MIB: usize = 8;
-
-/// Writes this much through `node`, to as many keys as hold `live_mebibytes`.
-fn write(cluster: &Cluster, node: usize, mebibytes: usize, live_mebibytes: usize) {
-    let (mut client, value) = (connect(cluster, node), noise(1, (1 << 20) / VALUES_PER_MIB));
-    for nth in 0..mebibytes * VALUES_PER_MIB {
-        let key = format!("key:{}", nth % (live_mebibytes * VALUES_PER_MIB));
-        // An uncertain SET can be repeated.
-        until("the write is acknowledged", WITHIN, || {
-            match call(&mut client, &[&b"SET"[..], key.as_bytes(), &value]) {
-                reply if reply == Value::ok() => Ok(()),
-                reply => Err(format!("{reply:?}")),
-            }
-        });
-    }
-}
 
 /// Starts a cluster in which a follower has its data on `volume`, and returns that node too.
 fn start_on(volume: &Volume) -> (Cluster, usize) {

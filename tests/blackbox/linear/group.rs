@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
+use crate::support::filler::noise;
 use crate::support::group_view::GroupView;
 use crate::support::poll::until;
 
@@ -105,6 +106,22 @@ pub(super) fn call<A: AsRef<[u8]>>(client: &mut Client, args: &[A]) -> Value {
 /// [`call`] on a new connection, with arguments that are separated by spaces.
 pub(super) fn run(cluster: &Cluster, node: usize, words: &str) -> Value {
     call(&mut connect(cluster, node), &words.split(' ').collect::<Vec<_>>())
+}
+
+/// Writes this much through `node`, to as many keys as hold `live_mebibytes`.
+pub(super) fn write(cluster: &Cluster, node: usize, mebibytes: usize, live_mebibytes: usize) {
+    const VALUES_PER_MIB: usize = 8;
+    let (mut client, value) = (connect(cluster, node), noise(1, (1 << 20) / VALUES_PER_MIB));
+    for nth in 0..mebibytes * VALUES_PER_MIB {
+        let key = format!("key:{}", nth % (live_mebibytes * VALUES_PER_MIB));
+        // An uncertain SET can be repeated.
+        until("the write is acknowledged", WITHIN, || {
+            match call(&mut client, &[&b"SET"[..], key.as_bytes(), &value]) {
+                reply if reply == Value::ok() => Ok(()),
+                reply => Err(format!("{reply:?}")),
+            }
+        });
+    }
 }
 
 /// Moves the leadership among three healthy voters until `node` has it, so that reads show the data
