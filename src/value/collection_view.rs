@@ -10,6 +10,8 @@
 //! sorted only on demand, and expired fields that are still stored slow down only index lookups and
 //! counts.
 
+mod member_probe;
+
 use std::borrow::Cow;
 use std::cell::OnceCell;
 use std::cmp::Ordering;

@@ -3,7 +3,6 @@
 //! A stored result replaces the destination key and has no TTL. An empty result deletes the key.
 
 use std::borrow::Cow;
-use std::cmp::Ordering;
 use std::collections::HashSet;
 
 use crate::base::events::EventClass;
@@ -41,9 +40,9 @@ fn intersection<'s>(sets: &'s SetOperands<'_, '_>) -> Box<dyn Iterator<Item = Co
     let mut sets: Vec<&CollectionView<'_>> = sets.iter().map(|set| &**set).collect();
     sets.sort_by_key(|set| set.len());
     let Some((smallest, others)) = sets.split_first() else { return Box::new(std::iter::empty()) };
-    let others = others.to_vec();
-    let names = smallest.iter().map(|member| member.name);
-    Box::new(names.filter(move |name| others.iter().all(|set| set.contains(name))))
+    let mut others: Vec<_> = others.iter().map(|set| set.probe(smallest.len())).collect();
+    let names = smallest.members().map(|member| member.name);
+    Box::new(names.filter(move |name| others.iter_mut().all(|set| set.contains(name))))
 }
 
 /// Yields each member once. The first largest set is probed directly; only members of the other
@@ -52,12 +51,15 @@ fn union<'s>(sets: &'s SetOperands<'_, '_>) -> Box<dyn Iterator<Item = Cow<'s, [
     let sizes = sets.iter().map(|set| std::cmp::Reverse(set.len()));
     let largest = sizes.enumerate().min_by_key(|(_, size)| *size).map_or(0, |(nth, _)| nth);
     let mut seen = HashSet::new();
-    let members = sets.iter().enumerate();
-    let names = members.flat_map(|(nth, set)| set.iter().map(move |member| (nth, member.name)));
-    let unseen = names.filter(move |(nth, name)| match nth.cmp(&largest) {
-        Ordering::Less => seen.insert(name.clone()),
-        Ordering::Equal => seen.is_empty() || !seen.contains(name),
-        Ordering::Greater => !sets[largest].contains(name) && seen.insert(name.clone()),
+    let names = sets.iter().enumerate().flat_map(move |(nth, set)| {
+        let mut probe = (nth > largest).then(|| sets[largest].probe(set.len()));
+        let names = set.members().map(move |member| (nth, member.name));
+        names.filter(move |(_, name)| !probe.as_mut().is_some_and(|probe| probe.contains(name)))
+    });
+    // No later set is compared with the last one.
+    let unseen = names.filter(move |(nth, name)| match *nth == largest || nth + 1 == sets.len() {
+        true => seen.is_empty() || !seen.contains(name),
+        false => seen.insert(name.clone()),
     });
     Box::new(unseen.map(|(_, name)| name))
 }
@@ -67,8 +69,9 @@ fn difference<'s>(sets: &'s SetOperands<'_, '_>) -> Box<dyn Iterator<Item = Cow<
     let Some((first, others)) = sets.split_first() else { return Box::new(std::iter::empty()) };
     let mut others: Vec<&CollectionView<'_>> = others.iter().map(|set| &**set).collect();
     others.sort_by_key(|set| std::cmp::Reverse(set.len()));
-    let names = first.iter().map(|member| member.name);
-    Box::new(names.filter(move |name| others.iter().all(|set| !set.contains(name))))
+    let mut others: Vec<_> = others.into_iter().map(|set| set.probe(first.len())).collect();
+    let names = first.members().map(|member| member.name);
+    Box::new(names.filter(move |name| others.iter_mut().all(|set| !set.contains(name))))
 }
 
 fn views_of<'r>(call: &CommandContext<'_, 'r>, keys: &[&[u8]]) -> Vec<Option<KeyView<'r>>> {

@@ -90,12 +90,8 @@ impl<'v, 'a> ZsetOperand<'v, 'a> {
         self.weight * if is_set { 1.0 } else { member.score }
     }
 
-    fn score(&self, name: &[u8]) -> Option<f64> {
-        self.fields.get(name).map(|member| self.weighted_score(&member))
-    }
-
     fn members(&self) -> impl Iterator<Item = (Cow<'_, [u8]>, f64)> {
-        self.fields.iter().map(|member| {
+        self.fields.members().map(|member| {
             let score = nan_to_zero(self.weighted_score(&member));
             (member.name, score)
         })
@@ -120,18 +116,20 @@ impl<'v, 'a> ZsetCombination<'v, 'a> {
     /// Iterates over the smallest input and probes the others.
     fn intersection(&self) -> impl Iterator<Item = (Cow<'_, [u8]>, f64)> {
         let inputs = self.sorted_by_len();
-        let (smallest, others) = (inputs[0], inputs[1..].to_vec());
+        let (smallest, lookups) = (inputs[0], inputs[0].fields.len());
+        let mut others: Vec<_> =
+            inputs[1..].iter().map(|&input| (input, input.fields.probe(lookups))).collect();
         smallest.members().filter_map(move |(name, score)| {
-            let mut others = others.iter();
-            let score = others.try_fold(score, |sum, other| {
-                Some(self.aggregate.combine(sum, other.score(&name)?))
+            let score = others.iter_mut().try_fold(score, |sum, (input, probe)| {
+                Some(self.aggregate.combine(sum, input.weighted_score(&probe.get(&name)?)))
             });
             Some((name, score?))
         })
     }
 
     fn union(&self) -> impl Iterator<Item = (Cow<'_, [u8]>, f64)> {
-        let mut scores: HashMap<Cow<'_, [u8]>, f64> = HashMap::new();
+        let largest = self.inputs.iter().map(|input| input.fields.len()).max().unwrap_or(0);
+        let mut scores: HashMap<Cow<'_, [u8]>, f64> = HashMap::with_capacity(largest);
         for (name, score) in self.sorted_by_len().into_iter().flat_map(ZsetOperand::members) {
             scores
                 .entry(name)
@@ -145,20 +143,20 @@ impl<'v, 'a> ZsetCombination<'v, 'a> {
     fn difference(&self) -> impl Iterator<Item = (Cow<'_, [u8]>, f64)> {
         let mut others: Vec<_> = self.inputs[1..].iter().collect();
         others.sort_by_key(|input| std::cmp::Reverse(input.fields.len()));
-        let is_left = move |name: &[u8]| others.iter().all(|other| !other.fields.contains(name));
-        self.inputs[0].members().filter(move |(name, _)| is_left(name))
+        let first = &self.inputs[0];
+        let mut others: Vec<_> =
+            others.into_iter().map(|input| input.fields.probe(first.fields.len())).collect();
+        first.members().filter(move |(name, _)| others.iter_mut().all(|set| !set.contains(name)))
     }
 
-    /// The result, in sorted set order.
+    /// The result, in no order.
     fn result(&self) -> Vec<Element<'_>> {
         let scored = |(name, score)| Element::scored(name, score);
-        let mut members: Vec<Element<'_>> = match self.operation {
+        match self.operation {
             ZsetOperation::Union => self.union().map(scored).collect(),
             ZsetOperation::Inter => self.intersection().map(scored).collect(),
             ZsetOperation::Diff => self.difference().map(scored).collect(),
-        };
-        members.sort_by(compare_by_score);
-        members
+        }
     }
 }
 
@@ -245,7 +243,7 @@ fn combine(
         };
         let options =
             CombineOptions::parse(inputs_of(&views)?, operation, stores.is_some(), words)?;
-        let members = options.inputs.result();
+        let mut members = options.inputs.result();
         if let Some(events) = stores {
             let to_owned = |member: Element<'_>| Element {
                 score: normalize_zero(member.score),
@@ -253,6 +251,7 @@ fn combine(
             };
             store(call, call.args[1], members.into_iter().map(to_owned).collect(), events);
         } else {
+            members.sort_unstable_by(compare_by_score);
             reply_members(call.reply, members.len(), members, options.with_scores);
         }
         Ok(())

@@ -339,6 +339,12 @@ impl<R: PagedRun> ChunkList<R> {
         self.lower_bounds.partition_point(|&lower| lower <= key).saturating_sub(1)
     }
 
+    /// The runs of that chunk, and the key at which the next one starts.
+    pub(super) fn runs_around(&self, key: u64) -> (&[R], Option<u64>) {
+        let chunk = self.chunk_of(key);
+        (self.chunk(chunk), self.lower_bounds.get(chunk + 1).copied())
+    }
+
     /// The first position in each key's chunk. Prefetches the chunk headers.
     fn chunks_of(&self, keys: &[u64]) -> BatchVec<ChunkPosition> {
         let mut positions = BatchVec::from_elem(self.first(), keys.len());

@@ -28,6 +28,7 @@ mod bulk_build;
 mod capacity;
 pub(super) mod cell;
 mod chunk;
+pub(super) mod chunk_index;
 mod chunk_list;
 mod expiry;
 mod external_sort;

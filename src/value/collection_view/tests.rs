@@ -141,6 +141,27 @@ proptest! {
         }
     }
 
+    #[test]
+    fn probe_finds_the_members_in_any_order(
+        kind in prop_oneof![Just(ValueKind::Set), Just(ValueKind::Zset)],
+        held in vec(0u16..3_000, 0..3_000),
+        asked in vec(0u16..3_000, 0..1_000),
+    ) {
+        let (mut pair, mut other) = (ModelledCollection::new(kind), ModelledCollection::new(kind));
+        held.iter().for_each(|&number| pair.set(name(number), None));
+        asked.iter().for_each(|&number| other.set(name(number), None));
+        let view = CollectionView::borrowed(&pair.collection, UnixMs(0));
+        let in_storage_order = names(CollectionView::borrowed(&other.collection, UnixMs(0)).members());
+        prop_assert_eq!(in_storage_order.len(), other.model.len());
+        for names in [in_storage_order, asked.into_iter().map(name).collect()] {
+            let mut probe = view.probe(usize::MAX);
+            for name in names {
+                prop_assert_eq!(probe.contains(&name), pair.model.contains_key(&name));
+                prop_assert_eq!(probe.get(&name), view.get(&name));
+            }
+        }
+    }
+
     /// Between scan calls, fields are added, removed and expire, and another node may serve the
     /// next call.
     #[test]

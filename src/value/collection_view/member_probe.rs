@@ -1,0 +1,51 @@
+//! Membership tests for set algebra, where one input is scanned and the others are probed.
+
+use crate::value::collection::cell::to_element;
+use crate::value::collection::chunk_index::ChunkIndex;
+use crate::value::element::Element;
+
+use super::{CollectionView, ElementIter};
+
+/// A search takes about as long as indexing so many members.
+const MEMBERS_PER_SEARCH: usize = 4;
+
+/// Looks up members of a set or sorted set, fastest in the order of [`CollectionView::members`].
+pub struct MemberProbe<'v, 'a> {
+    view: &'v CollectionView<'a>,
+    index: Option<ChunkIndex<'v>>,
+}
+
+impl<'a> CollectionView<'a> {
+    /// The members of a set or sorted set, in storage order.
+    pub fn members(&self) -> ElementIter<'_> {
+        match self.collection() {
+            Some(collection) => ElementIter(Box::new(collection.iter_from(0))),
+            None => self.iter(),
+        }
+    }
+
+    /// A probe for about `lookups` members.
+    pub fn probe(&self, lookups: usize) -> MemberProbe<'_, 'a> {
+        let dense = self.collection().filter(|all| all.len() / MEMBERS_PER_SEARCH < lookups);
+        MemberProbe { view: self, index: dense.map(ChunkIndex::new) }
+    }
+}
+
+impl<'v> MemberProbe<'v, '_> {
+    /// Whether `name` is a member.
+    #[inline]
+    pub fn contains(&mut self, name: &[u8]) -> bool {
+        match &mut self.index {
+            Some(index) => index.find(name).is_some(),
+            None => self.view.contains(name),
+        }
+    }
+
+    /// The member of that name.
+    pub fn get(&mut self, name: &[u8]) -> Option<Element<'v>> {
+        match &mut self.index {
+            Some(index) => index.item(name).map(|item| to_element(self.view.kind, &item)),
+            None => self.view.get(name),
+        }
+    }
+}
