@@ -41,8 +41,13 @@ pub(super) trait KeySource {
     /// The number of live keys of `database` in `vnode`.
     fn live_in(&self, vnode: VnodeId, database: Database) -> usize;
 
-    /// The same without those that have expired, as far as `budget` lookups show.
-    fn unexpired_in(&self, vnode: VnodeId, database: Database, budget: &mut usize) -> usize;
+    /// How many of those have expired, as far as `budget` lookups show.
+    fn expired_in(&self, vnode: VnodeId, database: Database, budget: &mut usize) -> usize;
+
+    /// The difference of the two, if it is at hand.
+    fn exact_count(&self, _: VnodeId, _: Database) -> Option<usize> {
+        None
+    }
 
     /// The number of blocks in `vnode`, including tombstones.
     fn block_count(&self, vnode: VnodeId) -> usize;
@@ -67,9 +72,13 @@ impl KeySource for PerVnodeReader<'_> {
         self.store.live_in(vnode, database)
     }
 
+    fn expired_in(&self, vnode: VnodeId, database: Database, budget: &mut usize) -> usize {
+        self.store.expired_in(vnode, database, self.now, budget)
+    }
+
     #[inline(always)]
-    fn unexpired_in(&self, vnode: VnodeId, database: Database, budget: &mut usize) -> usize {
-        self.store.unexpired_in(vnode, database, self.now, budget)
+    fn exact_count(&self, vnode: VnodeId, database: Database) -> Option<usize> {
+        self.store.exact_count(vnode, database)
     }
 
     fn block_count(&self, vnode: VnodeId) -> usize {
@@ -86,11 +95,8 @@ impl KeySource for TxnGuard<'_> {
         TxnGuard::live_in(self, vnode, database)
     }
 
-    fn unexpired_in(&self, vnode: VnodeId, database: Database, budget: &mut usize) -> usize {
-        match TxnGuard::live_in(self, vnode, database) {
-            0 => 0,
-            live => live.saturating_sub(self.expired_in(vnode, database, budget)),
-        }
+    fn expired_in(&self, vnode: VnodeId, database: Database, budget: &mut usize) -> usize {
+        TxnGuard::expired_in(self, vnode, database, budget)
     }
 
     fn block_count(&self, vnode: VnodeId) -> usize {
@@ -110,7 +116,14 @@ pub(super) fn count(
     out: &mut Reply,
 ) {
     let mut budget = EXPIRED_LOOKUPS_MAX;
-    let unexpired = |&vnode: &VnodeId| source.unexpired_in(vnode, database, &mut budget);
+    let unexpired = |&vnode: &VnodeId| {
+        source.exact_count(vnode, database).unwrap_or_else(|| {
+            match source.live_in(vnode, database) {
+                0 => 0,
+                live => live.saturating_sub(source.expired_in(vnode, database, &mut budget)),
+            }
+        })
+    };
     out.integer(vnodes.iter().map(unexpired).sum::<usize>() as i64);
 }
 

@@ -476,28 +476,10 @@ impl Store {
         }
     }
 
-    /// The [live keys](Store::live_in) of `database`, less those that have expired and wait for the
-    /// watermark, as far as `budget` lookups show. It does not wait for a script that has the vnode.
-    #[inline(always)]
-    pub fn unexpired_in(
-        &self,
-        vnode: VnodeId,
-        database: Database,
-        now: UnixMs,
-        budget: &mut usize,
-    ) -> usize {
-        match self.published[vnode.index()].live() {
-            Some(live) if database == Database::FIRST => live,
-            Some(_) => 0,
-            None => match self.live_in(vnode, database) {
-                0 => 0,
-                live => live.saturating_sub(self.expired_in(vnode, database, now, budget)),
-            },
-        }
-    }
-
+    /// How many [live keys](Store::live_in) of `database` have expired and wait for the watermark,
+    /// as far as `budget` lookups show. It does not wait for a script that has the vnode.
     #[inline(never)]
-    fn expired_in(
+    pub fn expired_in(
         &self,
         vnode: VnodeId,
         database: Database,

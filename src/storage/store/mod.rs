@@ -796,11 +796,15 @@ impl Store {
     /// Number of keys with a value that a vnode has in `database`.
     #[inline(always)]
     pub fn live_in(&self, vnode: VnodeId, database: Database) -> usize {
-        match self.published[vnode.index()].live() {
-            Some(live) if database == Database::FIRST => live,
-            Some(_) => 0,
-            None => self.live_under_lock(vnode, database),
-        }
+        self.exact_count(vnode, database).unwrap_or_else(|| self.live_under_lock(vnode, database))
+    }
+
+    /// The same, if it is known without a lock, and includes no key that waits for its removal after
+    /// expiry.
+    #[inline(always)]
+    pub fn exact_count(&self, vnode: VnodeId, database: Database) -> Option<usize> {
+        let live = self.published[vnode.index()].live()?;
+        Some(if database == Database::FIRST { live } else { 0 })
     }
 
     #[inline(never)]

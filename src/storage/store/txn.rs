@@ -255,7 +255,7 @@ impl TxnGuard<'_> {
         }
     }
 
-    /// How many live keys [`Store::unexpired_in`] leaves out.
+    /// [`Store::expired_in`] for a locked vnode.
     pub fn expired_in(&self, vnode: VnodeId, database: Database, budget: &mut usize) -> usize {
         let Some(locked) = self.locked.iter().find(|locked| locked.vnode == vnode) else {
             return 0;
