@@ -16,29 +16,19 @@ use super::status_reports::{
 const KEYS: usize = 400;
 
 /// Deletes all keys with the prefix `name` through the first of `nodes`, and waits until each of
-/// them has collected the tombstones.
-fn delete_and_await_gc(cluster: &Cluster, name: &str, nodes: &[usize]) {
-    let before: Vec<u64> = nodes.iter().map(|&node| tombstones_collected(cluster, node)).collect();
+/// them stores only the `left` other keys, and no tombstone.
+fn delete_and_await_gc(cluster: &Cluster, name: &str, nodes: &[usize], left: usize) {
     let mut client = cluster.client(nodes[0]);
     (0..KEYS).for_each(|i| write(&mut client, &["DEL", &format!("{name}:{i}")]));
-    for (&node, before) in nodes.iter().zip(before) {
-        await_collected(cluster, node, before + KEYS as u64);
+    for &node in nodes {
+        until("the tombstones are collected", HEAL_TIMEOUT, || {
+            let counts = ["hot_keys", "removals_forgotten"];
+            match counts.map(|counter| sum_counter(cluster, &[node], counter)) {
+                [stored, collected] if stored == left as u64 && collected > 0 => Ok(()),
+                counts => Err(format!("n{node} has stored and collected {counts:?}")),
+            }
+        });
     }
-}
-
-fn tombstones_collected(cluster: &Cluster, node: usize) -> u64 {
-    sum_counter(cluster, &[node], "removals_forgotten")
-}
-
-fn await_collected(cluster: &Cluster, node: usize, least: u64) {
-    until("the tombstones are collected", HEAL_TIMEOUT, || {
-        match tombstones_collected(cluster, node) {
-            collected if collected >= least => Ok(()),
-            // A merge with a peer that has collected it drops a tombstone too, uncounted.
-            _ if sum_counter(cluster, &[node], "hot_keys") == 0 => Ok(()),
-            collected => Err(format!("n{node} has collected {collected} of {least}")),
-        }
-    });
 }
 
 fn assert_gone(cluster: &Cluster, name: &str) {
@@ -59,7 +49,7 @@ fn deleted_keys_take_no_memory_after_gc() {
         let memory = |node| sum_counter(&cluster, &[node], "used_memory_dataset");
         let empty: Vec<u64> = (1..=3).map(memory).collect();
         fill(&mut cluster.client(1), "short", KEYS);
-        delete_and_await_gc(&cluster, "short", &[1, 2, 3]);
+        delete_and_await_gc(&cluster, "short", &[1, 2, 3], 0);
         assert_eq!((1..=3).map(memory).collect::<Vec<_>>(), empty);
     });
 }
@@ -73,7 +63,7 @@ fn first_gc_watermark_needs_no_extra_full_exchange() {
         cluster.await_settled();
         let before = sum_counter(&cluster, &[1, 2, 3], "exchanges");
         fill(&mut cluster.client(1), "short", KEYS);
-        delete_and_await_gc(&cluster, "short", &[1, 2, 3]);
+        delete_and_await_gc(&cluster, "short", &[1, 2, 3], 0);
         let more = sum_counter(&cluster, &[1, 2, 3], "exchanges") - before;
         assert!(more < 256, "{more} exchanges");
     });
@@ -90,7 +80,7 @@ fn cluster_with_old_backup(w: usize) -> (Cluster, Vec<(String, String)>, Backup)
     let backup = cluster.back_up(3);
     cluster.restart(3);
     await_up(&cluster, &[1, 2], 3);
-    delete_and_await_gc(&cluster, "gone", &[1, 2, 3]);
+    delete_and_await_gc(&cluster, "gone", &[1, 2, 3], KEYS);
     (cluster, kept, backup)
 }
 
@@ -135,13 +125,13 @@ fn old_data_directory_resurrects_no_key_after_peers_were_wiped() {
 }
 
 /// Three nodes that store the keys of each of `names`, and know that they do. Only the exchanges
-/// that a failure makes pending run.
+/// that a failure makes pending run. Every vnode has purged a key, and so logged its watermark.
 fn filled_cluster(options: Options, names: &[&str]) -> Cluster {
-    let cluster = Cluster::with(options.args("--exchange-interval 0"));
+    let cluster = Cluster::with(options.args("--exchange-interval 0 --vnodes 32"));
     for name in names.iter().chain(&["last"]) {
         fill(&mut cluster.client(1), name, KEYS);
     }
-    delete_and_await_gc(&cluster, "last", &[1, 2, 3]);
+    delete_and_await_gc(&cluster, "last", &[1, 2, 3], names.len() * KEYS);
     cluster
 }
 
@@ -161,7 +151,7 @@ fn tombstones_are_purged_while_a_member_is_dead_and_no_key_returns_with_it() {
         cluster.kill(3);
         // The new processes have never seen n3.
         drop_backlogs(&mut cluster, &[1, 2]);
-        delete_and_await_gc(&cluster, "gone", &[1, 2]);
+        delete_and_await_gc(&cluster, "gone", &[1, 2], KEYS);
         drop_backlogs(&mut cluster, &[1, 2]);
         cluster.restart(3);
         await_up(&cluster, &[1, 2], 3);
@@ -182,8 +172,8 @@ fn both_sides_of_a_partition_purge_and_keep_each_others_writes() {
         kept.extend(fill(&mut cluster.client(1), "of n1", KEYS));
         write(&mut cluster.client(3), &["SADD", "set", "concurrent"]);
         write(&mut cluster.client(1), &["DEL", "set"]);
-        delete_and_await_gc(&cluster, "left", &[1, 2]);
-        delete_and_await_gc(&cluster, "right", &[3]);
+        delete_and_await_gc(&cluster, "left", &[1, 2], 2 * KEYS);
+        delete_and_await_gc(&cluster, "right", &[3], 2 * KEYS + 1);
         drop_backlogs(&mut cluster, &[1, 2, 3]);
         cluster.heal();
         await_equal(&cluster);
@@ -200,7 +190,7 @@ fn returning_member_reads_no_purged_key_at_quorum() {
     simulate(|| {
         let mut cluster = filled_cluster(Options::new(3, 3, 2, 2), &["gone"]);
         cluster.partition(&[1, 2], &[3]);
-        delete_and_await_gc(&cluster, "gone", &[1, 2]);
+        delete_and_await_gc(&cluster, "gone", &[1, 2], 0);
         drop_backlogs(&mut cluster, &[1, 2]);
         cluster.heal();
         let mut client = cluster.client(3);
@@ -248,6 +238,10 @@ fn flushall_reaches_a_node_that_was_down() {
         await_equal(&cluster);
         assert_gone(&cluster, "gone");
         (1..=3).for_each(|node| assert_stored_locally(&cluster, node, &kept));
-        await_collected(&cluster, 3, 1);
+        until("n3 collects tombstones", HEAL_TIMEOUT, || {
+            (sum_counter(&cluster, &[3], "removals_forgotten") > 0)
+                .then_some(())
+                .ok_or("none".into())
+        });
     });
 }

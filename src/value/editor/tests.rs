@@ -146,7 +146,7 @@ fn is_same_in_place(
     assert_eq!(&entry, after);
     assert!(entry.is_packable() && entry.verify());
     // Encoding several leaves as one may lengthen their timestamps beyond the limit.
-    assert!(!entry.is_large() || Entry::decode(&bytes).is_ok_and(|before| before.is_large()));
+    assert!(!entry.is_large() || PackedEntry::new(changed.entry).leaf.bytes == packed.leaf.bytes);
     assert!(!hashes || before.digest(SEED, 1).plus(changed.digest) == after.digest(SEED, 1));
     true
 }
