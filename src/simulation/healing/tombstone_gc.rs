@@ -5,6 +5,7 @@
 use crate::simulation::seeds::simulate;
 use crate::support::client::{Value, pairs};
 use crate::support::cluster::{Cluster, Options};
+use crate::support::divergence;
 use crate::support::hosts::Backup;
 use crate::support::poll::until;
 
@@ -14,6 +15,9 @@ use super::status_reports::{
 };
 
 const KEYS: usize = 400;
+
+/// So few that each has some of the keys.
+const FEW_VNODES: i64 = 32;
 
 /// Deletes all keys with the prefix `name` through the first of `nodes`, and waits until each of
 /// them stores only the `left` other keys, and no tombstone.
@@ -127,7 +131,8 @@ fn old_data_directory_resurrects_no_key_after_peers_were_wiped() {
 /// Three nodes that store the keys of each of `names`, and know that they do. Only the exchanges
 /// that a failure makes pending run. Every vnode has purged a key, and so logged its watermark.
 fn filled_cluster(options: Options, names: &[&str]) -> Cluster {
-    let cluster = Cluster::with(options.args("--exchange-interval 0 --vnodes 32"));
+    let cluster =
+        Cluster::with(options.args(&format!("--exchange-interval 0 --vnodes {FEW_VNODES}")));
     for name in names.iter().chain(&["last"]) {
         fill(&mut cluster.client(1), name, KEYS);
     }
@@ -156,7 +161,7 @@ fn tombstones_are_purged_while_a_member_is_dead_and_no_key_returns_with_it() {
         cluster.restart(3);
         await_up(&cluster, &[1, 2], 3);
         assert_gone(&cluster, "gone");
-        await_equal(&cluster);
+        divergence::await_equal(&cluster, FEW_VNODES, HEAL_TIMEOUT);
         assert_stored_locally(&cluster, 3, &kept);
     });
 }
@@ -166,7 +171,10 @@ fn both_sides_of_a_partition_purge_and_keep_each_others_writes() {
     simulate(|| {
         let mut cluster = filled_cluster(Options::new(3, 3, 1, 1), &["left", "right"]);
         write(&mut cluster.client(1), &["SADD", "set", "old"]);
-        await_equal(&cluster);
+        // The tombstone of a value that n3 has only just written would wait for it.
+        fill(&mut cluster.client(1), "later", KEYS);
+        delete_and_await_gc(&cluster, "later", &[1, 2, 3], 2 * KEYS + 1);
+        divergence::await_equal(&cluster, FEW_VNODES, HEAL_TIMEOUT);
         cluster.partition(&[1, 2], &[3]);
         let mut kept = fill(&mut cluster.client(3), "of n3", KEYS);
         kept.extend(fill(&mut cluster.client(1), "of n1", KEYS));
@@ -176,7 +184,7 @@ fn both_sides_of_a_partition_purge_and_keep_each_others_writes() {
         delete_and_await_gc(&cluster, "right", &[3], 2 * KEYS + 1);
         drop_backlogs(&mut cluster, &[1, 2, 3]);
         cluster.heal();
-        await_equal(&cluster);
+        divergence::await_equal(&cluster, FEW_VNODES, HEAL_TIMEOUT);
         assert_gone(&cluster, "left");
         assert_gone(&cluster, "right");
         (1..=3).for_each(|node| assert_stored_locally(&cluster, node, &kept));

@@ -28,11 +28,11 @@ fn full_disk_of_a_follower_lowers_no_limit_of_the_others() {
     });
 }
 
-/// At one segment per chunk, a moderate load outruns the copy, which then never ends.
+/// At one chunk per round trip, or one segment per chunk, a moderate load outruns the copy.
 #[test]
 fn copy_of_small_segments_takes_fewer_round_trips_than_it_has_files() {
     simulate(|| {
-        const ROUND_TRIP: Duration = Duration::from_millis(100);
+        const ROUND_TRIP: Duration = Duration::from_millis(250);
         let (mut cluster, leader) = start(options(3, &format!("--maxdisk {MAXDISK}")));
         let node = others(leader)[0];
         write(&cluster, leader, 30, 10);
@@ -51,13 +51,14 @@ fn copy_of_small_segments_takes_fewer_round_trips_than_it_has_files() {
     });
 }
 
-/// Writes 4 MiB per round trip, until `node` has all but the last few of those writes.
-fn catch_up_under_writes(cluster: &Cluster, leader: usize, node: usize) {
+/// Writes 4 MiB per round trip to so many keys, until `node` has all but the last of those writes.
+fn catch_up_under_writes(cluster: &Cluster, leader: usize, node: usize, keys: usize) {
     const ROUNDS_MAX: usize = 40;
     let (mut client, value) = (connect(cluster, leader), noise(1, 128 << 10));
     let mut commits = Vec::new();
     for round in 0..ROUNDS_MAX {
-        let keys: Vec<_> = (0..32).map(|nth| format!("key:{nth}")).collect();
+        let keys: Vec<_> =
+            (0..32).map(|nth| format!("new:{}", (32 * round + nth) % keys)).collect();
         let sets = keys.iter().map(|key| vec![&b"SET"[..], key.as_bytes(), &value]);
         let replies = client.pipeline(sets).unwrap();
         assert!(replies.iter().all(|reply| *reply == Value::ok()), "round {round}: {replies:?}");
@@ -79,20 +80,21 @@ fn empty_follower_catches_up_under_half_of_what_replication_carries() {
         cluster.kill_and_wipe(node);
         network::set_round_trip(Duration::from_millis(200));
         cluster.launch(node);
-        catch_up_under_writes(&cluster, leader, node);
+        catch_up_under_writes(&cluster, leader, node, 32);
     });
 }
 
 #[test]
 fn entries_from_the_disk_catch_up_with_half_of_what_replication_carries() {
     simulate(|| {
-        let (mut cluster, leader) = start(options(3, "--segment-size 256mb"));
+        let (mut cluster, leader) = start(options(3, ""));
         let node = others(leader)[0];
-        cluster.kill(node);
-        write(&cluster, leader, 24, 24);
+        let copies = number(&cluster, node, "copies");
+        cluster.freeze(node);
+        write(&cluster, leader, 48, 48);
         network::set_round_trip(Duration::from_millis(200));
-        cluster.launch(node);
-        catch_up_under_writes(&cluster, leader, node);
-        assert_eq!(number(&cluster, node, "copies"), 0);
+        cluster.resume(node);
+        catch_up_under_writes(&cluster, leader, node, usize::MAX);
+        assert_eq!(number(&cluster, node, "copies"), copies);
     });
 }
