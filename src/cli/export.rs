@@ -1,19 +1,17 @@
 //! `kvorum export`: writes the whole cluster as one RDB file.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, BufWriter, IsTerminal, Write};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
-use std::process::{self, ExitCode};
+use std::io::BufWriter;
+use std::path::PathBuf;
+use std::process::ExitCode;
 
 use clap::{Arg, ArgMatches, Command, value_parser};
 
 use crate::rdb::Dialect;
-use crate::transfer::about;
 use crate::transfer::export::export_cluster;
 use crate::transfer::report::TransferReport;
 
 use super::client::node_args;
+use super::output_file::write_to;
 use super::progress::{ConsoleProgress, discover_cluster};
 
 const BUFFER_SIZE: usize = 256 << 10;
@@ -22,7 +20,7 @@ const AFTER_HELP: &str = "The file has all databases, deadlines and function lib
 
 The two formats differ only in the expiry of hash fields, which Redis reads from version 7.4 and Valkey from version 9. For Valkey 7 and 8, use --for redis.
 
-The password is taken from KVORUM_REQUIREPASS.";
+The password is taken from KVORUM_CLI_PASSWORD.";
 
 /// The command-line definition of `kvorum export`.
 pub(super) fn export_command() -> Command {
@@ -65,30 +63,4 @@ pub(super) fn run_export(flags: &ArgMatches) -> ExitCode {
             ExitCode::FAILURE
         }
     }
-}
-
-/// Lets `write` fill `path`. A failure leaves an earlier file there as it is.
-fn write_to(path: &Path, write: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
-    let with_path = |why| about(path.display(), why);
-    if path == Path::new("-") {
-        if io::stdout().is_terminal() {
-            return Err(io::Error::other("standard output is a terminal; name a file"));
-        }
-        return write(&mut io::stdout().lock());
-    }
-    // A pipe or a device cannot be replaced.
-    if fs::metadata(path).is_ok_and(|found| !found.is_file()) {
-        return write(&mut OpenOptions::new().write(true).open(path).map_err(with_path)?);
-    }
-    let path = fs::canonicalize(path).or_else(|_| std::path::absolute(path))?;
-    let mut partial = path.clone().into_os_string();
-    partial.push(format!(".{}.partial", process::id()));
-    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&partial);
-    let mut file = file.map_err(with_path)?;
-    let written = write(&mut file).and_then(|()| {
-        file.sync_all()?;
-        fs::rename(&partial, &path).map_err(with_path)?;
-        path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
-    });
-    written.inspect_err(|_| _ = fs::remove_file(&partial))
 }

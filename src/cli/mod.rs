@@ -1,8 +1,5 @@
-//! The `kvorum` command line: `server` runs a node and `dev` a local cluster; `health` and `status`
-//! query a node; `log` inspects the data on disk; `repair` runs anti-entropy repair; `cluster`
-//! changes the membership; `keyspace` gives a prefix its own contract; `give-up` declares a member
-//! dead; `import` and `export` move data from and to Redis; `generate` prints shell completions and
-//! manual pages.
+//! The `kvorum` command line: `server` runs a node, and the other subcommands are tools for
+//! operators.
 
 use std::process::ExitCode;
 
@@ -11,6 +8,7 @@ use crate::config::redaction::redact_arguments;
 use crate::config::settings::Settings;
 use clap::{ArgMatches, Command};
 
+mod backup;
 mod client;
 mod client_tls;
 mod cluster;
@@ -23,6 +21,7 @@ mod import;
 mod join;
 mod keyspace;
 mod log;
+mod output_file;
 mod peer_secrets;
 mod ports;
 mod pre_join;
@@ -30,6 +29,7 @@ mod progress;
 mod recover;
 mod redis_files;
 mod repair;
+mod restore;
 pub(crate) mod serve;
 mod status;
 mod systemd;
@@ -59,6 +59,8 @@ pub(crate) fn run(matches: &ArgMatches) -> ExitCode {
         Some(("log", flags)) => log::run_log(flags),
         Some(("give-up", flags)) => give_up::run_give_up(flags),
         Some(("repair", flags)) => repair::run_repair(flags),
+        Some(("backup", flags)) => backup::run_backup(flags),
+        Some(("restore", flags)) => restore::run_restore(flags),
         Some(("import", flags)) => import::run_import(flags),
         Some(("export", flags)) => export::run_export(flags),
         Some(("generate", flags)) => generate::run_generate(flags, command()),
@@ -81,6 +83,8 @@ pub(crate) fn command() -> Command {
         .subcommand(log::log_command())
         .subcommand(give_up::give_up_command())
         .subcommand(repair::repair_command())
+        .subcommand(backup::backup_command())
+        .subcommand(restore::restore_command())
         .subcommand(import::import_command())
         .subcommand(export::export_command())
         .subcommand(generate::generate_command())

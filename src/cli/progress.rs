@@ -1,5 +1,4 @@
-//! Shows the progress of `kvorum import` and `kvorum export` on standard error, and connects both
-//! to their cluster.
+//! Shows the progress of a tool that moves data on standard error, and connects it to its cluster.
 
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;

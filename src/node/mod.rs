@@ -20,12 +20,14 @@
 //!  request      one command from its arrival to its reply
 //!  linear       the Raft groups of level `linear`
 //!  repair       anti-entropy, hinted handoff, tombstone GC, recovery
+//!  backup       all keys of the cluster, for `kvorum backup`
 //! ```
 //!
 //! Invariant: no lock of a vnode, stream or in-flight table is held across an await, and nothing
 //! here awaits while it handles a batch.
 
 pub(crate) mod access;
+pub(crate) mod backup;
 pub(crate) mod cluster;
 pub(crate) mod common;
 mod data_limits;
@@ -109,6 +111,8 @@ pub(crate) struct Node {
     pub linear: Arc<linear::LinearService>,
     /// Anti-entropy, hinted handoff and recovery.
     pub repair: Arc<RepairService>,
+    /// Its parts of the running backups.
+    pub backups: backup::Backups,
 }
 
 impl std::fmt::Debug for Node {
@@ -163,6 +167,7 @@ impl Node {
         );
         Arc::new(Node {
             meta,
+            backups: backup::Backups::new(&engine.node_state),
             prefix_search: topology::prefix_move::PrefixSearch::default(),
             users: topology::users::UserReplication::default(),
             access: executor.local.access.clone(),

@@ -53,3 +53,13 @@ pub fn yield_now() {
     if_simulated!(simulator::block_on(simulator::yield_now()));
     std::thread::yield_now();
 }
+
+/// Gives the calling thread about a tenth of a core that others want too. Only Linux has a priority
+/// for each thread.
+pub fn lower_priority() {
+    if_simulated!(());
+    if cfg!(target_os = "linux") {
+        // It only affects latency.
+        let _ = rustix::process::nice(10);
+    }
+}

@@ -14,6 +14,7 @@
 //!
 //! `scripts/sim.sh FROM TO` runs many seeds, and `scripts/sim.sh SEED` repeats one.
 
+mod backups;
 mod checkers;
 mod deadlines;
 #[path = "../../tests/blackbox/harness/mod.rs"]

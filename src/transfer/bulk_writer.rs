@@ -3,6 +3,7 @@
 //! Each connection has one batch in flight, so the node works on the others while the next is
 //! built. A rejected write is sent again, in any order.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::mem;
 
@@ -23,14 +24,29 @@ const BATCH_SIZE: usize = 128 << 10;
 struct WriteBatch {
     database: u64,
     bytes: Vec<u8>,
-    /// Where each request ends, and whether applying it twice is harmless.
-    requests: Vec<(usize, bool)>,
+    /// Where each request ends, and what it is.
+    requests: Vec<(usize, WriteKind)>,
+}
+
+/// What a write may do.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct WriteKind {
+    /// Whether applying it twice is harmless.
+    pub(super) is_repeatable: bool,
+    /// The type of its value, if it has no effect on an existing key.
+    pub(super) creates: Option<&'static str>,
+}
+
+impl WriteKind {
+    pub(super) const REPEATABLE: WriteKind = WriteKind { is_repeatable: true, creates: None };
 }
 
 #[derive(Default)]
 struct WriteChannel {
     connection: Option<RespConnection>,
     in_flight: WriteBatch,
+    /// For each type, how many writes have found their keys to exist.
+    existing: BTreeMap<&'static str, u64>,
 }
 
 pub(super) struct BulkWriter<'t> {
@@ -51,14 +67,14 @@ impl<'t> BulkWriter<'t> {
         &mut self,
         database: u64,
         args: &[&[u8]],
-        is_repeatable: bool,
+        kind: WriteKind,
     ) -> io::Result<()> {
         if self.filling.bytes.len() >= BATCH_SIZE || self.filling.database != database {
             self.send_batch()?;
             self.filling.database = database;
         }
         put_request(&mut self.filling.bytes, args);
-        self.filling.requests.push((self.filling.bytes.len(), is_repeatable));
+        self.filling.requests.push((self.filling.bytes.len(), kind));
         Ok(())
     }
 
@@ -66,6 +82,11 @@ impl<'t> BulkWriter<'t> {
     pub(super) fn drain(&mut self) -> io::Result<()> {
         self.send_batch()?;
         self.channels.iter_mut().try_for_each(|channel| channel.settle(self.target))
+    }
+
+    /// Takes the number of writes of each type that have found their keys to exist.
+    pub(super) fn take_existing(&mut self) -> impl Iterator<Item = (&'static str, u64)> {
+        self.channels.iter_mut().flat_map(|channel| mem::take(&mut channel.existing))
     }
 
     fn send_batch(&mut self) -> io::Result<()> {
@@ -113,22 +134,30 @@ impl WriteChannel {
             let mut again = WriteBatch { database: self.in_flight.database, ..Default::default() };
             let (mut start, mut reason) = (0, String::new());
             for nth in 0..self.in_flight.requests.len() {
-                let (reply, (end, is_repeatable)) = (self.receive(), self.in_flight.requests[nth]);
+                let (reply, (end, kind)) = (self.receive(), self.in_flight.requests[nth]);
                 let request = &self.in_flight.bytes[mem::replace(&mut start, end)..end];
+                let has_found_key = match &reply {
+                    Some(RespValue::Error(text)) => text.starts_with(b"BUSYKEY "),
+                    reply => *reply == Some(RespValue::Null),
+                };
+                if let Some(type_name) = kind.creates.filter(|_| has_found_key) {
+                    *self.existing.entry(type_name).or_default() += 1;
+                    continue;
+                }
                 let error = match &reply {
                     None => b"UNCERTAIN the connection was lost".as_slice(),
                     Some(RespValue::Error(text)) => text,
                     Some(_) => continue,
                 };
                 reason = format!("{}: {}", key_of(again.database, request), printable(error));
-                if is_uncertain(error) && !is_repeatable {
+                if is_uncertain(error) && !kind.is_repeatable {
                     return Err(diverged(reason));
                 }
                 if !is_uncertain(error) && !is_temporary(error) {
                     return Err(io::Error::other(reason));
                 }
                 again.bytes.extend_from_slice(request);
-                again.requests.push((again.bytes.len(), is_repeatable));
+                again.requests.push((again.bytes.len(), kind));
             }
             self.in_flight.bytes.clear();
             self.in_flight.requests.clear();

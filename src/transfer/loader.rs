@@ -6,8 +6,11 @@
 
 use std::io::{self, BufRead};
 
+use smallvec::SmallVec;
+
 use crate::base::limits::{COLLECTION_SIZE_MAX, VALUE_SIZE_MAX};
 use crate::base::size::format_bytes;
+use crate::command::key::dump::rdb_as_native_payload;
 use crate::rdb::decode::{PartSink, ValueOutcome};
 use crate::rdb::encode::clamp_field_deadlines;
 use crate::rdb::file::{KeyHeader, RdbReader, RdbRecord};
@@ -15,7 +18,8 @@ use crate::rdb::value::{EntryId, RdbValue, StreamMetadata, ValuePart};
 use crate::rdb::{Dialect, payload};
 use crate::resp::value::RespValue;
 
-use super::bulk_writer::BulkWriter;
+use super::backup::marker::RestoreMarker;
+use super::bulk_writer::{BulkWriter, WriteKind};
 use super::connection::{Requester, is_temporary, is_uncertain, successful};
 use super::deadline::{HeldDeadlines, hold};
 use super::key_scan::DumpedKey;
@@ -49,6 +53,8 @@ pub(super) struct KeyLoader<'a> {
     held: Option<&'a mut HeldDeadlines>,
     /// The slots of the primary that the keys come from.
     pub(super) slots: SlotRanges,
+    /// Set if existing keys stay as they are.
+    pub(super) keeps_existing: Option<&'a RestoreMarker<'a>>,
     now_ms: u64,
 }
 
@@ -61,6 +67,8 @@ struct ValueInProgress<'a> {
     /// The value's type, once a piece has been taken.
     type_name: Option<&'static str>,
     appender: Option<PieceAppender<'a>>,
+    /// Whether the key exists, and stays as it is.
+    is_kept: bool,
 }
 
 impl<'a> KeyLoader<'a> {
@@ -79,6 +87,7 @@ impl<'a> KeyLoader<'a> {
             report,
             held: None,
             slots: SlotRanges::all(),
+            keeps_existing: None,
             now_ms: now_ms(),
         }
     }
@@ -141,20 +150,28 @@ impl<'a> KeyLoader<'a> {
     }
 
     pub(super) fn delete(&mut self, database: u64, name: &[u8]) -> io::Result<()> {
-        self.write(database, &[b"UNLINK", name], true)
+        self.write(database, &[b"UNLINK", name], WriteKind::REPEATABLE)
     }
 
-    /// Waits until everything is written. Fails if something unsupported may not be skipped.
+    /// Waits until everything so far is written.
+    pub(super) fn drain(&mut self) -> io::Result<()> {
+        let Some(writer) = &mut self.writer else { return Ok(()) };
+        writer.drain()?;
+        writer.take_existing().for_each(|(name, count)| self.report.uncount_existing(name, count));
+        Ok(())
+    }
+
+    /// The same, but fails if something unsupported may not be skipped.
     pub(super) fn finish(&mut self) -> io::Result<()> {
-        self.writer.as_mut().map_or(Ok(()), BulkWriter::drain)?;
+        self.drain()?;
         self.report.check_supported()
     }
 
-    fn write(&mut self, database: u64, args: &[&[u8]], is_repeatable: bool) -> io::Result<()> {
+    fn write(&mut self, database: u64, args: &[&[u8]], mut kind: WriteKind) -> io::Result<()> {
         // A first attempt that surfaces late would undo the commands that are replayed meanwhile.
-        let is_repeatable = is_repeatable && self.held.is_none();
+        kind.is_repeatable &= self.held.is_none();
         match self.writer.as_mut().filter(|_| !self.report.must_stop()) {
-            Some(writer) => writer.write(database, args, is_repeatable),
+            Some(writer) => writer.write(database, args, kind),
             None => Ok(()),
         }
     }
@@ -163,7 +180,8 @@ impl<'a> KeyLoader<'a> {
         self.report.add_unsupported(format!("{}: {why}", describe_key(key.database, &key.name)));
     }
 
-    fn load_key(
+    /// Loads a key whose value `read` passes on in parts.
+    pub(super) fn load_key(
         &mut self,
         mut key: KeyHeader,
         read: impl FnOnce(PartSink<'_>) -> io::Result<ValueOutcome>,
@@ -190,6 +208,10 @@ impl<'a> KeyLoader<'a> {
             self.add_unsupported(&key, &what);
             return Ok(());
         }
+        if value.is_kept {
+            self.report.existing += 1;
+            return Ok(());
+        }
         let size_max = match &value.piece {
             Some(RdbValue::String(string)) if string.len() > VALUE_SIZE_MAX => Some(VALUE_SIZE_MAX),
             _ => (value.total_size > COLLECTION_SIZE_MAX).then_some(COLLECTION_SIZE_MAX),
@@ -201,8 +223,13 @@ impl<'a> KeyLoader<'a> {
         }
         let type_name = value.type_name.or(value.piece.as_ref().map(RdbValue::type_name));
         match (value.appender, value.piece) {
-            (Some(appender), last) => appender.finish(last, key.expire_at, self.report)?,
-            (None, Some(whole)) => self.write_whole(&key, whole, key.expire_at)?,
+            (Some(appender), last) => {
+                appender.finish(last, key.expire_at, self.report)?;
+                self.keeps_existing.map_or(Ok(()), RestoreMarker::release)?;
+            }
+            (None, Some(whole)) => {
+                self.write_whole(&key, whole, key.expire_at, self.keeps_existing.is_none())?;
+            }
             // Old releases of Redis could save an empty collection.
             (None, None) => {}
         }
@@ -243,11 +270,15 @@ impl<'a> KeyLoader<'a> {
         piece: RdbValue<'_>,
     ) -> io::Result<()> {
         match (&mut value.appender, self.writable_target()) {
-            _ if value.total_size > COLLECTION_SIZE_MAX => Ok(()),
+            _ if value.total_size > COLLECTION_SIZE_MAX || value.is_kept => Ok(()),
             (Some(appender), _) => appender.append(piece),
             (None, Some(target)) => {
-                self.write_whole(key, piece, None)?;
-                self.writer.as_mut().map_or(Ok(()), BulkWriter::drain)?;
+                if self.keeps_existing.map(|it| it.claim(key)).transpose()? == Some(false) {
+                    value.is_kept = true;
+                    return Ok(());
+                }
+                self.write_whole(key, piece, None, true)?;
+                self.drain()?;
                 value.appender = Some(PieceAppender::new(target, key)?);
                 Ok(())
             }
@@ -260,23 +291,29 @@ impl<'a> KeyLoader<'a> {
         key: &KeyHeader,
         value: RdbValue<'_>,
         expire_at: Option<u64>,
+        replaces: bool,
     ) -> io::Result<()> {
         let mut digits = itoa::Buffer::new();
         let (name, at) = (&key.name[..], digits.format(expire_at.unwrap_or(0)).as_bytes());
-        match (&value, expire_at) {
-            (RdbValue::String(text), None) => self.write(key.database, &[b"SET", name, text], true),
-            (RdbValue::String(text), Some(_)) => {
-                self.write(key.database, &[b"SET", name, text, b"PXAT", at], true)
+        // Two coordinators that each create a list or a stream keep both sets of elements.
+        let is_repeatable = !matches!(value, RdbValue::List(_) | RdbValue::Stream(..));
+        let kind = WriteKind { is_repeatable, creates: (!replaces).then(|| value.type_name()) };
+        let payload = match value {
+            RdbValue::String(text) => {
+                let mut args = SmallVec::<[&[u8]; 6]>::from_slice(&[b"SET", name, &text]);
+                args.extend(expire_at.into_iter().flat_map(|_| [&b"PXAT"[..], at]));
+                args.extend((!replaces).then_some(&b"NX"[..]));
+                return self.write(key.database, &args, kind);
             }
-            _ if self.writable_target().is_none() => Ok(()),
-            _ => {
-                // Two coordinators that each create a list or a stream keep both sets of elements.
-                let is_repeatable = !matches!(value, RdbValue::List(_) | RdbValue::Stream(..));
-                let payload = payload::encode(&value, Dialect::Redis);
-                let args: [&[u8]; 6] = [b"RESTORE", name, at, &payload, b"REPLACE", b"ABSTTL"];
-                self.write(key.database, &args, is_repeatable)
+            _ if self.writable_target().is_none() => return Ok(()),
+            // RDB cannot hold the entries to which concurrent writers gave the same id.
+            RdbValue::Stream(ref all, _) if all.windows(2).any(|pair| pair[0].id == pair[1].id) => {
+                rdb_as_native_payload(value).unwrap_or_default()
             }
-        }
+            _ => payload::encode(&value, Dialect::Redis),
+        };
+        let args: [&[u8]; 6] = [b"RESTORE", name, at, &payload, b"ABSTTL", b"REPLACE"];
+        self.write(key.database, &args[..5 + usize::from(replaces)], kind)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Moves data between Redis and Kvorum. All of it runs as a blocking client of both.
+//! Moves data between Redis and Kvorum, and in and out of [backups](backup), as a blocking client.
 //!
 //! ```text
 //!  RDB file, PSYNC snapshot, SCAN and DUMP ──▶ loader ──────▶ whole keys ─────┐
@@ -6,6 +6,7 @@
 //!  Kvorum ──▶ SCAN and DUMP ──▶ export ──▶ RDB file
 //! ```
 
+pub mod backup;
 mod bulk_writer;
 mod command_split;
 mod command_stream;

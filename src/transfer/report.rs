@@ -55,6 +55,8 @@ pub struct TransferReport {
     pub(super) libraries: u64,
     pub(super) commands: u64,
     pub(super) expired: u64,
+    /// The keys that were not written because they exist.
+    pub(super) existing: u64,
     unsupported: u64,
     unsupported_names: Vec<String>,
     remarks: Vec<String>,
@@ -79,6 +81,7 @@ impl TransferReport {
             libraries: 0,
             commands: 0,
             expired: 0,
+            existing: 0,
             unsupported: 0,
             unsupported_names: Vec::new(),
             remarks: Vec::new(),
@@ -125,6 +128,22 @@ impl TransferReport {
         if self.keys.is_multiple_of(KEYS_PER_TICK) {
             self.show_progress();
         }
+    }
+
+    /// Counts keys of any types, in a step that is measured in keys.
+    pub(super) fn count_keys(&mut self, count: u64) {
+        self.keys += count;
+        self.advance(count as usize);
+    }
+
+    pub(super) fn keys(&self) -> u64 {
+        self.keys
+    }
+
+    /// Takes back the count of keys that exist, and were therefore not written.
+    pub(super) fn uncount_existing(&mut self, type_name: &'static str, count: u64) {
+        *self.keys_by_type.entry(type_name).or_default() -= count;
+        (self.keys, self.existing) = (self.keys - count, self.existing + count);
     }
 
     /// Records something that Kvorum cannot hold.
@@ -178,7 +197,7 @@ impl TransferReport {
     }
 
     /// Adds a line to the summary, once.
-    pub(super) fn remark(&mut self, line: impl Into<String>) {
+    pub fn remark(&mut self, line: impl Into<String>) {
         let line = line.into();
         if !self.remarks.contains(&line) && self.remarks.len() < NAMED_MAX {
             self.remarks.push(line);
@@ -218,7 +237,11 @@ impl TransferReport {
     pub fn summary(&self, verb: &str) -> String {
         let seconds = self.started_at.elapsed().as_secs_f32();
         let mut text = format!("{verb} {} in {seconds:.1} s", self.counts());
-        let others = [("function library", self.libraries), ("expired, left out", self.expired)];
+        let others = [
+            ("function library", self.libraries),
+            ("expired, left out", self.expired),
+            ("existing, left as they are", self.existing),
+        ];
         let rows = self.keys_by_type.iter().map(|(name, count)| (*name, *count)).chain(others);
         for (name, count) in rows.filter(|(_, count)| *count > 0) {
             text += &format!("\n{:>13}  {name}", format_thousands(count));

@@ -121,7 +121,7 @@ impl TargetCluster {
             RespValue::Error(text) if text == TLS_REQUIRED => Err(tls_required()),
             RespValue::Error(text) if text.starts_with(b"NOAUTH") => Err(io::Error::new(
                 ErrorKind::PermissionDenied,
-                "a password is needed; give it in KVORUM_REQUIREPASS",
+                "a password is needed; give it in KVORUM_CLI_PASSWORD",
             )),
             reply => successful(reply).map(|_| connection),
         }
@@ -142,7 +142,7 @@ impl TargetCluster {
     }
 
     /// Connects to any member, waiting while none answers.
-    pub(super) fn connect(&self) -> io::Result<RespConnection> {
+    pub fn connect(&self) -> io::Result<RespConnection> {
         let timer = self.retry_timer();
         loop {
             let member = self.members.get(self.preferred.get());

@@ -41,6 +41,7 @@ const SUBLAYERS: &[(&str, &[&str])] = &[
             "linear",
             "repair",
             "topology",
+            "backup",
             PARENT,
         ],
     ),
@@ -50,8 +51,9 @@ const SUBLAYERS: &[(&str, &[&str])] = &[
 
 /// The upward imports that are allowed: a path prefix, and the sublayer that it may use.
 const EXCEPTIONS: &[(&str, &str)] = &[
-    // Extends `Node`.
+    // Extend `Node`.
     ("node/topology/", PARENT),
+    ("node/backup/", PARENT),
     // Calls the handler of each command.
     ("server/session/dispatch.rs", "handlers"),
 ];

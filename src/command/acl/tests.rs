@@ -47,6 +47,7 @@ fn requests_are_checked_as_in_redis() {
         ("+@all %R~* ~a*", "sort a store secret by store alpha", Err(Key(3))),
         ("+@all ~a*", "monitor", Err(AllKeys)),
         ("+sync %R~*", "sync", Ok(())),
+        ("+@all ~a*", "kv.backup start", Err(AllKeys)),
     ] {
         assert_eq!(check(rules, request), expected, "{rules}: {request}");
     }

@@ -6,7 +6,7 @@ use sha2::{Digest, Sha256};
 use subtle::{Choice, ConstantTimeEq};
 
 use crate::command::key::sort;
-use crate::command::spec::handler::{PersistenceCommand, SessionCommand};
+use crate::command::spec::handler::{Kv, PersistenceCommand, SessionCommand};
 use crate::command::spec::parse::is_keyword;
 use crate::command::spec::{ExecKind, Spec};
 
@@ -238,7 +238,9 @@ impl User {
 fn unnamed_reads(spec: &Spec, args: &[&[u8]]) -> Option<Denial> {
     match spec.run {
         ExecKind::Session(
-            SessionCommand::Monitor | SessionCommand::Persistence(PersistenceCommand::Sync),
+            SessionCommand::Monitor
+            | SessionCommand::Persistence(PersistenceCommand::Sync)
+            | SessionCommand::Kv(Kv::Backup(_)),
         ) => Some(Denial::AllKeys),
         _ if spec.has_derived_keys() => sort::pattern_option(args).map(Denial::SortPattern),
         _ => None,

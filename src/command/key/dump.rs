@@ -235,6 +235,11 @@ pub(crate) fn native_payload_as_rdb(payload: &[u8]) -> Option<RdbValue<'_>> {
     decode_native(payload).ok().map(DumpValue::into_rdb)
 }
 
+/// The reverse; `None` for a value that RESTORE would reject.
+pub(crate) fn rdb_as_native_payload(value: RdbValue<'_>) -> Option<Vec<u8>> {
+    DumpValue::from_rdb(value).map(|value| encode_native(&value))
+}
+
 /// Validates and decodes a payload.
 fn decode_payload(payload: &[u8]) -> Result<DumpValue<'_>, RestoreError> {
     // No RDB type has this first byte.

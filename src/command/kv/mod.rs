@@ -1,5 +1,6 @@
 //! Kvorum-specific commands (`KV.*`).
 
+pub mod backup;
 pub mod keyspace;
 pub mod linear;
 pub mod report;

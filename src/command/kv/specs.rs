@@ -194,6 +194,7 @@ pub const SPECS: &[Spec] = &[
         )
         .args(&[Arg::oneof("which", &[VNODE, ALL, Arg::pure_token("status", "STATUS")]).optional()]),
     report::SPEC,
+    super::backup::SPEC,
     report::RING_SPEC,
     Spec::new("kv.status", 1, ExecKind::Session(SessionCommand::Kv(Kv::Status)))
         .flags(&[Loading, Stale], &[AclCategory::Connection])

@@ -105,6 +105,7 @@ command_names! {
 #[allow(missing_docs, reason = "each is the command of that name")]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kv {
+    Backup(BackupStep),
     Compare,
     Explain,
     Quorum,
@@ -114,6 +115,10 @@ pub enum Kv {
     Status,
 }
 
+command_names! {
+    /// KV.BACKUP's subcommands.
+    BackupStep { Done Next Start }
+}
 command_names! {
     /// KV.REPORT's subcommands.
     Report { BigKeys HotKeys Key Slowlog Stats }

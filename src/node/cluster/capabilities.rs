@@ -37,6 +37,8 @@ pub(in crate::node) enum Capability {
     UserDeltas = 15,
     /// Several files of a `linear` group's copy in one message.
     LinearFileBatches = 16,
+    /// Requests for its part of a backup.
+    Backups = 17,
 }
 
 /// A set of up to 64 capabilities. Bits that this release does not know have no effect.
@@ -62,6 +64,7 @@ impl Capabilities {
         Capability::UserDeltas,
         Capability::Reports,
         Capability::AuthorWatermarks,
+        Capability::Backups,
     ]);
 
     /// What is assumed of a peer until its first handshake.

@@ -4,6 +4,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::base::id::MemberIndex;
 use crate::command::txn::specs;
 use crate::node::common::batch::ReplyTo;
 use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
@@ -45,8 +46,18 @@ impl Executor {
         key: &[u8],
         timeout: Duration,
     ) -> Vec<ReplyBytes> {
-        let peers: Vec<_> =
-            self.cluster.peers().filter(|&peer| self.replication.answers_reports(peer)).collect();
+        let peers = self.cluster.peers().filter(|&peer| self.replication.answers_reports(peer));
+        self.query_peers(peers.collect(), kind, key, timeout).await
+    }
+
+    /// The same for these peers.
+    pub(in crate::node) async fn query_peers(
+        &self,
+        peers: Vec<MemberIndex>,
+        kind: &[u8],
+        key: &[u8],
+        timeout: Duration,
+    ) -> Vec<ReplyBytes> {
         if peers.is_empty() {
             return Vec::new();
         }

@@ -216,7 +216,7 @@ impl Executor {
     }
 
     /// The peers that have acknowledged all writes that this node has sent so far.
-    async fn caught_up_peers(&self) -> MemberSet {
+    pub(in crate::node) async fn caught_up_peers(&self) -> MemberSet {
         let sent = |peer| {
             let link = self.replication.outbox(peer)?;
             link.with_stream(|stream| (stream.appended(), stream.acked(), stream.has_gap()))

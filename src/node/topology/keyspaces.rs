@@ -18,6 +18,7 @@ use crate::meta::message::MetaRequest;
 use crate::resp::reply::Reply;
 use crate::ring::contract::{ConsistencyLevel, Contract};
 use crate::ring::keyspace_ring::{KeyspaceRing, Ring};
+use crate::ring::keyspaces::Keyspace;
 use crate::ring::layout::Layout;
 use crate::ring::prefix_move::MoveFailure;
 use crate::runtime::task::spawn;
@@ -89,6 +90,27 @@ impl Node {
             state,
         };
         states.into_iter().map(info).collect()
+    }
+
+    /// The arguments of KV.KEYSPACE CREATE for each keyspace, enclosing ones first.
+    pub(crate) fn keyspace_definitions(&self) -> Vec<Vec<Vec<u8>>> {
+        let topology = self.cluster.topology();
+        let define = |one: &Keyspace| {
+            let contract = one.contract?;
+            let mut options = match contract.linear_fsync() {
+                Some(fsync) => format!("LEVEL linear FSYNC {}", fsync.name()),
+                None => format!("R {} W {}", contract.r(), contract.w()),
+            };
+            let enclosing = topology.keyspaces().ring_of(&one.prefix[..one.prefix.len() - 1]);
+            if let Some(ring) = one.ring.filter(|_| one.ring != enclosing) {
+                options += &format!(" N {} LAYOUT {}", contract.n(), ring.layout().name());
+            }
+            options.extend(one.policy.map(|policy| format!(" POLICY {}", policy.name())));
+            Some(
+                [one.prefix.clone()].into_iter().chain(options.split(' ').map(Vec::from)).collect(),
+            )
+        };
+        topology.keyspaces().all().iter().filter_map(define).collect()
     }
 
     fn layout_of(&self, ring: Ring) -> Layout {

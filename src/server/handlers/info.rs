@@ -467,6 +467,7 @@ fn write_persistence(server: &Server, text: &mut InfoWriter) {
     text.field("rdb_last_bgsave_time_sec", last_seconds(&log.snapshot));
     text.field("rdb_current_bgsave_time_sec", seconds_running(&log.snapshot, now));
     text.field("rdb_saves", log.snapshot.succeeded);
+    text.field("last_backup_time", node.backups.last().0 / 1_000);
     text.field("aof_enabled", 1);
     text.field("aof_rewrite_in_progress", u8::from(log.rewrite.running_since.is_some()));
     text.field("aof_rewrite_scheduled", 0);

@@ -120,6 +120,8 @@ fn add_storage(server: &Server, set: &mut MetricSet) {
         keys.values().fold((0, 0), |sum, keys| (sum.0 + keys.live, sum.1 + keys.expiring));
     set.gauge("keys", "Keys of which this node is a replica, in all databases.", live);
     set.gauge("expiring_keys", "Keys with a TTL.", expiring);
+    let help = "When the last good backup began, in Unix time; 0 if the node knows of none.";
+    set.gauge("last_backup_timestamp_seconds", help, server.node.backups.last().0 / 1_000);
     let stats = engine.memory();
     set.gauge("hot_keys", "Keys and tombstones that are entirely in memory.", stats.hot_keys);
     set.gauge("cold_keys", "Keys whose value is only on disk.", stats.cold_keys);

@@ -10,6 +10,7 @@ use crate::base::id::VnodeId;
 use crate::command::spec::handler::Report;
 use crate::metrics::exposition::MetricSet;
 use crate::metrics::latency_buckets::{BOUNDS_NS, LatencyBuckets};
+use crate::node::backup;
 use crate::node::common::reply_queue::ReplyBytes;
 use crate::node::common::{Submitted, clock};
 use crate::resp::decode::decode;
@@ -52,6 +53,9 @@ struct ReportWriter {
 pub(in crate::server) fn install(server: &Arc<Server>) {
     let writer = Arc::new(ReportWriter { server: server.clone(), latest: Default::default() });
     server.node.executor.set_report_source(move |kind, key| {
+        if kind == backup::REPORT_KIND {
+            return Box::pin(writer.server.node.clone().answer_backup_request(key.to_vec()));
+        }
         let at = REPORTS.iter().position(|(_, name, _)| name.as_bytes() == kind);
         Box::pin(writer.clone().write(at, key.to_vec()))
     });

@@ -11,6 +11,7 @@ pub(super) mod functions;
 pub(super) mod info;
 pub(crate) mod info_metrics;
 pub(super) mod kv;
+mod kv_backup;
 pub(super) mod kv_report;
 mod kv_ring;
 pub(super) mod kv_status;

@@ -12,8 +12,8 @@ fn is_audited(spec: &Spec, args: &[&[u8]]) -> bool {
     let is_at = |at: usize, word: &str| args.get(at).is_some_and(|arg| is_keyword(arg, word));
     match spec.name {
         "acl|deluser" | "acl|load" | "acl|save" | "acl|setuser" | "config|resetstat"
-        | "config|rewrite" | "config|set" | "kv.giveup" | "kv.keyspace|alter"
-        | "kv.keyspace|create" | "kv.keyspace|drop" | "kv.linear|recover"
+        | "config|rewrite" | "config|set" | "kv.backup|start" | "kv.giveup"
+        | "kv.keyspace|alter" | "kv.keyspace|create" | "kv.keyspace|drop" | "kv.linear|recover"
         | "kv.linear|transfer" | "monitor" | "shutdown" | "sync" => true,
         "acl|log" => is_at(2, "reset"),
         "kv.cluster" => !is_at(1, "status") && !is_at(1, "plan"),

@@ -43,6 +43,7 @@ use tokio::sync::watch;
 use tracing::{debug, warn};
 
 use crate::command::args::blocking::is_null_reply;
+use crate::command::spec::handler::BackupStep;
 use crate::config::settings::Settings;
 use crate::coordinator::blocked_queue::UnblockReason;
 use crate::coordinator::quorum::QuorumOverride;
@@ -102,6 +103,15 @@ pub(super) enum ReplyMode {
     Skip,
 }
 
+/// A request of KV.BACKUP, and the position of its reply.
+#[derive(Debug)]
+pub(super) struct BackupCall {
+    pub(super) step: BackupStep,
+    pub(super) allows_stale: bool,
+    pub(super) position: u64,
+    pub(super) protocol: Protocol,
+}
+
 /// What a connection has asked for with REPLCONF.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SyncOptions {
@@ -131,6 +141,8 @@ pub(super) struct Session {
     pub(super) script_fetch: ScriptFetch,
     pub(super) subscriptions: Subscriptions,
     pub(super) sync_options: SyncOptions,
+    /// Passes KV.BACKUP to the task that runs it.
+    pub(super) backup: Option<tokio::sync::mpsc::UnboundedSender<BackupCall>>,
     /// Whether it may receive pushes at any time.
     pub(super) accepts_pushes: bool,
     /// Whether it has published to other nodes.
@@ -318,6 +330,7 @@ impl Session {
             script_fetch: ScriptFetch::default(),
             subscriptions: Subscriptions::default(),
             sync_options: SyncOptions::default(),
+            backup: None,
             accepts_pushes: false,
             may_publish: false,
             publishes_remotely: false,

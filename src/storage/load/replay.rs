@@ -232,7 +232,7 @@ impl VnodeWrite<'_> {
         );
         let KeyFrame { hash, key, payload, .. } = *frame;
         let (journal, generation) = (self.journal, self.generation());
-        let found = self.table.find_mut(hash, key);
+        let found = self.table.find_to_move(hash, key);
         let Some(block) = found else { return true };
         if !fits_frame(block) {
             return false;

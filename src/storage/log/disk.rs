@@ -12,7 +12,7 @@
 use std::fmt;
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -27,6 +27,10 @@ const COPY_CHUNK_SIZE: usize = 1 << 20;
 pub trait Disk: fmt::Debug + Send + Sync + 'static {
     /// Creates a directory and its parents; succeeds if it exists.
     fn create_dir(&self, path: &Path) -> io::Result<()>;
+    /// The same, but only this user may enter what is created.
+    fn create_private_dir(&self, path: &Path) -> io::Result<()> {
+        self.create_dir(path)
+    }
     /// The names in a directory, in no particular order.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
     /// Creates a file, which must not exist yet.
@@ -190,6 +194,11 @@ pub fn reason(error: &io::Error) -> String {
 impl Disk for RealDisk {
     fn create_dir(&self, path: &Path) -> io::Result<()> {
         fs::create_dir_all(path).map_err(|error| with_path(path, error))
+    }
+
+    fn create_private_dir(&self, path: &Path) -> io::Result<()> {
+        let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
+        created.map_err(|error| with_path(path, error))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {

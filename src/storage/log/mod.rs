@@ -168,6 +168,15 @@ pub struct Log {
     threads: Mutex<Vec<Thread>>,
 }
 
+/// A frame, and the file of its segment if that existed.
+#[derive(Debug)]
+pub struct PinnedFrame {
+    vnode: VnodeId,
+    position: LogPosition,
+    size: usize,
+    file: Option<Arc<dyn disk::DiskFile>>,
+}
+
 impl Log {
     /// Opens the log in `dir`, creating the directory if necessary, and lists its segments. No file
     /// is created or changed, and nothing can be appended before [`Log::start`].
@@ -383,8 +392,22 @@ impl Log {
     /// The segment has been removed (`NotFound`: the key was relocated), the frame is corrupt
     /// (`InvalidData`), or the disk fails.
     pub fn read(&self, vnode: VnodeId, position: LogPosition, size: usize) -> io::Result<Vec<u8>> {
+        self.read_pinned(&PinnedFrame { vnode, position, size, file: None })
+    }
+
+    /// Keeps the frame at `position` readable, even after compaction has removed its segment.
+    pub fn pin(&self, vnode: VnodeId, position: LogPosition, size: usize) -> PinnedFrame {
+        PinnedFrame { vnode, position, size, file: self.lane_of(vnode).file(position.segment).ok() }
+    }
+
+    /// Reads its payload.
+    ///
+    /// # Errors
+    /// As [`Log::read`].
+    pub fn read_pinned(&self, frame: &PinnedFrame) -> io::Result<Vec<u8>> {
+        let PinnedFrame { vnode, position, size, ref file } = *frame;
         self.write_before_read(vnode, position)?;
-        let file = self.lane_of(vnode).file(position.segment)?;
+        let file = file.clone().map_or_else(|| self.lane_of(vnode).file(position.segment), Ok)?;
         let mut read = |offset, buffer: &mut [u8]| file.read_at(offset, buffer).map(Some);
         let payload = read_frame(vnode, position, size, &mut read, || file.len())?;
         Ok(payload.expect("a read that may wait has an answer"))

@@ -18,6 +18,7 @@ pub(crate) mod absent_peers;
 pub(crate) mod cluster_identity;
 pub(crate) mod decommission;
 pub(crate) mod dir_lock;
+mod last_backup;
 pub(crate) mod peer_addresses;
 pub(crate) mod peer_incarnations;
 pub(crate) mod peer_keys;
@@ -556,7 +557,7 @@ fn reserve_replacement(dir: &Path, name: &str) {
 fn create_dir_durably(dir: &Path) -> io::Result<()> {
     let (dir, disk) = (std::path::absolute(dir)?, local_disk());
     let missing = dir.ancestors().take_while(|path| !disk.exists(path)).count();
-    disk.create_dir(&dir)?;
+    disk.create_private_dir(&dir)?;
     dir.ancestors().skip(1).take(missing).try_for_each(|parent| match disk.sync_dir(parent) {
         // A directory that may be written but not read cannot be synced.
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),

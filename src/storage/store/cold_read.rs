@@ -220,7 +220,7 @@ impl VnodeWrite<'_> {
     fn install_loaded(&mut self, cold: &ColdRecord, payload: &[u8]) -> LoadCheck {
         let (key, seed) = (&cold.key[..], self.seed());
         let hash = seed.hash_key(key);
-        let found = self.table.find_mut(hash, key);
+        let found = self.table.find_to_move(hash, key);
         let Some(block) = found.filter(|block| block.is_cold()) else {
             return LoadCheck::Done;
         };

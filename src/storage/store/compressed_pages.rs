@@ -165,7 +165,7 @@ impl VnodeWrite<'_> {
         let seed = self.seed();
         let found = self.table.get(hash, |(block, _)| block.has_hash(seed, hash));
         let key = found.map(|(block, _)| block.key().to_vec()).unwrap_or_default();
-        let block = self.table.find_mut(hash, &key).filter(|block| {
+        let block = self.table.find_to_move(hash, &key).filter(|block| {
             block
                 .large_ref()
                 .is_some_and(|entry| entry.has_sequence() && entry.is_paged_by_chunks())

@@ -159,7 +159,7 @@ impl VnodeWrite<'_> {
     pub(in crate::storage) fn finish_off_lock_state(&mut self, record: &[u8]) -> Option<usize> {
         let captured = self.vnode.concurrent_rewrite.take()?;
         let (hash, journal) = (captured.hash, self.journal);
-        let block = self.table.find_mut(hash, &captured.key)?;
+        let block = self.table.find_to_move(hash, &captured.key)?;
         if block.is_cold() || block.position() != Some(captured.base) {
             return None;
         }

@@ -114,7 +114,10 @@ impl VnodeWrite<'_> {
         let (seed, hashes, start) = (self.seed(), !self.store.is_single_node(), out.len());
         let horizon = self.expiry_horizon();
         // The first change after a State frame has to be noted in the block.
-        let block = self.table.find_mut(hash, key).filter(|block| !block.has_no_deltas())?;
+        let block = self
+            .table
+            .find_mut(hash, key, &mut self.vnode.scans)
+            .filter(|block| !block.has_no_deltas())?;
         let (entry, overhead) = block.large_with_overhead()?;
         if !Editor::changes_one_of_many(entry, edits, horizon) {
             return None;
@@ -152,7 +155,7 @@ impl VnodeWrite<'_> {
         change: &mut dyn FnMut(&mut Entry, &mut Editor) -> Option<LoggableRecord<'r>>,
     ) {
         let (seed, defers_digest) = (self.seed(), self.store.is_single_node());
-        let mut block = self.table.find_mut(hash, key);
+        let mut block = self.table.find_mut(hash, key, &mut self.vnode.scans);
         let base = block.as_ref().map(|block| block.position().unwrap_or_default());
         let changed = ChangedKey { hash, key, journal: self.journal, base };
 

@@ -17,7 +17,7 @@
 //! state_parts         the same in parts, for very large ones
 //! dependent_write     patches of long strings, and range removals
 //! txn                 atomic changes to several keys and vnodes
-//! resize              table sizing
+//! point_in_time       reading all keys as they were at one instant
 //! fast_path           fast paths for common writes
 //! counter             increments on a single node
 //! eviction            deleting keys when the store holds too much
@@ -60,6 +60,7 @@ pub mod no_touch;
 pub mod off_lock_write;
 mod packed_change;
 mod page_file;
+pub mod point_in_time;
 mod single_node;
 mod spill;
 mod state_parts;
@@ -115,6 +116,7 @@ use footprint::Footprint;
 use gc_watermark::{SLICE_MS, VnodeGc};
 use lazy_free::LazyFreeQueue;
 use page_file::PageFile;
+use point_in_time::VnodeScans;
 use spill::SpillState;
 use state_parts::PartStates;
 use table::{PREFETCH_BATCH, TableRef, VnodeTables, prefetch_from};
@@ -222,6 +224,8 @@ pub(super) struct VnodeState {
     forgotten_up_to: Option<Hlc>,
     /// Changes to a key whose State frame is being built off-lock.
     concurrent_rewrite: Option<Box<ConcurrentRewrite>>,
+    /// The backups that have yet to read it.
+    scans: VnodeScans,
     /// The missing keys that clients watch.
     absence_tickets: Option<Box<AbsenceTickets>>,
     /// The hashes of the keys whose strings were patched, and are not compressed yet.
@@ -404,6 +408,7 @@ impl VnodeState {
             forgotten_up_to,
             gc,
             absence_tickets: self.absence_tickets.take(),
+            scans: std::mem::take(&mut self.scans),
             cleared_at,
             ..VnodeState::default()
         };

@@ -79,7 +79,7 @@ impl VnodeWrite<'_> {
         BUFFERS.with_borrow_mut(|buffers| {
             let hashing = (!self.store.is_single_node()).then_some((self.seed(), hash));
             let horizon = self.expiry_horizon();
-            let (block, empty) = (self.table.find_mut(hash, key), &mut None);
+            let (block, empty) = (self.table.find_mut(hash, key, &mut self.vnode.scans), &mut None);
             let (bytes, base) = match &block {
                 _ if self.vnode.concurrent_rewrite.is_some() => return None,
                 Some(block) => block.packed()?,

@@ -228,7 +228,8 @@ impl Store {
         };
         let hash = self.seed().hash_key(key);
         let install = |keys: &mut VnodeWrite<'_>, _: &mut Entry, first| {
-            let block = keys.table.find_mut(hash, key).filter(|block| block.large_ref().is_some());
+            let block =
+                keys.table.find_to_move(hash, key).filter(|block| block.large_ref().is_some());
             block.map(|block| block.record_delta_frame(first)).is_some()
         };
         match rewrite.log(&mut entry, |_, _, _| {}, install) {

@@ -359,9 +359,9 @@ impl<'a> TableRef<'a> {
 }
 
 impl TableMut<'_> {
-    /// The block of `key`, whose hash is `hash`.
+    /// The block of `key`, in order to change only where or how its value is stored.
     #[inline]
-    pub(in crate::storage) fn find_mut(&mut self, hash: u64, key: &[u8]) -> Option<&mut Block> {
+    pub(in crate::storage) fn find_to_move(&mut self, hash: u64, key: &[u8]) -> Option<&mut Block> {
         // SAFETY: the bucket is a full one of a shard that is borrowed mutably with `self`.
         find_bucket(self.0[self.shard_of(hash)], hash, key)
             .map(|found| unsafe { &mut found.as_mut().0 })

@@ -441,7 +441,7 @@ fn relocate_block(
     from: LogPosition,
     to: LogPosition,
 ) {
-    if let Some(block) = table.find_mut(hash, key)
+    if let Some(block) = table.find_to_move(hash, key)
         && block.position() == Some(from)
     {
         block.relocate(to);

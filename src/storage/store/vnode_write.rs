@@ -419,7 +419,7 @@ impl VnodeWrite<'_> {
         let (is_only_replica, seed, now, journal) =
             (self.vnode.is_only_replica, self.seed(), self.now, self.journal);
         let generation = self.generation();
-        let found = self.table.find_mut(hash, key);
+        let found = self.table.find_mut(hash, key, &mut self.vnode.scans);
         let Some(block) = found else {
             let expire_at = expire_after(None, expire, now);
             let plain = PlainString { dot, n: 1, expire_at, value };
@@ -490,7 +490,7 @@ impl VnodeWrite<'_> {
     /// [released](Self::release).
     pub(in crate::storage) fn take_entry(&mut self, hash: u64, key: &[u8]) -> Entry {
         let seed = self.seed();
-        let found = self.table.find_mut(hash, key);
+        let found = self.table.find_mut(hash, key, &mut self.vnode.scans);
         let Some(block) = found else { return Entry::new() };
         match block.encoding() {
             Encoding::Plain(plain) => return Entry::from_plain(&plain),
@@ -535,7 +535,7 @@ impl VnodeWrite<'_> {
         no_deltas: bool,
     ) {
         let seed = self.seed();
-        let found = self.table.find_mut(hash, key);
+        let found = self.table.find_mut(hash, key, &mut self.vnode.scans);
         if let Some(block) = found
             && matches!(block.encoding(), Encoding::Large(_))
         {
@@ -562,7 +562,7 @@ impl VnodeWrite<'_> {
         position: LogPosition,
     ) {
         let (seed, generation) = (self.seed(), self.generation());
-        match self.table.find_mut(hash, key) {
+        match self.table.find_mut(hash, key, &mut self.vnode.scans) {
             Some(block) => {
                 if !self.tracks_access
                     && block.fits(plain)
@@ -622,7 +622,7 @@ impl VnodeWrite<'_> {
         new: &BlockStats,
     ) {
         let (seed, tracks_access) = (self.seed(), self.tracks_access);
-        let old = match self.table.find_mut(hash, key) {
+        let old = match self.table.find_mut(hash, key, &mut self.vnode.scans) {
             Some(block) => {
                 let old = BlockStats::of(seed, hash, block);
                 let was_hot = tracks_access && !block.is_cold();
@@ -714,6 +714,9 @@ impl VnodeWrite<'_> {
     /// Takes a key's block out of the table. The caller accounts for it.
     pub(super) fn unlink(&mut self, hash: u64, key: &[u8]) -> Option<Block> {
         let block = self.table.remove(hash, key)?;
+        if self.vnode.scans.is_any() {
+            self.vnode.scans.on_removed(hash, &block);
+        }
         self.vnode.key_count -= 1;
         self.vnode.cancel_capture(hash);
         Some(block)
@@ -774,8 +777,13 @@ impl VnodeWrite<'_> {
         self.clear(position);
     }
 
-    /// Removes all keys from memory, for the frame at `position`. This takes constant time.
+    /// Removes all keys from memory, for the frame at `position`. This takes constant time, unless a
+    /// backup has yet to read them.
     pub(in crate::storage) fn clear(&mut self, position: LogPosition) {
+        if self.vnode.scans.is_any() {
+            let (seed, scans) = (self.seed(), &mut self.vnode.scans);
+            self.table.visit_blocks(|_| true, |it| scans.on_removed(seed.hash_key(it.key()), it));
+        }
         self.resize_blocks(self.vnode.blocks, Footprint::default());
         self.store.free_lazily(self.table.take());
         self.account_table();
@@ -860,6 +868,9 @@ impl VnodeWrite<'_> {
     /// Inserts a block whose key is not in the table.
     pub(super) fn insert(&mut self, hash: u64, block: Block) {
         self.vnode.key_count += 1;
+        if self.vnode.scans.is_any() {
+            self.vnode.scans.on_inserted(hash, block.key());
+        }
         if self.table.insert(self.store.seed(), self.vnode.index, hash, block) {
             self.account_table();
         }

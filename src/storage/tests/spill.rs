@@ -29,7 +29,7 @@ use crate::value::record::{self, Record};
 use crate::value::view::KeyReader;
 
 const SEED: HashSeed = HashSeed(7);
-const NOW: UnixMs = UnixMs(1_000);
+pub(super) const NOW: UnixMs = UnixMs(1_000);
 const VNODES: u16 = 16;
 const ACTOR: Actor = Actor::new(NodeId(1), Boot(1));
 
@@ -39,13 +39,13 @@ fn open(dir: &Path) -> Arc<Log> {
     Log::open(Arc::new(RealDisk), dir.to_owned(), layout, options).unwrap()
 }
 
-fn started_store(dir: &Path) -> Store {
+pub(super) fn started_store(dir: &Path) -> Store {
     let log = open(dir);
     log.start(Hlc::ZERO).unwrap();
     Store::with_log(VNODES, SEED, log)
 }
 
-fn name(number: usize) -> Vec<u8> {
+pub(super) fn name(number: usize) -> Vec<u8> {
     format!("key:{number}").into_bytes()
 }
 
@@ -54,23 +54,23 @@ fn vnode_of(number: usize) -> VnodeId {
 }
 
 /// Incompressible bytes, different for each number.
-fn value(number: usize, size: usize) -> Vec<u8> {
+pub(super) fn value(number: usize, size: usize) -> Vec<u8> {
     let mut random = fastrand::Rng::with_seed(number as u64);
     (0..size).map(|_| random.u8(..)).collect()
 }
 
-fn apply(store: &Store, vnode: VnodeId, key: &[u8], change: &Mutation<'_>) {
+pub(super) fn apply(store: &Store, vnode: VnodeId, key: &[u8], change: &Mutation<'_>) {
     store.write(vnode, NOW, |keys| {
         keys.apply(key, change, ACTOR, &mut BytesMut::new()).unwrap();
     });
 }
 
-fn put(store: &Store, vnode: VnodeId, key: &[u8], value: &[u8]) {
+pub(super) fn put(store: &Store, vnode: VnodeId, key: &[u8], value: &[u8]) {
     let change = Mutation::Put { value: Cow::Borrowed(value), expire: Expire::Clear };
     apply(store, vnode, key, &change);
 }
 
-fn write_out(store: &Store) {
+pub(super) fn write_out(store: &Store) {
     let log = store.log().unwrap();
     let mut commit = crate::storage::log::CommitPoint::default();
     (0..VNODES).for_each(|vnode| log.extend_commit(VnodeId(vnode), &mut commit));

@@ -3,6 +3,7 @@
 use crate::value::collection::cell::to_element;
 use crate::value::collection::chunk_index::ChunkIndex;
 use crate::value::element::Element;
+use crate::value::view::ValueKind;
 
 use super::{CollectionView, ElementIter};
 
@@ -16,11 +17,11 @@ pub struct MemberProbe<'v, 'a> {
 }
 
 impl<'a> CollectionView<'a> {
-    /// The members of a set or sorted set, in storage order.
+    /// All elements in storage order, which spares a sorted set the sorting.
     pub fn members(&self) -> ElementIter<'_> {
         match self.collection() {
-            Some(collection) => ElementIter(Box::new(collection.iter_from(0))),
-            None => self.iter(),
+            Some(all) if self.kind == ValueKind::Zset => ElementIter(Box::new(all.iter_from(0))),
+            _ => self.iter(),
         }
     }
 

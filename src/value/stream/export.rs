@@ -3,10 +3,12 @@
 use crate::base::time::Dot;
 use crate::base::wire::WireWrite;
 use crate::causality::context::VersionVector;
+use crate::rdb::value::{RdbValue, StreamMetadata};
 use crate::value::collection::cell::text_of;
 use crate::value::element::Element;
 
 use super::id::StreamId;
+use super::rdb::to_rdb;
 use super::record::{
     ConsumerTimes, PendingDelivery, ProgressMark, StreamHeader, StreamRecord, decode_fields,
 };
@@ -16,6 +18,20 @@ impl StreamView<'_> {
     /// The elements of a copy, in order, given the key's version vector. A group with undelivered
     /// late entries goes back to the first of them.
     pub fn export(self, vector: &[Dot]) -> Vec<Element<'static>> {
+        self.export_sections(vector, u8::MAX)
+    }
+
+    /// All but the entries, of which there are `entries`.
+    pub fn metadata(self, vector: &[Dot], entries: u64) -> StreamMetadata {
+        let RdbValue::Stream(_, metadata) = to_rdb(&self.export_sections(vector, name::PENDING))
+        else {
+            unreachable!("an export is a stream");
+        };
+        StreamMetadata { entries_added: metadata.entries_added.saturating_add(entries), ..metadata }
+    }
+
+    /// The export up to the names that start with the byte `last`.
+    fn export_sections(self, vector: &[Dot], last: u8) -> Vec<Element<'static>> {
         let header = self.header();
         let mut elements = vec![Element::field(vec![name::HEADER], header.to_bytes())];
         for progress in self.groups() {
@@ -35,6 +51,9 @@ impl StreamView<'_> {
             elements.push(Element::field(name, mark.to_bytes()));
         }
         self.scan(&[], &[name::CONSUMER], |name, cell| {
+            if name[0] > last {
+                return false;
+            }
             let name = name::without_dot(name).to_vec();
             elements.push(Element::field(name, text_of(cell).into_owned()));
             true

@@ -1,5 +1,6 @@
-//! Moving data from a real Redis and back: payloads, files, and following a live server.
+//! Moving data from a real Redis and back: payloads, files, following a live server; and backups.
 
+mod backup;
 mod export;
 mod files;
 mod follow;

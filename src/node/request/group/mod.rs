@@ -13,6 +13,7 @@
 
 mod dispatch;
 pub(super) mod gated;
+mod instant;
 mod placement;
 
 use std::sync::Arc;

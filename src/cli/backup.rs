@@ -1,0 +1,144 @@
+//! `kvorum backup`: writes the whole cluster as one file, and removes old ones.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::SystemTime;
+
+use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+
+use crate::transfer::about;
+use crate::transfer::backup::create::{back_up, confirm};
+use crate::transfer::report::TransferReport;
+
+use super::client::node_args;
+use super::output_file::write_to;
+use super::progress::{ConsoleProgress, discover_cluster};
+
+const AFTER_HELP: &str = "The file has all databases with their expiry times and siblings, and the functions, users, keyspaces and layout. It holds every write that was acknowledged before the command began, and each transaction whole or not at all. `kvorum restore` reads it.
+
+Examples:
+
+  kvorum backup shop.backup
+  kvorum backup /var/backups/kvorum --keep 7
+  kvorum backup - | age -r RECIPIENT | rclone rcat s3:bucket/shop.backup.age";
+
+/// A file in a directory has this name, with a time such as `20261229T040000Z` in between.
+const NAME_START: &str = "kvorum-";
+const NAME_END: &str = ".backup";
+const TIME_LEN: usize = 16;
+
+/// The command-line definition of `kvorum backup`.
+pub(super) fn backup_command() -> Command {
+    let file = Arg::new("file").value_name("FILE").value_parser(value_parser!(PathBuf));
+    let keep = Arg::new("keep").long("keep").value_name("COUNT");
+    Command::new("backup")
+        .about("Write a backup of the whole cluster to one file")
+        .after_help(AFTER_HELP)
+        .arg(file.required(true).help(
+            "Replaced once the backup is complete; - for standard output; a directory, for a file \
+             named by the time",
+        ))
+        .arg(
+            keep.value_parser(value_parser!(u32).range(1..))
+                .help("Afterwards, delete all but the newest COUNT backups in the directory"),
+        )
+        .arg(
+            Arg::new("allow-stale")
+                .long("allow-stale")
+                .action(ArgAction::SetTrue)
+                .help("Only warn if the last writes may be on unreachable nodes"),
+        )
+        .args(node_args("The host of any node"))
+}
+
+/// Runs `kvorum backup`.
+pub(super) fn run_backup(flags: &ArgMatches) -> ExitCode {
+    let mut report = TransferReport::new(Box::new(ConsoleProgress::new()), false);
+    report.allows_stale = flags.get_flag("allow-stale");
+    // Standard output may be the file.
+    match back_up_to_file(flags, &mut report) {
+        Ok(()) => {
+            report.notice(&report.summary("backed up"));
+            ExitCode::SUCCESS
+        }
+        Err(why) => {
+            report.notice(&format!("kvorum: {why}"));
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn back_up_to_file(flags: &ArgMatches, report: &mut TransferReport) -> io::Result<()> {
+    let given: &PathBuf = flags.get_one("file").expect("it is required");
+    let keep = flags.get_one::<u32>("keep");
+    let is_dir = given != Path::new("-") && given.is_dir();
+    if !is_dir && (keep.is_some() || given.as_os_str().as_encoded_bytes().ends_with(b"/")) {
+        return Err(io::Error::other(format!("{} is not a directory", given.display())));
+    }
+    let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
+    let name = format!("{NAME_START}{}{NAME_END}", time.replace(['-', ':'], ""));
+    let path = if is_dir { given.join(&name) } else { given.clone() };
+    let mut node = discover_cluster(flags, "kvorum-backup")?.connect()?;
+    write_to(&path, |out| back_up(&mut node, out, report))
+        .map_err(|why| io::Error::new(why.kind(), format!("{why}\nNo backup was made.")))?;
+    if is_dir {
+        report.remark(format!("it is {}", path.display()));
+    }
+    if let Err(why) = confirm(&mut node) {
+        report.remark(format!("warning: the cluster's metrics may not show this backup: {why}"));
+    }
+    let Some(&keep) = keep else { return Ok(()) };
+    let removed = remove_old(given, &name, keep as usize);
+    removed.map_err(|why| about("the backup was made, but old ones cannot be removed", why))
+}
+
+/// Removes the backups before `newest` beyond `keep` in all, and what interrupted ones have left.
+fn remove_old(dir: &Path, newest: &str, keep: usize) -> io::Result<()> {
+    let names = fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name().into_string().ok()));
+    let mut names: Vec<String> = names.filter_map(Result::transpose).collect::<io::Result<_>>()?;
+    names.sort_unstable();
+    let mut kept = 1;
+    for name in names.iter().rev().filter(|name| name.as_str() < newest) {
+        match after_backup_name(name) {
+            Some("") if kept < keep => kept += 1,
+            Some(rest) if rest.is_empty() || rest.ends_with(".partial") => {
+                fs::remove_file(dir.join(name)).map_err(|why| about(name, why))?;
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// What follows the name of a backup at the start of `name`.
+fn after_backup_name(name: &str) -> Option<&str> {
+    let (time, rest) = name.strip_prefix(NAME_START)?.split_at_checked(TIME_LEN)?;
+    let is_time = time.bytes().all(|byte| byte.is_ascii_digit() || b"TZ".contains(&byte));
+    rest.strip_prefix(NAME_END).filter(|_| is_time)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_older_backups_and_their_leftovers_are_removed() {
+        let name = |day: u8, rest: &str| format!("kvorum-202612{day:02}T040000Z.backup{rest}");
+        let kept = [
+            name(1, ".age"),
+            name(3, ""),
+            name(4, ""),
+            name(5, ".9.partial"),
+            "kvorum-before-the-moves.backup".into(),
+        ];
+        let dir = tempfile::tempdir().unwrap();
+        for name in kept.iter().chain(&[name(1, ""), name(2, ""), name(3, ".9.partial")]) {
+            fs::write(dir.path().join(name), "").unwrap();
+        }
+        remove_old(dir.path(), &name(4, ""), 2).unwrap();
+        assert!(kept.iter().all(|name| dir.path().join(name).exists()));
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), kept.len());
+    }
+}

@@ -1,0 +1,116 @@
+//! `kvorum restore`: checks a backup, or writes it into a running cluster.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, IsTerminal, Seek, Write};
+use std::os::fd::AsFd;
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+
+use crate::transfer::about;
+use crate::transfer::backup::restore::{Restore, RestoreScope, check};
+use crate::transfer::report::TransferReport;
+
+use super::client::node_args;
+use super::progress::{ConsoleProgress, discover_cluster};
+
+const AFTER_HELP: &str = "Without --prefix the cluster must be empty, and gets the backup's keys, functions, users, keyspaces and layout. It may have any size. A file is verified before anything is written, and a pipe as it is read. After an interruption, run the same command again.
+
+Examples:
+
+  kvorum restore shop.backup
+  kvorum restore shop.backup --prefix cart:
+  rclone cat s3:bucket/shop.backup | kvorum restore - --check";
+
+/// The command-line definition of `kvorum restore`.
+pub(super) fn restore_command() -> Command {
+    let flag = |name, help| Arg::new(name).long(name).action(ArgAction::SetTrue).help(help);
+    let file = Arg::new("file").value_name("FILE").value_parser(value_parser!(PathBuf));
+    let prefix = Arg::new("prefix").long("prefix").value_name("PREFIX").action(ArgAction::Append);
+    Command::new("restore")
+        .about("Fill a running cluster from a backup")
+        .after_help(AFTER_HELP)
+        .arg(file.required(true).help("A file of `kvorum backup`; - for standard input"))
+        .arg(flag("check", "Only verify the file, and say what it holds; needs no cluster"))
+        .arg(prefix.value_parser(value_parser!(OsString)).help(
+            "Bring back only the missing keys with this prefix, into a cluster that may have data; \
+             can be repeated",
+        ))
+        .arg(flag("overwrite", "With --prefix, replace existing keys too").requires("prefix"))
+        .arg(flag("keep-layout", "Leave the cluster's layout as it is"))
+        .arg(flag("skip-unsupported", "Leave out what the cluster cannot hold, such as databases"))
+        .args(node_args("The host of any node"))
+}
+
+/// Runs `kvorum restore`.
+pub(super) fn run_restore(flags: &ArgMatches) -> ExitCode {
+    let display = Box::new(ConsoleProgress::new());
+    let mut report = TransferReport::new(display, flags.get_flag("skip-unsupported"));
+    let outcome = restore(flags, &mut report);
+    ConsoleProgress::new().clear();
+    match outcome {
+        Ok(verb) => {
+            let _ = writeln!(io::stdout(), "{}", report.summary(verb));
+            ExitCode::SUCCESS
+        }
+        Err(why) => {
+            eprintln!("kvorum: {why}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn open(path: &Path) -> io::Result<File> {
+    if path != Path::new("-") {
+        return File::open(path);
+    }
+    match io::stdin().is_terminal() {
+        true => Err(io::Error::other("standard input is a terminal; name a file")),
+        false => io::stdin().as_fd().try_clone_to_owned().map(File::from),
+    }
+}
+
+/// Returns the verb of the summary.
+fn restore(flags: &ArgMatches, report: &mut TransferReport) -> io::Result<&'static str> {
+    let path: &PathBuf = flags.get_one("file").expect("it is required");
+    let prefixes = flags.get_many::<OsString>("prefix").into_iter().flatten();
+    let scope = RestoreScope {
+        prefixes: prefixes.map(|prefix| prefix.clone().into_vec()).collect(),
+        overwrites: flags.get_flag("overwrite"),
+        keeps_layout: flags.get_flag("keep-layout"),
+    };
+    let mut file = open(path).map_err(|why| about(path.display(), why))?;
+    if file.metadata()?.is_dir() {
+        return Err(io::Error::other(format!("{} is a directory; name a file", path.display())));
+    }
+    let size = Some(file.metadata()?).filter(|it| it.is_file()).map(|it| it.len());
+    if flags.get_flag("check") {
+        return check((&file, size), &scope, report).map(|()| "verified");
+    }
+    let mut cluster = discover_cluster(flags, "kvorum-restore")?;
+    cluster.begin_import();
+    let mut restore = Restore { target: &cluster, scope: &scope, has_written: false };
+    let mut run = || {
+        if size.is_some() {
+            let start = file.stream_position()?;
+            restore.rehearse((&file, size), report)?;
+            file.seek(io::SeekFrom::Start(start))?;
+        }
+        restore.run((&file, size), report)
+    };
+    let Err(why) = run() else {
+        cluster.end_import(report);
+        return Ok("restored");
+    };
+    let state = match restore.has_written {
+        true => format!(
+            "The restore is incomplete, and the same command continues it: {}",
+            report.summary("it has written up to")
+        ),
+        false => "Nothing was written.".into(),
+    };
+    Err(io::Error::new(why.kind(), format!("{why}\n{state}")))
+}

@@ -1,0 +1,113 @@
+//! The requests from the node that runs a backup to the members, and their replies.
+//!
+//! ```text
+//! request   kind u8 │ number v │ flag u8 │ { item v } …                       (v = varint)
+//! block     keys v │ ends a key u8 │ compressed bytes                         none: empty
+//! ```
+
+use crate::base::id::{NodeId, VnodeId};
+use crate::base::time::UnixMs;
+use crate::base::wire::{Cursor, WireError, WireWrite};
+use crate::transfer::backup::records::KeyBlock;
+
+/// `id` names a backup.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum BackupRequest {
+    /// Deliver to these sources all that they lack so far.
+    Drain(Vec<NodeId>),
+    /// Take the instant of these vnodes. The reply is the number of their keys.
+    Begin {
+        id: u64,
+        vnodes: Vec<VnodeId>,
+        allows_stale: bool,
+    },
+    /// The reply is the next block.
+    Read {
+        id: u64,
+    },
+    /// The backup is still running.
+    Keep {
+        id: u64,
+    },
+    End {
+        id: u64,
+    },
+    /// The backup that began at this time is stored.
+    Done(UnixMs),
+}
+
+impl BackupRequest {
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let (kind, number, flag, items): (u8, u64, bool, Vec<u16>) = match self {
+            Self::Drain(nodes) => (0, 0, false, nodes.iter().map(|node| node.0).collect()),
+            Self::Begin { id, vnodes, allows_stale } => {
+                (1, *id, *allows_stale, vnodes.iter().map(|vnode| vnode.0).collect())
+            }
+            Self::Read { id } => (2, *id, false, Vec::new()),
+            Self::Keep { id } => (3, *id, false, Vec::new()),
+            Self::End { id } => (4, *id, false, Vec::new()),
+            Self::Done(time) => (5, time.0, false, Vec::new()),
+        };
+        let mut out = vec![kind];
+        out.put_varint(number);
+        out.put_u8(flag.into());
+        items.into_iter().for_each(|item| out.put_varint(item.into()));
+        out
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Result<BackupRequest, WireError> {
+        let (mut cursor, mut items) = (Cursor::new(bytes), Vec::new());
+        let (kind, id, allows_stale) = (cursor.u8()?, cursor.varint()?, cursor.u8()? != 0);
+        while !cursor.is_empty() {
+            items.push(u16::try_from(cursor.varint()?).map_err(|_| WireError::Malformed("item"))?);
+        }
+        Ok(match kind {
+            0 => Self::Drain(items.into_iter().map(NodeId).collect()),
+            1 => Self::Begin { id, vnodes: items.into_iter().map(VnodeId).collect(), allows_stale },
+            2 => Self::Read { id },
+            3 => Self::Keep { id },
+            4 => Self::End { id },
+            5 => Self::Done(UnixMs(id)),
+            _ => return Err(WireError::Malformed("kind")),
+        })
+    }
+}
+
+pub(super) fn encode_block(block: &KeyBlock) -> Vec<u8> {
+    let mut out = Vec::with_capacity(block.compressed.len() + 16);
+    out.put_varint(block.keys);
+    out.put_u8(block.ends_key.into());
+    out.put(&block.compressed);
+    out
+}
+
+pub(super) fn decode_block(bytes: &[u8]) -> Result<KeyBlock, WireError> {
+    let mut cursor = Cursor::new(bytes);
+    let (keys, ends_key) = (cursor.varint()?, cursor.u8()? != 0);
+    Ok(KeyBlock { keys, ends_key, compressed: cursor.rest().to_vec() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_and_blocks_have_their_layout() {
+        let begin = BackupRequest::Begin { id: 9, vnodes: vec![VnodeId(300)], allows_stale: true };
+        let cases: [(_, &[u8]); 6] = [
+            (BackupRequest::Drain(vec![NodeId(2), NodeId(3)]), b"\0\0\0\x02\x03"),
+            (begin, b"\x01\x09\x01\xac\x02"),
+            (BackupRequest::Read { id: 9 }, b"\x02\x09\0"),
+            (BackupRequest::Keep { id: 9 }, b"\x03\x09\0"),
+            (BackupRequest::End { id: 9 }, b"\x04\x09\0"),
+            (BackupRequest::Done(UnixMs(7)), b"\x05\x07\0"),
+        ];
+        for (request, bytes) in cases {
+            assert_eq!(request.encode(), bytes);
+            assert_eq!(BackupRequest::decode(bytes), Ok(request));
+        }
+        let block = KeyBlock { compressed: b"abc".into(), keys: 5, ends_key: true };
+        assert_eq!(encode_block(&block), b"\x05\x01abc");
+        assert_eq!(decode_block(b"\x05\x01abc"), Ok(block));
+    }
+}

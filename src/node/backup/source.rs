@@ -1,0 +1,189 @@
+//! A member's part of a backup. Errors are reply lines; after `TRYAGAIN` a new run may succeed.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tracing::warn;
+
+use crate::base::id::{NodeId, VnodeId};
+use crate::base::time::UnixMs;
+use crate::base::wire::WireWrite;
+use crate::node::Node;
+use crate::node::common::clock;
+use crate::resp::reply::Reply;
+use crate::runtime::task::{RuntimeHandle, spawn, spawn_blocking};
+use crate::runtime::thread;
+use crate::runtime::time::sleep;
+use crate::storage::store::point_in_time::PointInTime;
+use crate::transfer::backup::records::{KeyBlock, KeyEncoder};
+
+use super::message::{BackupRequest, encode_block};
+
+/// A capture ends if no request for it arrives for this long.
+pub(super) const IDLE_MAX: Duration = Duration::from_secs(30);
+
+/// Each one costs every write a copy of its key.
+const CAPTURES_MAX: usize = 4;
+
+const BLOCKS_AHEAD: usize = 2;
+
+/// The keys of one instant, on their way to a backup. Dropping it ends its thread.
+pub(super) struct Capture {
+    /// `None` follows the last block.
+    blocks: tokio::sync::Mutex<mpsc::Receiver<io::Result<Option<KeyBlock>>>>,
+    is_used: AtomicBool,
+}
+
+impl Node {
+    /// Answers an encoded request with an encoded reply.
+    pub(crate) async fn answer_backup_request(self: Arc<Node>, request: Vec<u8>) -> Vec<u8> {
+        let mut reply = Reply::default();
+        match BackupRequest::decode(&request) {
+            Ok(request) => match self.serve_backup(request).await {
+                Ok(bytes) => reply.bulk(&bytes),
+                Err(line) => reply.error(line),
+            },
+            Err(why) => reply.error(format!("ERR invalid request for a backup: {why}")),
+        }
+        reply.bytes.to_vec()
+    }
+
+    pub(super) async fn serve_backup(
+        self: &Arc<Node>,
+        request: BackupRequest,
+    ) -> Result<Vec<u8>, String> {
+        let (me, mut reply) = (self.cluster.id(), Vec::new());
+        match request {
+            BackupRequest::Drain(sources) => self.drain_to(&sources).await?,
+            BackupRequest::Begin { id, vnodes, allows_stale } => {
+                let parts = self.take_instants(vnodes, allows_stale).await?;
+                reply.put_varint(parts.iter().map(|part| part.keys).sum());
+                self.start_capture(id, parts)?;
+            }
+            BackupRequest::Read { id } => {
+                match self.capture(id)?.blocks.lock().await.recv().await {
+                    Some(Ok(block)) => reply = block.as_ref().map(encode_block).unwrap_or_default(),
+                    Some(Err(why)) => return Err(format!("ERR {me} cannot read its keys: {why}")),
+                    None => return Err(format!("ERR {me} has failed to read its keys")),
+                }
+            }
+            BackupRequest::Keep { id } => drop(self.capture(id)?),
+            BackupRequest::End { id } => drop(self.backups.captures.lock().remove(&id)),
+            BackupRequest::Done(time) => self.record_backup(time).await,
+        }
+        Ok(reply)
+    }
+
+    async fn drain_to(&self, sources: &[NodeId]) -> Result<(), String> {
+        let (me, caught_up) = (self.cluster.id(), self.executor.caught_up_peers().await);
+        let has_all = |node: NodeId| {
+            self.cluster.routes.index(node).is_some_and(|peer| caught_up.contains(peer))
+                && self.repair.hints_for(node).0 == 0
+        };
+        match sources.iter().find(|&&node| node != me && !has_all(node)) {
+            Some(node) => Err(format!("TRYAGAIN {node} lacks writes that {me} has")),
+            None => Ok(()),
+        }
+    }
+
+    /// One instant for each group among `vnodes`, and one for the others.
+    async fn take_instants(
+        self: &Arc<Node>,
+        mut vnodes: Vec<VnodeId>,
+        allows_stale: bool,
+    ) -> Result<Vec<PointInTime>, String> {
+        let (me, mut parts) = (self.cluster.id(), Vec::new());
+        vnodes.sort_unstable();
+        vnodes.dedup();
+        for group in self.executor.groups.all() {
+            let own: Vec<_> =
+                vnodes.extract_if(.., |vnode| group.spec.vnodes.contains(&vnode.0)).collect();
+            if !own.is_empty() {
+                let part = self.executor.read_group_instant(&group, own).await;
+                parts.push(part.ok_or_else(|| format!("TRYAGAIN {me} has lost a leadership"))?);
+            }
+        }
+        let node = self.clone();
+        let part = spawn_blocking(move || {
+            let is_whole = || vnodes.iter().all(|&vnode| node.is_whole(vnode, allows_stale));
+            // Also afterwards, in case the vnode has left or been unsettled in between.
+            let begin = || PointInTime::begin(&node.engine.store, &vnodes, clock::now());
+            is_whole().then(begin).filter(|_| is_whole())
+        });
+        let part = part.await.ok().flatten();
+        parts.push(part.ok_or_else(|| format!("TRYAGAIN {me} is catching up with its peers"))?);
+        Ok(parts)
+    }
+
+    /// Whether this node serves `vnode`, and knows of no write that it lacks.
+    fn is_whole(&self, vnode: VnodeId, allows_stale: bool) -> bool {
+        let routes = &self.cluster.routes;
+        vnode.0 < routes.vnodes()
+            && !self.engine.is_loading()
+            && routes.is_serving(vnode, routes.me())
+            && routes.reachability(routes.me()).is_quorum_eligible()
+            && (allows_stale || !self.cluster.unsettled.contains(vnode))
+    }
+
+    fn start_capture(self: &Arc<Node>, id: u64, parts: Vec<PointInTime>) -> Result<(), String> {
+        let (me, (sender, blocks)) = (self.cluster.id(), mpsc::channel(BLOCKS_AHEAD));
+        let runtime = RuntimeHandle::current();
+        let encode = move || {
+            thread::lower_priority();
+            let send =
+                |item| runtime.block_on(sender.send(item)).map_err(|_| io::ErrorKind::BrokenPipe);
+            let encoded = encode_keys(parts, |block| Ok(send(Ok(Some(block)))?));
+            // Nothing waits for this if the backup has ended.
+            let _ = send(encoded.map(|()| None));
+        };
+        thread::spawn("kvorum-backup", encode)
+            .map_err(|why| format!("ERR {me} cannot start a thread: {why}"))?;
+        let mut captures = self.backups.captures.lock();
+        if captures.len() >= CAPTURES_MAX {
+            return Err(format!("TRYAGAIN {me} is busy with {CAPTURES_MAX} other backups"));
+        }
+        captures.insert(id, Arc::new(Capture { blocks: blocks.into(), is_used: true.into() }));
+        let node = self.clone();
+        spawn(async move {
+            let is_used = |it: &Arc<Capture>| it.is_used.swap(false, Ordering::Relaxed);
+            while node.backups.captures.lock().get(&id).is_some_and(is_used) {
+                sleep(IDLE_MAX).await;
+            }
+            node.backups.captures.lock().remove(&id);
+        });
+        Ok(())
+    }
+
+    fn capture(&self, id: u64) -> Result<Arc<Capture>, String> {
+        let capture = self.backups.captures.lock().get(&id).cloned();
+        let capture = capture.inspect(|capture| capture.is_used.store(true, Ordering::Relaxed));
+        capture.ok_or_else(|| format!("ERR {} has restarted, or was cut off", self.cluster.id()))
+    }
+
+    async fn record_backup(self: &Arc<Node>, time: UnixMs) {
+        self.backups.last_ms.fetch_max(time.0, Ordering::Relaxed);
+        let node = self.clone();
+        let persist = move || node.engine.node_state.persist_last_backup(node.backups.last());
+        if let Err(why) = spawn_blocking(persist).await.unwrap_or_else(Err) {
+            warn!(%why, "cannot store the time of the last backup; a restart will forget it");
+        }
+    }
+}
+
+fn encode_keys(
+    parts: Vec<PointInTime>,
+    emit: impl FnMut(KeyBlock) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut encoder = KeyEncoder::new(emit);
+    for mut part in parts {
+        let now = part.now;
+        while part.read(|key, record| encoder.write(key, record, now))? {
+            // On a busy machine, a client then waits for one step instead of a whole time slice.
+            thread::yield_now();
+        }
+    }
+    encoder.flush()
+}

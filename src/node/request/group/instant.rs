@@ -1,0 +1,45 @@
+//! The instant of a group's keys for a backup. It is confirmed like a read, so it has every write that
+//! was acknowledged before, and none that is not committed.
+
+use std::sync::Arc;
+
+use crate::base::id::VnodeId;
+use crate::node::common::batch::ReplyTo;
+use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
+use crate::node::common::script_cache::{PeerLookup, PeerReplies};
+use crate::node::request::Executor;
+use crate::peer::message::FwdStatus;
+use crate::runtime::task::spawn_blocking;
+use crate::storage::store::point_in_time::PointInTime;
+
+use super::LinearGroup;
+
+const CONFIRMED: &[u8] = b"+OK\r\n";
+
+impl Executor {
+    /// `None` unless this node leads the group throughout. `vnodes` are in ascending order.
+    pub(in crate::node) async fn read_group_instant(
+        self: &Arc<Self>,
+        group: &LinearGroup,
+        vnodes: Vec<VnodeId>,
+    ) -> Option<PointInTime> {
+        let (leader, mut batch) = (group.serving_executor()?, self.batch());
+        let (collected, done) = (Arc::<PeerReplies>::default(), Arc::<ReplyQueue>::default());
+        let lookup = PeerLookup::collecting(collected.clone(), 1, done.clone(), done.reserve());
+        self.begin(&mut batch);
+        // A script may hold a lock for long.
+        let taken = spawn_blocking(move || {
+            let instant = leader.router.run_gated(&mut batch, false, |batch| {
+                let reply_to = ReplyTo::Lookup(Arc::new(lookup));
+                batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::from_slice(CONFIRMED));
+                PointInTime::begin(&leader.engine.store, &vnodes, batch.now)
+            });
+            (instant, batch)
+        });
+        let (instant, mut batch) = taken.await.ok()?;
+        self.commit_batch(&mut batch).await.ok()?;
+        let instant = instant?;
+        done.ready().await;
+        (collected.replies().first()?[..] == *CONFIRMED).then_some(instant)
+    }
+}

@@ -1,0 +1,135 @@
+//! Backups under transfers between accounts, while nodes fail: one that succeeds has every write that
+//! was acknowledged before, and no part of a transaction.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::platform::thread;
+use crate::simulation::seeds::simulate;
+use crate::support::bank::Bank;
+use crate::support::client::{Client, Value, pairs};
+use crate::support::cluster::{Cluster, Options};
+use crate::support::poll::until;
+use crate::transfer::backup::tests::strings_in;
+
+const WITHIN: Duration = Duration::from_secs(60);
+const ACCOUNTS: u64 = 60;
+
+fn call(client: &mut Client, words: &str) -> Result<Value, String> {
+    match client.run(words).map_err(|why| why.to_string())? {
+        Value::Error(text) => Err(text),
+        reply => Ok(reply),
+    }
+}
+
+fn connect(cluster: &Cluster, node: usize) -> Client {
+    Client::connect_within(cluster.address(node), WITHIN).expect("the node is up")
+}
+
+fn read_rest(client: &mut Client) -> Result<BTreeMap<String, String>, String> {
+    let mut blocks = Vec::new();
+    loop {
+        let Value::Array(items) = call(client, "KV.BACKUP NEXT")? else { panic!("no array") };
+        match &items[..] {
+            [Value::Integer(keys), Value::Bulk(block)] => {
+                blocks.push((*keys as u64, block.clone()))
+            }
+            _ => return Ok(strings_in(&blocks)),
+        }
+    }
+}
+
+fn back_up(cluster: &Cluster, node: usize) -> BTreeMap<String, String> {
+    until("a backup succeeds", WITHIN, || {
+        let mut client = connect(cluster, node);
+        call(&mut client, "KV.BACKUP START")?;
+        read_rest(&mut client)
+    })
+}
+
+fn write_through(cluster: &Cluster, node: usize, keys: impl Iterator<Item = String>) {
+    let mut client = connect(cluster, node);
+    for key in keys {
+        until("a write is acknowledged", WITHIN, || call(&mut client, &format!("SET {key} x")));
+    }
+}
+
+/// Each round fails or brings back a node, and begins a backup at once.
+fn check_backups_while_nodes_fail(options: Options) {
+    let mut cluster = Cluster::with(options.together().args("--uncertain-closes no --vnodes 16"));
+    cluster.await_settled();
+    until("the cluster serves", WITHIN, || call(&mut connect(&cluster, 1), "DEL none"));
+    let bank = Bank::open(&mut cluster.client(1), ACCOUNTS).by_increments();
+    let addresses = [1, 2, 3].map(|node| cluster.address(node));
+    bank.run_transfers(&addresses, 3, |transfers| {
+        let (mut away, mut kills) = (None, false);
+        for round in 0..6 {
+            transfers.await_progress(20);
+            let mut nodes: Vec<usize> = (1..=3).filter(|node| Some(*node) != away).collect();
+            fastrand::shuffle(&mut nodes);
+            write_through(&cluster, nodes[0], [format!("round:{round}")].into_iter());
+            kills = if away.is_none() { fastrand::bool() } else { kills };
+            match away.take() {
+                Some(_) if !kills => cluster.heal(),
+                Some(node) => cluster.restart(node),
+                None if kills => cluster.kill(*away.insert(nodes[2])),
+                None => cluster.partition(&nodes[..2], &[*away.insert(nodes[2])]),
+            }
+            thread::sleep(Duration::from_millis(fastrand::u64(..3).pow(10)));
+            let asked = (1..=3).filter(|node| Some(*node) != away).collect::<Vec<_>>();
+            let keys = back_up(&cluster, fastrand::choice(asked).expect("two are up"));
+            let accounts = keys.iter().filter(|(key, _)| key.starts_with("account:"));
+            let sum: i64 = accounts.map(|(_, balance)| balance.parse::<i64>().unwrap()).sum();
+            assert_eq!((sum, keys.len() as u64), (100 * ACCOUNTS as i64, ACCOUNTS + round + 1));
+        }
+    });
+}
+
+#[test]
+fn backup_at_level_eventual_is_whole_while_nodes_fail() {
+    simulate(|| check_backups_while_nodes_fail(Options::new(3, 3, 1, 2)));
+}
+
+#[test]
+fn backup_at_level_linear_is_whole_while_nodes_fail() {
+    simulate(|| check_backups_while_nodes_fail(Options::new(3, 3, 2, 2).args("--level linear")));
+}
+
+#[test]
+fn isolated_leader_gives_no_backup() {
+    simulate(|| {
+        let cluster = Cluster::with(Options::new(3, 3, 2, 2).together().args("--level linear"));
+        write_through(&cluster, 1, ["key".to_owned()].into_iter());
+        let view = cluster.client(1).info("linear", "linear_group0").unwrap();
+        let leader = (1..=3).find(|node| view.contains(&format!("leader=n{node}"))).unwrap();
+        let others: Vec<usize> = (1..=3).filter(|node| *node != leader).collect();
+        cluster.partition(&[leader], &others);
+        let started = call(&mut connect(&cluster, leader), "KV.BACKUP START STALE");
+        assert!(started.as_ref().is_err_and(|why| why.starts_with("TRYAGAIN")), "{started:?}");
+    });
+}
+
+#[test]
+fn sharded_cluster_is_read_whole_or_not_at_all() {
+    simulate(|| {
+        let mut cluster = Cluster::with(Options::new(5, 3, 1, 2).args("--vnodes 32"));
+        cluster.await_settled();
+        write_through(&cluster, 1, (0..200).map(|number| format!("key:{number}")));
+        let mut client = connect(&cluster, 1);
+        call(&mut client, "KV.BACKUP START").unwrap();
+        cluster.kill(5);
+        assert!(read_rest(&mut client).is_err_and(|why| why.starts_with("ERR n5")));
+        assert!(call(&mut client, "KV.BACKUP NEXT").is_err(), "it has ended");
+        assert_eq!(back_up(&cluster, 1).len(), 200);
+        cluster.kill(4);
+        until("the missing majority is named", WITHIN, || {
+            match call(&mut client, "KV.BACKUP START").expect_err("writes may be missing") {
+                why if why.contains("only on n4, n5; --allow-stale") => Ok(()),
+                why => Err(why),
+            }
+        });
+        let started = until("it is allowed", WITHIN, || call(&mut client, "KV.BACKUP START STALE"));
+        assert!(pairs(&started)["warnings"].text().contains("n4, n5"));
+        assert_eq!(read_rest(&mut client).unwrap().len(), 200);
+    });
+}

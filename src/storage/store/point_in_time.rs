@@ -1,0 +1,271 @@
+//! Reads all keys as they were at one instant, while they keep changing.
+//!
+//! ```text
+//!  begin: all vnodes locked ─► each is scanned in steps, by hash tag ─► batches
+//!  a change of a key that is not scanned yet first copies it ─────────┘
+//! ```
+//!
+//! Invariant: each key of that instant is in exactly one batch. The scan skips the keys that were
+//! changed or created since.
+//!
+//! A copy is cheap: a large collection shares its chunks, and a cold value stays in its segment,
+//! which is kept open.
+
+use std::io;
+use std::mem;
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use hashbrown::HashTable;
+
+use crate::base::id::VnodeId;
+use crate::base::time::UnixMs;
+use crate::runtime::lock::Mutex;
+use crate::storage::log::{Log, PinnedFrame};
+use crate::value::entry::Entry;
+use crate::value::record::{self, Record};
+
+use super::Store;
+use super::block::{Block, TAGS, tag_of};
+use super::cold_read::ColdRecord;
+use super::table::TableMut;
+use super::vnode_read::record_of;
+
+/// A step holds a vnode's lock for about so many keys, or bytes of them.
+const STEP_KEYS: usize = 1_024;
+const STEP_SIZE: usize = 256 << 10;
+
+/// With a memory budget, waiting copies may take a quarter of it, or this much.
+const COPIES_SIZE_MIN: usize = 64 << 20;
+
+const OVERRUN: &str = "the data changes faster than it is read, and its old values do not fit \
+                       in a quarter of maxmemory";
+
+/// Some keys with their states.
+#[derive(Debug, Default)]
+struct KeyBatch {
+    records: BytesMut,
+    /// Where each record ends.
+    ends: Vec<usize>,
+    large: Vec<(Vec<u8>, Entry)>,
+    cold: Vec<PinnedFrame>,
+}
+
+impl KeyBatch {
+    fn push(&mut self, block: &Block, vnode: VnodeId, log: Option<&Log>) {
+        if let Some(entry) = block.large_ref() {
+            self.large.push((block.key().to_vec(), entry.clone()));
+        } else if record_of(block, &mut self.records) {
+            self.ends.push(self.records.len());
+        } else {
+            let (cold, log) = ColdRecord::of(block).zip(log).expect("a cold key is in the log");
+            self.cold.push(log.pin(vnode, cold.position, cold.size));
+        }
+    }
+
+    fn size(&self) -> usize {
+        self.records.len() + self.cold.len() * size_of::<PinnedFrame>()
+    }
+}
+
+/// The copies that changes have made for one reader.
+#[derive(Debug)]
+struct CopyQueue {
+    /// `None` once it has exceeded `size_max`.
+    batch: Mutex<Option<KeyBatch>>,
+    size_max: usize,
+    log: Option<Arc<Log>>,
+}
+
+/// The progress of one reader in one vnode.
+#[derive(Debug)]
+struct VnodeScan {
+    vnode: VnodeId,
+    copies: Arc<CopyQueue>,
+    /// The keys with a lower hash tag have been read.
+    next_tag: usize,
+    /// The stored keys that are not as they were at the instant, with their hashes.
+    changed: HashTable<(u64, Box<[u8]>)>,
+}
+
+impl VnodeScan {
+    fn is_ahead(&self, hash: u64) -> bool {
+        usize::from(tag_of(hash)) >= self.next_tag
+    }
+
+    fn is_changed(&self, hash: u64, key: &[u8]) -> bool {
+        self.changed.find(hash, |(_, held)| **held == *key).is_some()
+    }
+
+    fn mark_changed(&mut self, hash: u64, key: &[u8]) {
+        self.changed.insert_unique(hash, (hash, key.into()), |(hash, _)| *hash);
+    }
+
+    fn copy(&self, block: &Block) {
+        let mut batch = self.copies.batch.lock();
+        batch.iter_mut().for_each(|it| it.push(block, self.vnode, self.copies.log.as_deref()));
+        batch.take_if(|batch| batch.size() > self.copies.size_max);
+    }
+}
+
+/// The readers that have yet to finish a vnode. Every change of its table reports here.
+#[derive(Debug, Default)]
+pub(super) struct VnodeScans(Vec<VnodeScan>);
+
+impl VnodeScans {
+    #[inline(always)]
+    pub(super) fn is_any(&self) -> bool {
+        unlikely!(!self.0.is_empty())
+    }
+
+    #[cold]
+    fn before_change(&mut self, hash: u64, block: &Block) {
+        for scan in self.0.iter_mut().filter(|scan| scan.is_ahead(hash)) {
+            if !scan.is_changed(hash, block.key()) {
+                scan.copy(block);
+                scan.mark_changed(hash, block.key());
+            }
+        }
+    }
+
+    #[cold]
+    pub(super) fn on_inserted(&mut self, hash: u64, key: &[u8]) {
+        let ahead = self.0.iter_mut().filter(|scan| scan.is_ahead(hash));
+        ahead.for_each(|scan| scan.mark_changed(hash, key));
+    }
+
+    #[cold]
+    pub(super) fn on_removed(&mut self, hash: u64, block: &Block) {
+        for scan in self.0.iter_mut().filter(|scan| scan.is_ahead(hash)) {
+            match scan.changed.find_entry(hash, |(_, held)| **held == *block.key()) {
+                Ok(changed) => drop(changed.remove()),
+                Err(_) => scan.copy(block),
+            }
+        }
+    }
+}
+
+impl TableMut<'_> {
+    /// The block of `key`, in order to change its value.
+    #[inline(always)]
+    pub(super) fn find_mut(
+        &mut self,
+        hash: u64,
+        key: &[u8],
+        scans: &mut VnodeScans,
+    ) -> Option<&mut Block> {
+        let block = self.find_to_move(hash, key)?;
+        if scans.is_any() {
+            scans.before_change(hash, block);
+        }
+        Some(block)
+    }
+}
+
+/// A reader of some vnodes as they were at one instant.
+#[derive(Debug)]
+pub struct PointInTime {
+    store: Arc<Store>,
+    copies: Arc<CopyQueue>,
+    /// The vnodes that are left, the next one last.
+    vnodes: Vec<VnodeId>,
+    /// The store's time at the instant.
+    pub now: UnixMs,
+    /// The number of keys with a value, expired ones included.
+    pub keys: u64,
+}
+
+impl PointInTime {
+    /// Takes the instant, between two transactions. `vnodes` are in ascending order.
+    pub fn begin(store: &Arc<Store>, vnodes: &[VnodeId], now: UnixMs) -> PointInTime {
+        let size_max = match store.sweep.budget() {
+            0 => usize::MAX,
+            budget => (budget / 4).max(COPIES_SIZE_MIN),
+        };
+        let batch = Mutex::new(Some(KeyBatch::default()));
+        let (copies, mut keys) =
+            (Arc::new(CopyQueue { batch, size_max, log: store.log.clone() }), 0);
+        let now = store.txn(vnodes, now, |txn| {
+            for &vnode in vnodes {
+                let state = txn.write_vnode(vnode).expect("it is locked").vnode;
+                let (copies, changed) = (copies.clone(), HashTable::new());
+                state.scans.0.push(VnodeScan { vnode, copies, next_tag: 0, changed });
+                keys += state.live as u64;
+            }
+            store.clamp_now(now)
+        });
+        let vnodes = vnodes.iter().rev().copied().collect();
+        PointInTime { store: store.clone(), copies, vnodes, now, keys }
+    }
+
+    /// Visits some more keys, tombstones included, without holding a lock. Returns whether any are
+    /// left. Blocks on the disk.
+    ///
+    /// # Errors
+    /// One of `visit`, a value cannot be read, or the copies have outgrown their limit.
+    pub fn read(
+        &mut self,
+        mut visit: impl FnMut(&[u8], Record<'_>) -> io::Result<()>,
+    ) -> io::Result<bool> {
+        let scanned = self.scan_step();
+        // After the step, so that no copy follows the last one.
+        let copied = self.copies.batch.lock().as_mut().map(mem::take);
+        for batch in [scanned, copied.ok_or_else(|| io::Error::other(OVERRUN))?] {
+            let mut decode = |bytes: &[u8]| {
+                let decoded = record::decode_with_seed(bytes, self.store.seed);
+                let (key, record) = decoded.map_err(io::Error::other)?;
+                visit(key, record)
+            };
+            let mut start = 0;
+            for end in batch.ends {
+                decode(&batch.records[mem::replace(&mut start, end)..end])?;
+            }
+            for (frame, log) in batch.cold.iter().zip(self.store.log.iter().cycle()) {
+                decode(&log.read_pinned(frame)?)?;
+            }
+            for (key, entry) in batch.large {
+                visit(&key, Record::FullState(entry))?;
+            }
+        }
+        Ok(!self.vnodes.is_empty())
+    }
+
+    fn is_own(&self, scan: &VnodeScan) -> bool {
+        Arc::ptr_eq(&scan.copies, &self.copies)
+    }
+
+    fn scan_step(&mut self) -> KeyBatch {
+        let (store, mut batch) = (&*self.store, KeyBatch::default());
+        let Some(&vnode) = self.vnodes.last() else { return batch };
+        let (locked, mut state) = (store.table_to_read(vnode), store.state(vnode));
+        let steps = (state.key_count / STEP_KEYS).max(state.stored / STEP_SIZE) + 1;
+        let at = state.scans.0.iter().position(|scan| self.is_own(scan)).expect("it is left");
+        let scan = &mut state.scans.0[at];
+        let tags = scan.next_tag..scan.next_tag + TAGS.div_ceil(steps);
+        let is_unchanged =
+            |key: &[u8]| scan.changed.is_empty() || !scan.is_changed(store.seed.hash_key(key), key);
+        locked.table().visit_blocks(
+            |tag| tags.contains(&usize::from(tag)),
+            |block| {
+                if is_unchanged(block.key()) {
+                    batch.push(block, vnode, store.log.as_deref());
+                }
+            },
+        );
+        scan.next_tag = tags.end;
+        if tags.end >= TAGS {
+            let done = state.scans.0.swap_remove(at);
+            drop((state, locked, done));
+            self.vnodes.pop();
+        }
+        batch
+    }
+}
+
+impl Drop for PointInTime {
+    fn drop(&mut self) {
+        for &vnode in &self.vnodes {
+            self.store.state(vnode).scans.0.retain(|scan| !self.is_own(scan));
+        }
+    }
+}

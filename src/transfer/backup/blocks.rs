@@ -1,0 +1,201 @@
+//! The outer layer of a backup: its content, cut into compressed and checksummed blocks.
+//!
+//! ```text
+//! file    "KVBACKUP" │ version u32 │ block … │ a block of size 0
+//! block   size u32 │ content size u32 │ content, by LZ4 │ checksum u64
+//! ```
+//!
+//! Numbers are little-endian. The size covers the two fields after it. A checksum is the XXH3 of its
+//! block, seeded with the one before; the first seed is the hash of the file's header. So a block that
+//! is missing, repeated or moved is detected too.
+//!
+//! Invariant: a reader returns no byte of a block before it has verified the block.
+
+use std::io::{self, BufRead, ErrorKind, Read, Write};
+
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use crate::rdb::file::has_header;
+
+const MAGIC: &[u8; 8] = b"KVBACKUP";
+const VERSION: u32 = 1;
+const HEADER_SIZE: usize = MAGIC.len() + size_of::<u32>();
+
+/// The most content in a block.
+pub const CONTENT_SIZE_MAX: usize = 1 << 20;
+
+/// LZ4 enlarges no content beyond this.
+const BLOCK_SIZE_MAX: usize = CONTENT_SIZE_MAX + CONTENT_SIZE_MAX / 8;
+
+/// The two fields in the middle of a block.
+pub fn compress(content: &[u8]) -> Vec<u8> {
+    debug_assert!(content.len() <= CONTENT_SIZE_MAX, "the caller cuts the content");
+    lz4_flex::block::compress_prepend_size(content)
+}
+
+/// Writes a file block by block.
+pub(super) struct BlockWriter<W> {
+    out: W,
+    checksum: u64,
+    block: Vec<u8>,
+    pub(super) size: u64,
+}
+
+impl<W: Write> BlockWriter<W> {
+    pub(super) fn create(mut out: W) -> io::Result<BlockWriter<W>> {
+        let header = [&MAGIC[..], &VERSION.to_le_bytes()].concat();
+        out.write_all(&header)?;
+        let (checksum, size) = (xxh3_64(&header), HEADER_SIZE as u64);
+        Ok(BlockWriter { out, checksum, block: Vec::new(), size })
+    }
+
+    pub(super) fn write_content(&mut self, content: &[u8]) -> io::Result<()> {
+        content.chunks(CONTENT_SIZE_MAX).try_for_each(|part| self.write_compressed(&compress(part)))
+    }
+
+    /// Writes what [`compress`] has returned.
+    pub(super) fn write_compressed(&mut self, compressed: &[u8]) -> io::Result<()> {
+        self.block.clear();
+        self.block.extend((compressed.len() as u32).to_le_bytes());
+        self.block.extend_from_slice(compressed);
+        self.checksum = xxh3_64_with_seed(&self.block, self.checksum);
+        self.block.extend(self.checksum.to_le_bytes());
+        self.size += self.block.len() as u64;
+        self.out.write_all(&self.block)
+    }
+
+    /// Writes the last block, and returns the file's size.
+    pub(super) fn finish(mut self) -> io::Result<u64> {
+        self.write_compressed(&[])?;
+        self.out.flush().map(|()| self.size)
+    }
+}
+
+/// Reads the content of a file. It ends only where the file is complete.
+pub(super) struct BlockReader<R> {
+    input: R,
+    checksum: u64,
+    /// Where the last block has started in the file, and where the next one does.
+    offset: u64,
+    next_offset: u64,
+    block: Vec<u8>,
+    content: Vec<u8>,
+    consumed: usize,
+    is_complete: bool,
+}
+
+fn invalid(text: impl Into<String>) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, text.into())
+}
+
+impl<R: Read> BlockReader<R> {
+    pub(super) fn open(mut input: R) -> io::Result<BlockReader<R>> {
+        let mut header = Vec::new();
+        input.by_ref().take(HEADER_SIZE as u64).read_to_end(&mut header)?;
+        match header.strip_prefix(MAGIC).map(<[u8; 4]>::try_from) {
+            Some(Ok(version)) if version == VERSION.to_le_bytes() => {}
+            Some(Ok(version)) => {
+                return Err(invalid(format!(
+                    "the backup has format {}, and this release reads format {VERSION}: it is \
+                     damaged, or needs a later release",
+                    u32::from_le_bytes(version)
+                )));
+            }
+            _ => return Err(invalid(describe_other_file(&header))),
+        }
+        Ok(BlockReader {
+            input,
+            checksum: xxh3_64(&header),
+            offset: 0,
+            next_offset: HEADER_SIZE as u64,
+            block: Vec::new(),
+            content: Vec::new(),
+            consumed: 0,
+            is_complete: false,
+        })
+    }
+
+    /// The error for damage in the last block.
+    pub(super) fn damaged(&self, what: &str) -> io::Error {
+        invalid(format!("the backup is damaged in the block at byte {}: {what}", self.offset))
+    }
+
+    /// Appends the file's next `size` bytes to the block.
+    fn read_more(&mut self, size: usize) -> io::Result<()> {
+        let read = self.input.by_ref().take(size as u64).read_to_end(&mut self.block)?;
+        self.next_offset += read as u64;
+        match read == size {
+            true => Ok(()),
+            false => Err(invalid(format!("the backup is truncated at byte {}", self.next_offset))),
+        }
+    }
+
+    fn read_block(&mut self) -> io::Result<()> {
+        self.block.clear();
+        self.offset = self.next_offset;
+        self.read_more(size_of::<u32>())?;
+        let size = u32::from_le_bytes(*self.block.first_chunk().expect("it was read")) as usize;
+        if size > BLOCK_SIZE_MAX {
+            return Err(self.damaged("it is too large"));
+        }
+        self.read_more(size + size_of::<u64>())?;
+        let (covered, checksum) = self.block.split_last_chunk().expect("it was read");
+        self.checksum = xxh3_64_with_seed(covered, self.checksum);
+        if self.checksum != u64::from_le_bytes(*checksum) {
+            return Err(self.damaged("its checksum is wrong"));
+        }
+        if size == 0 {
+            self.is_complete = self.input.by_ref().take(1).read_to_end(&mut self.block)? == 0;
+            return self
+                .is_complete
+                .then_some(())
+                .ok_or_else(|| self.damaged("bytes follow the end"));
+        }
+        let unpacked = lz4_flex::block::uncompressed_size(&covered[size_of::<u32>()..]).ok();
+        let content =
+            unpacked.filter(|(size, _)| *size <= CONTENT_SIZE_MAX).and_then(|(size, lz4)| {
+                lz4_flex::block::decompress(lz4, size).ok().filter(|content| content.len() == size)
+            });
+        self.content = content.ok_or_else(|| self.damaged("it cannot be decompressed"))?;
+        self.consumed = 0;
+        Ok(())
+    }
+}
+
+fn describe_other_file(header: &[u8]) -> &'static str {
+    match header {
+        [] => "this is not a backup: it is empty",
+        _ if MAGIC.starts_with(&header[..header.len().min(MAGIC.len())]) => {
+            "the backup is truncated in its header"
+        }
+        _ if has_header(header) => "this is not a backup, but an RDB file: use `kvorum import`",
+        [0x1f, 0x8b, ..] => "this is not a backup, but a gzip file: decompress it first",
+        _ if header.starts_with(b"age-encrypt") => {
+            "this file is encrypted by age: decrypt it first"
+        }
+        _ => "this is not a file of `kvorum backup`",
+    }
+}
+
+impl<R: Read> Read for BlockReader<R> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        let count = self.fill_buf()?.read(out)?;
+        self.consume(count);
+        Ok(count)
+    }
+}
+
+impl<R: Read> BufRead for BlockReader<R> {
+    #[inline]
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        while self.consumed == self.content.len() && !self.is_complete {
+            self.read_block()?;
+        }
+        Ok(&self.content[self.consumed..])
+    }
+
+    #[inline]
+    fn consume(&mut self, count: usize) {
+        self.consumed += count;
+    }
+}

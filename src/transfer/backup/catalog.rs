@@ -1,0 +1,96 @@
+//! What a backup holds besides keys. It is the start of the [content](super::records):
+//!
+//! ```text
+//! id │ time │ cluster │ release │ layout │ level │ [warning] │ [[keyspace]] │ [user] │ [library]
+//! ```
+
+use std::io::{self, Read};
+use std::time::{Duration, UNIX_EPOCH};
+
+use crate::base::wire::WireWrite;
+use crate::transfer::printable;
+
+use super::blocks::BlockReader;
+use super::records::put_list;
+
+/// The year 9999 ends here.
+const TIME_MAX_MS: u64 = 253_402_300_799_000;
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(super) struct Catalog {
+    /// Random, so that a restore recognizes its own earlier attempt.
+    pub(super) id: u64,
+    pub(super) time_ms: u64,
+    pub(super) cluster: Vec<u8>,
+    pub(super) release: Vec<u8>,
+    /// The layout and the level of the default keyspace.
+    pub(super) layout: Vec<u8>,
+    pub(super) level: Vec<u8>,
+    /// Why acknowledged writes may be missing.
+    pub(super) warnings: Vec<Vec<u8>>,
+    /// The arguments of KV.KEYSPACE CREATE for each keyspace, enclosing ones first.
+    pub(super) keyspaces: Vec<Vec<Vec<u8>>>,
+    /// The lines of ACL LIST.
+    pub(super) users: Vec<Vec<u8>>,
+    /// The source texts of the function libraries.
+    pub(super) libraries: Vec<Vec<u8>>,
+}
+
+fn put_strings(out: &mut Vec<u8>, strings: &[Vec<u8>]) {
+    put_list(out, strings, |out, string| out.put_bytes(string));
+}
+
+/// The name in a line of ACL LIST.
+pub(super) fn user_name(line: &[u8]) -> &[u8] {
+    line.split(|&byte| byte == b' ').nth(1).unwrap_or_default()
+}
+
+impl Catalog {
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        out.put_varint(self.id);
+        out.put_varint(self.time_ms);
+        let texts = [&self.cluster, &self.release, &self.layout, &self.level];
+        texts.into_iter().for_each(|text| out.put_bytes(text));
+        put_strings(&mut out, &self.warnings);
+        put_list(&mut out, &self.keyspaces, |out, words| put_strings(out, words));
+        put_strings(&mut out, &self.users);
+        put_strings(&mut out, &self.libraries);
+        out
+    }
+
+    pub(super) fn read<R: Read>(input: &mut BlockReader<R>) -> io::Result<Catalog> {
+        let strings = |input: &mut BlockReader<R>| input.list(BlockReader::string);
+        Ok(Catalog {
+            id: input.number()?,
+            time_ms: input.number()?,
+            cluster: input.string()?,
+            release: input.string()?,
+            layout: input.string()?,
+            level: input.string()?,
+            warnings: strings(input)?,
+            keyspaces: input.list(strings)?,
+            users: strings(input)?,
+            libraries: strings(input)?,
+        })
+    }
+
+    /// Lines for an operator. They have no password hash.
+    pub(super) fn describe(&self) -> Vec<String> {
+        let time = UNIX_EPOCH + Duration::from_millis(self.time_ms.min(TIME_MAX_MS));
+        let mut lines = vec![format!(
+            "taken at {} from cluster \"{}\" by Kvorum {}; level {}, layout {}",
+            humantime::format_rfc3339_seconds(time),
+            printable(&self.cluster),
+            printable(&self.release),
+            printable(&self.level),
+            printable(&self.layout),
+        )];
+        let keyspace = |words: &Vec<_>| format!("keyspace {}", printable(&words.join(&b' ')));
+        lines.extend(self.keyspaces.iter().map(keyspace));
+        let users: Vec<_> = self.users.iter().map(|line| user_name(line)).collect();
+        lines.push(format!("users: {}", printable(&users.join(&b' '))));
+        lines.extend(self.warnings.iter().map(|text| format!("warning: {}", printable(text))));
+        lines
+    }
+}

@@ -1,0 +1,119 @@
+//! Reads the [records](super::records) of a backup, a value's elements one at a time.
+//!
+//! Invariant: the end is reported only for a file that is whole.
+
+use std::io::{self, BufRead, Read};
+
+use crate::rdb::decode::PartSink;
+use crate::rdb::file::KeyHeader;
+use crate::rdb::value::{
+    EntryId, HashField, RdbConsumer, RdbDelivery, RdbGroup, RdbStreamEntry, StreamMetadata,
+    ValuePart,
+};
+use crate::value::view::ValueKind;
+
+use super::blocks::BlockReader;
+use super::catalog::Catalog;
+use super::records::KINDS;
+
+pub(super) struct BackupReader<R> {
+    input: BlockReader<R>,
+    /// The types of the values of the last key that are left, the next one last.
+    unread: Vec<ValueKind>,
+    keys: u64,
+}
+
+impl<R: Read> BackupReader<R> {
+    pub(super) fn open(input: R) -> io::Result<(Catalog, BackupReader<R>)> {
+        let mut input = BlockReader::open(input)?;
+        Ok((Catalog::read(&mut input)?, BackupReader { input, unread: Vec::new(), keys: 0 }))
+    }
+
+    /// The next key, and the types of its values: at least one. Unread values are skipped.
+    pub(super) fn next_key(&mut self) -> io::Result<Option<(KeyHeader, Vec<ValueKind>)>> {
+        while !self.unread.is_empty() {
+            self.read_value(&mut |_| Ok(()))?;
+        }
+        let input = &mut self.input;
+        let kinds = input.list(|input| {
+            let kind = KINDS.get(usize::from(input.byte()?));
+            kind.copied().ok_or_else(|| input.damaged("a type is unknown"))
+        })?;
+        if kinds.is_empty() {
+            return match input.number()? == self.keys && input.fill_buf()?.is_empty() {
+                true => Ok(None),
+                false => Err(input.damaged("the number of keys is wrong")),
+            };
+        }
+        let (database, name, expire_at) = (input.number()?, input.string()?, input.optional()?);
+        self.unread.extend(kinds.iter().rev());
+        self.keys += 1;
+        Ok(Some((KeyHeader { database, name, expire_at }, kinds)))
+    }
+
+    /// Reads the next value of that key.
+    pub(super) fn read_value(&mut self, sink: PartSink<'_>) -> io::Result<()> {
+        let (input, mut last_id) = (&mut self.input, (0, 0));
+        let Some(kind) = self.unread.pop() else { return Ok(()) };
+        if kind == ValueKind::String {
+            return sink(ValuePart::String(input.string()?));
+        }
+        while input.byte()? != 0 {
+            sink(match kind {
+                ValueKind::List => ValuePart::ListItem(input.string()?),
+                ValueKind::Hash => {
+                    let (name, value) = (input.string()?.into(), input.string()?.into());
+                    ValuePart::Field(HashField { name, value, expire_at: input.optional()? })
+                }
+                ValueKind::Zset => match (input.string()?, read_score(input)?) {
+                    (_, score) if score.is_nan() => return Err(input.damaged("a score is NaN")),
+                    (member, score) => ValuePart::Scored(member, score),
+                },
+                ValueKind::Stream => {
+                    let (id, fields) = (read_id(input)?, input.list(BlockReader::string)?);
+                    if id < last_id || fields.is_empty() || fields.len() % 2 != 0 {
+                        return Err(input.damaged("an entry of a stream is invalid"));
+                    }
+                    last_id = id;
+                    ValuePart::StreamEntry(RdbStreamEntry { id, fields })
+                }
+                ValueKind::Set | ValueKind::String => ValuePart::SetMember(input.string()?),
+            })?;
+        }
+        if kind == ValueKind::Stream {
+            sink(ValuePart::StreamEnd(read_metadata(input)?))
+        } else {
+            Ok(())
+        }
+    }
+}
+
+fn read_score(input: &mut BlockReader<impl Read>) -> io::Result<f64> {
+    Ok(f64::from_bits(input.number()?.swap_bytes()))
+}
+
+fn read_id(input: &mut BlockReader<impl Read>) -> io::Result<EntryId> {
+    Ok((input.number()?, input.number()?))
+}
+
+fn read_metadata(input: &mut BlockReader<impl Read>) -> io::Result<StreamMetadata> {
+    let (last_id, max_deleted_id) = (read_id(input)?, read_id(input)?);
+    let (entries_added, groups) = (input.number()?, input.list(read_group)?);
+    Ok(StreamMetadata { last_id, max_deleted_id, entries_added, groups })
+}
+
+fn read_group(input: &mut BlockReader<impl Read>) -> io::Result<RdbGroup> {
+    let (name, last_id, entries_read) = (input.string()?, read_id(input)?, input.optional()?);
+    let consumers = input.list(|input| {
+        let (name, seen_at, active_at) = (input.string()?, input.number()?, input.optional()?);
+        Ok(RdbConsumer { name, seen_at, active_at })
+    })?;
+    let pending = input.list(|input| {
+        let (id, consumer) = (read_id(input)?, input.optional()?.map(|index| index as usize));
+        if consumer.is_some_and(|index| index >= consumers.len()) {
+            return Err(input.damaged("a pending entry has an unknown consumer"));
+        }
+        Ok(RdbDelivery { id, consumer, delivered_at: input.number()?, count: input.number()? })
+    })?;
+    Ok(RdbGroup { name, last_id, entries_read, consumers, pending })
+}
