@@ -10,7 +10,6 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::AsyncWriteExt;
-use tokio::sync::Semaphore;
 use tracing::debug;
 
 use crate::net::listener::{Accepted, Listener};
@@ -22,10 +21,8 @@ use crate::server::tls_acceptor::TlsAcceptor;
 
 use super::AdminPort;
 use super::command_api::CommandApi;
+use super::places::{ConnectionPlaces, Place};
 use super::routes::{self, REQUEST_TIMEOUT};
-
-/// Connections per address of `admin-bind`; further ones wait in the backlog.
-const CONNECTIONS_MAX: usize = 64;
 
 /// Maximum size of a request line with its headers. Browsers add the cookies of other programs on
 /// the same host.
@@ -45,23 +42,28 @@ const PLAINTEXT_RESPONSE: &[u8] = b"HTTP/1.1 400 Bad Request\r\nconnection: clos
 
 /// Serves the connections of one listening socket.
 pub(super) async fn accept_loop(admin: Arc<AdminPort>, listener: Listener) {
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    while let Ok(place) = places.clone().acquire_owned().await {
+    let mut places = ConnectionPlaces::default();
+    loop {
         let Ok(accepted) = listener.accept().await else {
             sleep(ACCEPT_RETRY).await;
             continue;
         };
-        let (admin, remote) = (admin.clone(), accepted.remote);
+        let (admin, remote, place) = (admin.clone(), accepted.remote, places.take().await);
         spawn(async move {
-            if let Err(error) = serve_connection(&admin, accepted).await {
-                debug!(client = %remote, %error, "admin connection broke");
+            tokio::select! {
+                biased;
+                served = serve_connection(&admin, accepted, &place) => {
+                    if let Err(error) = served {
+                        debug!(client = %remote, %error, "admin connection broke");
+                    }
+                }
+                () = place.revoked() => {}
             }
-            drop(place);
         });
     }
 }
 
-async fn serve_connection(admin: &AdminPort, accepted: Accepted) -> io::Result<()> {
+async fn serve_connection(admin: &AdminPort, accepted: Accepted, place: &Place) -> io::Result<()> {
     let (Accepted { mut stream, remote, local }, is_tls) = (accepted, admin.tls.is_some());
     if is_tls && !timeout(HEAD_TIMEOUT, stream.starts_with_tls()).await?? {
         stream.writer.write_all(PLAINTEXT_RESPONSE).await?;
@@ -75,7 +77,7 @@ async fn serve_connection(admin: &AdminPort, accepted: Accepted) -> io::Result<(
     let Stream { reader, writer } = stream;
     let api = CommandApi::new(origin, has_certificate);
     let service = service_fn(|request| async {
-        Ok::<_, Infallible>(routes::respond(admin, &api, request).await)
+        Ok::<_, Infallible>(place.while_busy(routes::respond(admin, &api, request)).await)
     });
     let mut connection = pin!(
         http1::Builder::new()

@@ -14,6 +14,7 @@ mod assets;
 mod command_api;
 mod host_check;
 mod listener;
+mod places;
 mod response;
 mod routes;
 

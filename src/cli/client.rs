@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::{Arg, ArgMatches};
 
 use crate::base::invisible_chars;
-use crate::config::environment::port_of;
+use crate::config::environment::{CLI_PASSWORD, CLI_USER, port_of};
 use crate::net::blocking::{BlockingStream, Timeout};
 use crate::net::resp_connection::RespConnection;
 use crate::resp::value::RespValue;
@@ -41,7 +41,7 @@ impl Client {
             .map_err(|why| explain_timeout(why, REPLY_TIMEOUT))
     }
 
-    /// Connects, and authenticates if `--user` or `KVORUM_REQUIREPASS` is set.
+    /// Connects, and authenticates if there is a user or a password.
     ///
     /// # Errors
     /// The node is unreachable or rejects the password.
@@ -140,7 +140,8 @@ pub(crate) fn node_args(host_help: &'static str) -> impl Iterator<Item = Arg> {
         Arg::new("user")
             .long("user")
             .value_name("NAME")
-            .help("The ACL user to log in as; its password is taken from KVORUM_REQUIREPASS"),
+            .env(CLI_USER)
+            .help("The ACL user to log in as; its password is taken from KVORUM_CLI_PASSWORD"),
     ]
     .into_iter()
     .chain(tls_args())
@@ -167,7 +168,9 @@ pub(super) fn fail((host, port): (&str, u16), why: &io::Error) -> ExitCode {
 /// Applies the flags of [`node_args`] that hold for every connection, if the subcommand has them.
 pub(crate) fn configure(flags: &ArgMatches) {
     client_tls::enable_from_flags(flags);
-    if let Ok(Some(user)) = flags.try_get_one::<String>("user") {
+    if let Ok(Some(user)) = flags.try_get_one::<String>("user")
+        && !user.is_empty()
+    {
         USER.get_or_init(|| user.clone());
     }
 }
@@ -177,9 +180,17 @@ pub(crate) fn user() -> Option<&'static str> {
     USER.get().map(String::as_str)
 }
 
-/// The client password. An empty variable counts as unset.
+/// The client password, and its variable. On a node's machine, the node's own variable will do.
+/// An empty variable counts as unset.
+fn password_and_variable() -> Option<(String, &'static str)> {
+    [CLI_PASSWORD, "KVORUM_REQUIREPASS"].into_iter().find_map(|variable| {
+        Some((std::env::var(variable).ok().filter(|password| !password.is_empty())?, variable))
+    })
+}
+
+/// The client password.
 pub(crate) fn password() -> Option<String> {
-    std::env::var("KVORUM_REQUIREPASS").ok().filter(|password| !password.is_empty())
+    password_and_variable().map(|(password, _)| password)
 }
 
 /// Formats an error reply to AUTH, with advice.
@@ -188,18 +199,23 @@ fn explain_login_error(reply: &[u8]) -> String {
     if !reply.starts_with("WRONGPASS ") {
         return reply;
     }
-    let margin = password().and_then(|password| invisible_chars::describe(password.as_bytes()));
+    let Some((password, variable)) = password_and_variable() else {
+        return format!("{reply} Give the password in {CLI_PASSWORD}.");
+    };
+    let margin = invisible_chars::describe(password.as_bytes());
     let margin = margin.map_or(String::new(), |margin| format!(", and {margin}"));
-    let other_user =
-        if user().is_none() { " If the user default is off, give --user." } else { "" };
-    format!("{reply} It was taken from KVORUM_REQUIREPASS{margin}.{other_user}")
+    let other_user = match user() {
+        None => format!(" If the user default is off, give --user or {CLI_USER}."),
+        Some(_) => String::new(),
+    };
+    format!("{reply} It was taken from {variable}{margin}.{other_user}")
 }
 
 /// Formats an error reply, with advice if the node demands a login or TLS.
 fn explain_error(reply: &[u8]) -> String {
     let reply = String::from_utf8_lossy(reply);
     match reply.split(' ').next() {
-        Some("NOAUTH") => format!("{reply} Give the password in KVORUM_REQUIREPASS."),
+        Some("NOAUTH") => format!("{reply} Give the password in {CLI_PASSWORD}."),
         _ if reply.ends_with(REQUIRES_TLS) => {
             format!("{reply}: use --tls, or for --join give this node --tls-port")
         }
@@ -227,7 +243,10 @@ mod tests {
         let silent = explain_timeout(ErrorKind::WouldBlock.into(), Duration::from_secs(2));
         assert_eq!(silent.to_string(), "no answer within 2 s");
         let locked = explain_error(b"NOAUTH Authentication required.");
-        assert!(locked.ends_with("required. Give the password in KVORUM_REQUIREPASS."), "{locked}");
+        assert!(
+            locked.ends_with("required. Give the password in KVORUM_CLI_PASSWORD."),
+            "{locked}"
+        );
         assert_eq!(explain_error(b"ERR no"), "ERR no");
     }
 }

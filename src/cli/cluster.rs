@@ -27,7 +27,7 @@ const BAR_WIDTH: usize = 40;
 const AFTER_HELP: &str = "CHANGE is one of these; several can be combined:
   add n4=HOST:PORT          add n4, which takes its share of the data; @PEERPORT, ';zone=NAME' and
                             ';weight=NUMBER' may follow, as in --members
-  remove n2                 decommission n2: it hands over its data and leaves
+  remove n2 [n3 ...]        decommission n2: it hands over its data and leaves
   replace n2 n4=HOST:PORT   n4 takes over exactly n2's data; n2 may be dead
   weight n2 3               n2 holds three times as much as a member of weight 1
   zone n2 a                 put n2 in zone a; a key's replicas are spread over zones
@@ -35,7 +35,7 @@ const AFTER_HELP: &str = "CHANGE is one of these; several can be combined:
                             commands over several keys then need a common {hash tag}
   layout together           a single coordinator, like standalone Redis; N members hold the keys
 
-A new node that is started with --join adds itself. The client password is read from KVORUM_REQUIREPASS.";
+A new node that is started with --join adds itself. The client password is read from KVORUM_CLI_PASSWORD.";
 
 const ABANDON_HELP: &str = "A membership change needs a majority of the voters (kvorum cluster status lists them). If that majority is permanently lost, the remaining nodes serve what they can, but the lost ones cannot be removed or replaced. This command declares them lost for good, and the remaining nodes continue without them.
 
@@ -56,7 +56,9 @@ pub(crate) fn cluster_command() -> Command {
         let help = "Show progress until the change has finished";
         Arg::new("watch").long("watch").action(ArgAction::SetTrue).help(help)
     };
-    let plan = "Show what a change would move, by member and by vnode, without changing anything";
+    let plan = "Show what a change would move, without changing anything";
+    let vnodes = Arg::new("list-vnodes").long("list-vnodes").action(ArgAction::SetTrue);
+    let vnodes = vnodes.help("Also list each vnode that would move");
     let init = "Initialize a cluster on a node that waits with --join; the others then join it. Only if \
          no cluster exists yet";
     Command::new("cluster")
@@ -68,7 +70,9 @@ pub(crate) fn cluster_command() -> Command {
         .arg_required_else_help(true)
         .args(node_args("Host of any node of the cluster"))
         .subcommand(Command::new("init").about(init))
-        .subcommand(Command::new("plan").about(plan).arg(changes()).after_help(AFTER_HELP))
+        .subcommand(
+            Command::new("plan").about(plan).args([changes(), vnodes]).after_help(AFTER_HELP),
+        )
         .subcommand(
             Command::new("commit")
                 .about("Start a change")
@@ -118,7 +122,8 @@ pub(crate) fn run_cluster(flags: &ArgMatches) -> ExitCode {
     }
     let done = call_with_retry(host, port, &words).and_then(|text| {
         if !watches || what != "status" {
-            print_line(with_bar(&text))?;
+            let is_shown = |line: &&str| is_set("list-vnodes") || !line.starts_with("vnode ");
+            print_line(with_bar(&text.lines().filter(is_shown).collect::<Vec<_>>().join("\n")))?;
         }
         if watches { watch(host, port, epoch(&text)) } else { Ok(()) }
     });

@@ -15,7 +15,7 @@ use super::client::{Client, conclude, node_address, node_args};
 
 const AFTER_HELP: &str = "After a power cut, the nodes of a cluster with consistency level `quorum` may have lost their last writes, and wait for every member that may hold them. If such a member never returns, this command declares it dead: writes that only it held are given up, and the other nodes serve again. It is rejected if the member is reachable or may still be starting, or if no node waits for it. If the member returns after all, its data is merged. Until then INFO shows `given_up`.
 
-The client password is read from KVORUM_REQUIREPASS.";
+The client password is read from KVORUM_CLI_PASSWORD.";
 
 /// The command-line definition of `kvorum give-up`.
 pub(crate) fn give_up_command() -> Command {

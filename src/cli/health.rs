@@ -35,7 +35,7 @@ const AFTER_HELP: &str = "A node that is still loading its log counts as healthy
      it answers clients with -LOADING. With --ready the exit code is 0 only if the node can serve \
      reads and writes of its keys now, even if other nodes are down; otherwise it is 1, and the \
      reason is printed. Printing the reason needs the client password, which is read from \
-     KVORUM_REQUIREPASS.";
+     KVORUM_CLI_PASSWORD.";
 
 /// The command-line definition of `kvorum health`.
 pub(crate) fn health_command() -> Command {
@@ -64,7 +64,7 @@ pub(crate) fn run_health(flags: &ArgMatches) -> ExitCode {
         Ok(HealthState::Full) if wants_ready => Err("has reached maxclients".to_owned()),
         Ok(HealthState::Full) => Ok("answers, but has reached maxclients"),
         Ok(HealthState::Alive) if wants_ready => {
-            Err("does not say whether it is ready; give the password in KVORUM_REQUIREPASS"
+            Err("does not say whether it is ready; give the password in KVORUM_CLI_PASSWORD"
                 .to_owned())
         }
         Ok(HealthState::Alive) => Ok("answers"),

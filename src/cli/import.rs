@@ -41,7 +41,7 @@ const AFTER_HELP: &str = "A snapshot replaces the keys of the same name, and lea
 
 With --follow, wait for \"in sync\", pause the writers (CLIENT PAUSE 60000 WRITE at the source), press Ctrl-C, and move the clients when told to. Until then, no client may use the cluster. After a crash, the same command resumes the move.
 
-The cluster's password is taken from KVORUM_REQUIREPASS, and the source's from the URL or REDISCLI_AUTH.";
+The cluster's password is taken from KVORUM_CLI_PASSWORD, and the source's from the URL or REDISCLI_AUTH.";
 
 /// The command-line definition of `kvorum import`.
 pub(super) fn import_command() -> Command {
@@ -83,6 +83,10 @@ pub(super) fn run_import(flags: &ArgMatches) -> ExitCode {
         false if flags.get_flag("follow") || flags.get_flag("verify") => {
             Err("--follow and --verify need a redis:// URL")
         }
+        false if is_address(&text) && !Path::new(source).exists() => {
+            eprintln!("kvorum: there is no file {text}; for a server, write redis://{text}");
+            return ExitCode::FAILURE;
+        }
         false => Ok(None),
     };
     let live = match live {
@@ -115,6 +119,12 @@ pub(super) fn run_import(flags: &ArgMatches) -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Whether `text` has the form `HOST:PORT`, without credentials, which must not be printed.
+fn is_address(text: &str) -> bool {
+    !text.contains(['/', '@'])
+        && text.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok())
 }
 
 fn print_result(text: &str) {

@@ -23,7 +23,7 @@ const AFTER_HELP: &str = "Use LEVEL quorum for keys that must never be read stal
      kvorum keyspace create lock: LEVEL linear N 3 FSYNC always\n\n\
      POLICY takes the values of --maxmemory-policy. With POLICY noeviction for a job queue, or \
      POLICY allkeys-lru for a cache, both can share a cluster.\n\n\
-     The client password is read from KVORUM_REQUIREPASS.";
+     The client password is read from KVORUM_CLI_PASSWORD.";
 
 /// The command-line definition of `kvorum keyspace`.
 pub(crate) fn keyspace_command() -> Command {

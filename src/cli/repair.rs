@@ -27,7 +27,7 @@ const BAR_WIDTH: usize = 32;
 
 const AFTER_HELP: &str = "Every vnode's coordinator compares it with all other replicas, twice, and both sides \
      receive what they lack, including deletes. The nodes' --exchange-rate limits the speed. The \
-     client password is read from KVORUM_REQUIREPASS. Stopping this command does not stop the \
+     client password is read from KVORUM_CLI_PASSWORD. Stopping this command does not stop the \
      repair. Keyspaces of level linear need no repair and are skipped.";
 
 /// The command-line definition of `kvorum repair`.

@@ -10,6 +10,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use crate::base::size::format_bytes;
+use crate::linear::replica::amnesia::split_term;
 use crate::membership::usage::{ResourceUsage, fullest};
 use crate::resp::value::RespValue;
 use crate::runtime::host::print_line;
@@ -37,10 +38,14 @@ A second table lists the keyspaces of level linear, if there are any:
   role           the part that the asked node has in the keyspace's Raft group
   lag            entries by which that node is behind the leader; on the leader, the slowest replica
 
-Exit code 0 if every member is up and every linear keyspace has a leader, 1 if not or if the node does not answer. The client password is read from KVORUM_REQUIREPASS.";
+Exit code 0 if every member is up and every linear keyspace has a leader, 1 if not or if the node does not answer. The client password is read from KVORUM_CLI_PASSWORD.";
 
 /// The field of KV.STATUS that lists the groups of level `linear`.
 const GROUPS: &str = "linear-groups";
+
+/// The advice for a group whose voters are reachable and have no leader.
+const STALLED: &str = "has a majority, but no leader. A replica that was restored or lost its data \
+    (amnesiac) does not vote;\nif most are, `kvorum cluster recover` continues from the newest log";
 
 /// The width of the tables without `--wide`; longer cells are wrapped.
 const WIDTH_MAX: u16 = 100;
@@ -233,6 +238,9 @@ fn table(members: &[MemberFields], is_wide: bool) -> String {
     for member in members {
         let is_me = *field(member, "me") == RespValue::Integer(1);
         let plain = |name| text(field(member, name));
+        // An unreachable member's figures are those of its last heartbeat.
+        let is_reachable = !matches!(plain("state").as_str(), "down" | "awaited");
+        let current = |cell: Option<String>| cell.filter(|_| is_reachable).unwrap_or("–".into());
         let last = match field(member, "last-exchange-ms") {
             RespValue::Null => "–".to_owned(),
             ms => format!("{} ago", duration(ms)),
@@ -242,10 +250,10 @@ fn table(members: &[MemberFields], is_wide: bool) -> String {
             format!("{}:{}", plain("host"), plain("port")),
             state(member),
             plain("phi"),
-            plain("processor-percent"),
-            plain("commands-per-second"),
-            usage_of(member, "memory").map_or("–".to_owned(), percent),
-            usage_of(member, "disk").map_or("–".to_owned(), percent),
+            current(Some(plain("processor-percent"))),
+            current(Some(plain("commands-per-second"))),
+            current(usage_of(member, "memory").map(percent)),
+            current(usage_of(member, "disk").map(percent)),
             plain("lag-changes"),
             duration(field(member, "lag-ms")),
             plain("hints"),
@@ -271,9 +279,27 @@ fn table(members: &[MemberFields], is_wide: bool) -> String {
         Some(format!("\nhighest {what} use: {node}, {used} of {limit}"))
     });
     let groups = groups(members);
+    let stalled = groups.iter().filter(|group| *field(group, "stalled") == RespValue::Integer(1));
+    let stalled = stalled.map(|group| format!("\n{} {STALLED}", keyspace_name(group)));
     let groups = (!groups.is_empty()).then(|| format!("\n{}", group_table(&groups, is_wide)));
-    let rest = groups.into_iter().chain(fullest).chain(waits).chain(tombstones);
+    let rest = groups.into_iter().chain(stalled).chain(fullest).chain(waits).chain(tombstones);
     table.to_string() + &rest.collect::<String>()
+}
+
+fn keyspace_name(group: &MemberFields) -> String {
+    let prefix = field(group, "prefix").as_bytes().filter(|prefix| !prefix.is_empty());
+    prefix.map_or("(default)".to_owned(), |prefix| prefix.escape_ascii().to_string())
+}
+
+/// Formats a Raft term, whose high bits count the recoveries.
+fn term(value: &RespValue) -> String {
+    match value {
+        RespValue::Integer(term) => match split_term(term.cast_unsigned()) {
+            (0, _) => term.to_string(),
+            (recoveries, elections) => format!("{elections} after recovery {recoveries}"),
+        },
+        other => text(other),
+    }
 }
 
 fn group_table(groups: &[MemberFields], is_wide: bool) -> Table {
@@ -284,13 +310,12 @@ fn group_table(groups: &[MemberFields], is_wide: bool) -> Table {
     }
     for group in groups {
         let plain = |name| text(field(group, name));
-        let prefix = field(group, "prefix").as_bytes().filter(|prefix| !prefix.is_empty());
         let is_amnesiac = *field(group, "amnesiac") == RespValue::Integer(1);
         let voters = field(group, "voters").as_items().unwrap_or_default();
         table.add_row([
-            prefix.map_or("(default)".to_owned(), |prefix| prefix.escape_ascii().to_string()),
+            keyspace_name(group),
             field(group, "leader").as_bytes().map_or("none".to_owned(), |_| plain("leader")),
-            plain("term"),
+            term(field(group, "term")),
             plain("commit-index"),
             plain("lag"),
             plain("role") + if is_amnesiac { " (amnesiac)" } else { "" },
@@ -387,6 +412,19 @@ mod tests {
              \"last-exchange-ms\":null,\"suspected-by\":[\"a \\\"b\\\"\\n\"],\
              \"memory-used\":800,\"memory-limit\":1000}]"
         );
+    }
+
+    #[test]
+    fn last_figures_of_an_unreachable_member_are_not_shown() {
+        let reply = RespValue::array([member("n1", "up"), member("n2", "down")]);
+        let shown = table(&read(&reply).expect("a valid reply"), false);
+        assert!(shown.contains(" 80 ") && !shown.contains(" 65 "), "{shown}");
+    }
+
+    #[test]
+    fn term_after_a_recovery_is_split() {
+        let shown = [7, 1 << 48 | 3 << 32 | 2].map(|number| term(&RespValue::Integer(number)));
+        assert_eq!(shown, ["7", "2 after recovery 1"]);
     }
 
     #[test]

@@ -292,9 +292,12 @@ async fn write(mut socket: StreamWriter, slot: Arc<LinkSlot>, outbox: Arc<Outbox
     }
 }
 
+/// Nodes never start at the same instant, so a refused connection is not logged this early.
+const START_GRACE: Duration = Duration::from_secs(5);
+
 async fn connect_loop(shared: Arc<LinksShared>, slot: Arc<LinkSlot>) {
     let Options { reconnect_min, reconnect_max, .. } = shared.options;
-    let mut wait = reconnect_min;
+    let (started, mut wait, mut is_unlogged) = (Instant::now(), reconnect_min, false);
     loop {
         let attempt = tokio::select! {
             biased;
@@ -308,7 +311,10 @@ async fn connect_loop(shared: Arc<LinksShared>, slot: Arc<LinkSlot>) {
                 }
             }
             Err(reason) => {
-                if slot.record_failed_attempt(&reason) {
+                is_unlogged |= slot.record_failed_attempt(&reason);
+                let may_be_starting =
+                    reason == DownReason::ConnectionRefused && started.elapsed() < START_GRACE;
+                if !may_be_starting && std::mem::take(&mut is_unlogged) {
                     tracing::warn!(peer = %slot.node, at = shared.addresses.primary(slot.node), %reason, "cannot connect to peer");
                 }
                 shared.inbox.on_unreachable(slot.node, &reason);

@@ -193,6 +193,19 @@ impl<T> Replica<T> {
         is_abandoned
     }
 
+    /// Whether a majority of the voters runs and reports. If it elects no leader, too many of them
+    /// are amnesiac, or an election is under way.
+    pub fn reaches_majority(&self, now: MonotonicMs) -> bool {
+        let (me, own) = (self.options.me, self.status());
+        let voters =
+            if own.members.voters.is_empty() { &self.planned } else { &own.members.voters };
+        let running = self
+            .fresh_statuses(now)
+            .chain([(me, &own)])
+            .filter(|(node, status)| voters.contains(node) && status.phase != MemberPhase::Loading);
+        2 * running.count() > voters.len()
+    }
+
     /// Restarts a group that has lost its majority, from the newest log among the reachable
     /// members. Returns the member that has it.
     ///
@@ -235,6 +248,11 @@ impl<T> Replica<T> {
             self.create(RaftConfig::of([me]), env);
         }
     }
+}
+
+/// The number of recoveries before a term, and of elections since the last of them.
+pub fn split_term(term: u64) -> (u64, u32) {
+    (term >> RECOVERIES_SHIFT, term as u32)
 }
 
 fn history_of(term: Term) -> u64 {

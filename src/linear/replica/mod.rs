@@ -14,7 +14,7 @@
 //! Invariant: commands run only while this member leads, and the leader's entries are appended only
 //! while no command runs.
 
-mod amnesia;
+pub mod amnesia;
 pub mod disk_space;
 mod leader;
 

@@ -74,14 +74,18 @@ impl Cluster {
         }
     }
 
+    /// The recorded layout, or else this node's setting.
+    pub(in crate::node) fn wanted_layout(&self) -> Layout {
+        self.topology().layout().unwrap_or(self.layout_state.setting)
+    }
+
     /// What a membership change needs to know about the layout.
     pub(in crate::node) fn layout_facts(&self) -> LayoutFacts {
         let mut outdated = self.layout_state.outdated.lock();
         outdated.retain(|node| self.routes.index(*node).is_some());
         // A single node is `together` even if configured as `spread`, but must not stay so.
-        let is_wanted = self.topology().layout().unwrap_or(self.layout_state.setting);
         LayoutFacts {
-            is_together: self.routes.is_together() && is_wanted == Layout::Together,
+            is_together: self.routes.is_together() && self.wanted_layout() == Layout::Together,
             is_required: self.is_together_required(),
             outdated: outdated.clone(),
         }

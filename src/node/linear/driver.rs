@@ -388,6 +388,7 @@ impl GroupDriver {
         let mut view = self.handle.view.lock();
         let before = view.leader;
         view.update(self.handle.loader.options.node, &self.replica, now);
+        self.handle.loader.group.is_stalled.store(view.is_stalled, Ordering::Relaxed);
         if view.leader != before {
             let (group, term) = (view.spec.id.0, view.term.0);
             match view.leader {

@@ -25,6 +25,8 @@ pub(crate) struct GroupView {
     /// Entries by which this replica is behind the leader; on the leader, the slowest replica.
     pub(crate) lag: u64,
     pub(crate) has_amnesia: bool,
+    /// Whether there is no leader although a majority of the voters is reachable.
+    pub(crate) is_stalled: bool,
     /// The voters according to the leader, or else to this replica.
     pub(crate) voters: BTreeSet<NodeId>,
     /// Whether the leader has committed that configuration, and it has no learners.
@@ -53,6 +55,7 @@ impl GroupView {
             commit: LogIndex(0),
             lag: 0,
             has_amnesia: false,
+            is_stalled: false,
             voters: BTreeSet::new(),
             is_settled: false,
             clock_ahead_ms: 0,
@@ -87,6 +90,7 @@ impl GroupView {
             if is_replica { newest.last.index.0.saturating_sub(own.last.index.0) } else { 0 };
         self.lag = replica.follower_lag().unwrap_or(behind);
         self.has_amnesia = is_replica && replica.has_amnesia();
+        self.is_stalled = self.leader.is_none() && replica.reaches_majority(now);
         self.voters.clone_from(&newest.members.voters);
         self.is_settled =
             newest.phase == MemberPhase::Leading && newest.members.learners.is_empty();

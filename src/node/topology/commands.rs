@@ -100,6 +100,9 @@ fn parse_topology_ops(mut args: &[&[u8]]) -> Result<Vec<TopologyOp>, String> {
                 let layout = Layout::from_name(&String::from_utf8_lossy(name));
                 (TopologyOp::Layout(layout.ok_or("ERR a layout is together or spread")?), rest)
             }
+            [node, rest @ ..] if matches!(ops.last(), Some(TopologyOp::Remove(_))) => {
+                (TopologyOp::Remove(parse_node_id(node).map_err(|_| USAGE)?), rest)
+            }
             _ => return Err(USAGE.to_owned()),
         };
         ops.push(op);

@@ -19,6 +19,8 @@ use crate::ring::topology::{MigrationStage, Topology};
 use super::meta_driver::MetaView;
 use crate::node::Node;
 
+const TOGETHER_COMMAND: &str = "kvorum cluster commit layout together";
+
 /// Progress of a topology change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RebalanceProgress {
@@ -93,6 +95,24 @@ pub(in crate::node) fn describe_change(change: &TopologyChange, sizes: &[u64]) -
     lines
 }
 
+/// Counts a member's vnodes of the main ring, and apart from them what keyspaces add.
+fn describe_holdings(topology: &Topology, node: NodeId) -> String {
+    let (main, others): (Vec<_>, Vec<_>) =
+        topology.vnodes_of(node).partition(|vnode| vnode.0 < topology.main_vnodes());
+    let mut groups = topology.groups();
+    groups.retain(|group| others.contains(&group.home()));
+    let in_groups: usize = groups.iter().map(|group| group.vnodes.len()).sum();
+    let mut text = format!("{} vnodes", main.len());
+    if others.len() > in_groups {
+        text += &format!(", {} of keyspaces with their own N or layout", others.len() - in_groups);
+    }
+    match groups.len() {
+        0 => text,
+        1 => text + ", 1 linear group",
+        count => format!("{text}, {count} linear groups"),
+    }
+}
+
 /// Describes the layout `together` with the main ring on `ring`.
 fn together_lines(ring: &[NodeId], members: &[Member], is_kept: bool) -> Vec<String> {
     let mut lines =
@@ -105,9 +125,14 @@ fn together_lines(ring: &[NodeId], members: &[Member], is_kept: bool) -> Vec<Str
         ));
     }
     lines.push(match is_kept {
-        true => format!("the layout stays together until `{SPREAD_COMMAND}`; after that {SPREAD_RESTRICTS}"),
-        false => "the layout becomes spread with more than N members, unless a client has used keys of \
-                  several slots in one request by then, or `kvorum cluster commit layout together` was run".to_owned(),
+        true => format!(
+            "the layout stays together until `{SPREAD_COMMAND}`; after that {SPREAD_RESTRICTS}"
+        ),
+        false => format!(
+            "the layout becomes spread with more than N members, unless `{TOGETHER_COMMAND}` is \
+             run, or a transaction, a script or a command such as RENAME uses keys of several \
+             slots; none has so far (MGET, MSET and DEL do not count)"
+        ),
     });
     lines
 }
@@ -211,7 +236,14 @@ impl Node {
     fn layout_lines(&self, view: &MetaView) -> Vec<String> {
         let (facts, topology) = (self.cluster.layout_facts(), self.cluster.topology());
         if self.cluster.layout() == Layout::Spread {
-            return vec![format!("layout spread: {SPREAD_RESTRICTS}")];
+            let mut lines = vec![format!("layout spread: {SPREAD_RESTRICTS}")];
+            if self.cluster.wanted_layout() == Layout::Together {
+                lines.push(format!(
+                    "the layout becomes together with N members or fewer, unless \
+                     `{SPREAD_COMMAND}` is run"
+                ));
+            }
+            return lines;
         }
         if !facts.is_together {
             return vec!["layout together while this node is alone, then spread".to_owned()];
@@ -248,13 +280,13 @@ impl Node {
             // The address to which this node redirects clients.
             let known = known.member(member.node).unwrap_or(member).endpoints();
             let at = clients_at.get(&member.node).cloned().unwrap_or_else(|| known.for_clients());
-            let held = topology.vnodes_of(member.node).count();
+            let held = describe_holdings(topology, member.node);
             let leaves = if member.weight == 0 { ", weight 0" } else { "" };
             let zone = match &*member.zone {
                 DEFAULT_ZONE => String::new(),
                 zone => format!(", in zone {zone}"),
             };
-            lines.push(format!("{} {at} holds {held} vnodes{leaves}{zone}", member.node));
+            lines.push(format!("{} {at} holds {held}{leaves}{zone}", member.node));
         }
         lines.extend(progress.map(|progress| progress.line()));
         let shares = view.document.change.as_ref().map(TopologyChange::shares).unwrap_or_default();

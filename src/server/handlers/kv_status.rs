@@ -133,6 +133,7 @@ fn group_map(group: &GroupView) -> RespValue {
         ("lag", integer(group.lag)),
         ("amnesiac", flag(group.has_amnesia)),
         ("voters", RespValue::array(group.voters.iter().map(name))),
+        ("stalled", flag(group.is_stalled)),
     ];
     RespValue::Map(rows.map(|(name, value)| (RespValue::bulk(name), value)).into())
 }

@@ -137,9 +137,14 @@ fn stalled_connections_are_closed_and_make_room() {
     let node = AdminNode::start("");
     let open = || connect(([127, 0, 0, 1], node.port)).unwrap();
     let mut stalled: Vec<_> = (0..80).map(|_| open()).collect();
-    stalled[0].write_all(b"GET /healthz HTTP/1.1\r\nHo").unwrap();
+    stalled[61].write_all(b"GET /healthz HTTP/1.1\r\nHo").unwrap();
     assert_eq!(get(node.port, "/healthz").unwrap().status, 200);
-    stalled[0].read_to_end(&mut Vec::new()).expect("the node closes it");
+    // It has not waited for a timeout, which would have closed this one too.
+    stalled[60].write_all(b"GET /healthz HTTP/1.0\r\n\r\n").unwrap();
+    let mut response = String::new();
+    stalled[60].read_to_string(&mut response).unwrap();
+    assert!(response.ends_with("alive\n"), "{response}");
+    stalled[61].read_to_end(&mut Vec::new()).expect("the node closes it");
 }
 
 /// `scripts/monitoring.sh` runs them in Prometheus; this catches a renamed metric at once.

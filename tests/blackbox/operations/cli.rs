@@ -2,62 +2,27 @@
 //! cluster.
 
 use std::fs;
-use std::io::{BufRead, BufReader};
-use std::net::{SocketAddr, TcpListener};
-use std::process::{Child, Stdio};
+use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt;
 
-use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use crate::support::client::{Client, Value};
+use crate::support::client::Value;
 use crate::support::cluster::{Cluster, Options};
-use crate::support::hosts::{dev_port, free_ports, program, tool, tool_at};
-
-/// A cluster of `kvorum dev`. Its nodes stop when their parent is killed.
-struct DevCluster(Child);
-
-impl DevCluster {
-    /// Starts the cluster in a directory, with `log` in `KVORUM_LOG`. Also returns the address of
-    /// its last node, and the lines before its welcome text.
-    fn start(dir: &TempDir, log: &str) -> (DevCluster, SocketAddr, Vec<String>) {
-        let mut command = program();
-        command.args(["dev", "--nodes", "2", "--port", &dev_port().to_string(), "--data-dir"]);
-        let child = command.arg(dir.path()).env("KVORUM_LOG", log).stdout(Stdio::piped()).spawn();
-        let mut dev = DevCluster(child.expect("the program starts"));
-        let lines = BufReader::new(dev.0.stdout.take().expect("it is piped")).lines();
-        let mut lines = lines.map(|line| line.expect("UTF-8"));
-        let mut before = Vec::new();
-        let ready = lines
-            .by_ref()
-            .inspect(|line| before.push(line.clone()))
-            .find(|line| line.contains(" nodes are ready on 127.0.0.1, ports "));
-        let ready = ready.expect("the nodes become ready");
-        // Keep draining the nodes' log output.
-        std::thread::spawn(move || lines.for_each(drop));
-        let ports = ready.split("ports ").nth(1).and_then(|rest| rest.split(": ").next());
-        let last = ports.and_then(|ports| ports.split(", ").last()?.parse::<u16>().ok());
-        (dev, ([127, 0, 0, 1], last.expect("a port")).into(), before)
-    }
-
-    fn terminate(mut self) {
-        kill_process(Pid::from_child(&self.0), Signal::TERM).expect("it can be signalled");
-        assert!(self.0.wait().expect("a child can be awaited").success());
-    }
-}
-
-impl Drop for DevCluster {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
+use crate::support::dev_cluster::DevCluster;
+use crate::support::hosts::{free_ports, program, tool, tool_at};
 
 #[test]
 fn dev_cluster_is_quiet_by_default_and_keeps_its_data_across_restarts() {
     let dir = TempDir::with_prefix("kvorum-").expect("a directory");
-    let (dev, address, output) = DevCluster::start(&dir, "");
-    assert!(!output.iter().any(|line| line.contains("INFO")), "{output:?}");
-    let mut client = Client::connect(address).expect("it takes connections");
+    let (dev, output) = DevCluster::start(2, dir.path(), "");
+    assert!(
+        !output.iter().any(|line| line.contains("INFO") || line.contains("peer")),
+        "{output:?}"
+    );
+    let mode = fs::metadata(dir.path().join("n1")).expect("a directory").permissions().mode();
+    assert_eq!(mode & 0o777, 0o700);
+    let mut client = dev.client(2);
     assert_eq!(client.run("SET greeting hello").expect("an answer"), Value::ok());
     // This comes before the first election of the metadata group.
     let created = client.run("KV.KEYSPACE CREATE bank: LEVEL linear").expect("an answer");
@@ -65,9 +30,9 @@ fn dev_cluster_is_quiet_by_default_and_keeps_its_data_across_restarts() {
     dev.terminate();
     let (exit, output) = tool(&["dev", "--nodes", "3", "--data-dir"], dir.path());
     assert!(!exit.success() && output.contains("start it with --nodes 2"), "{output}");
-    let (dev, address, output) = DevCluster::start(&dir, "info");
+    let (dev, output) = DevCluster::start(2, dir.path(), "info");
     assert!(output.iter().any(|line| line.contains("INFO")), "{output:?}");
-    let mut client = Client::connect(address).expect("it takes connections");
+    let mut client = dev.client(2);
     let greeting = client.run("GET greeting").expect("an answer");
     assert_eq!(greeting, Value::bulk("hello"));
     dev.terminate();
@@ -104,10 +69,35 @@ fn config_file_and_required_password_are_reported() {
     let port = cluster.address(1).port().to_string();
     for command in ["status", "repair"] {
         let (exit, output) = tool_at(&[command, "--port", &port]);
-        assert!(!exit.success() && output.contains("password in KVORUM_REQUIREPASS"), "{output}");
+        assert!(!exit.success() && output.contains("password in KVORUM_CLI_PASSWORD"), "{output}");
+    }
+    assert_eq!(client.run("ACL SETUSER admin on >other +@all").expect("an answer"), Value::ok());
+    for (variables, is_accepted) in [
+        (&[("KVORUM_REQUIREPASS", "sesame")][..], true),
+        (&[("KVORUM_CLI_PASSWORD", "other")], false),
+        (&[("KVORUM_CLI_PASSWORD", "other"), ("KVORUM_CLI_USER", "admin")], true),
+        (&[("KVORUM_CLI_PASSWORD", "sesame"), ("KVORUM_REQUIREPASS", "wrong")], true),
+    ] {
+        let output = program().args(["status", "--port", &port]).envs(variables.to_vec()).output();
+        assert_eq!(output.expect("it runs").status.success(), is_accepted, "{variables:?}");
     }
     let (exit, output) = tool_at(&["health", "--ready", "--port", &port]);
     assert!(exit.success(), "{output}");
+}
+
+#[test]
+fn import_of_a_bare_address_suggests_the_url() {
+    let (exit, output) = tool_at(&["import", "localhost:1"]);
+    assert!(!exit.success() && output.contains("write redis://localhost:1"), "{output}");
+}
+
+#[test]
+fn plan_is_a_summary_and_takes_several_members_to_remove() {
+    let cluster = Cluster::start(3, 1, 1, 1);
+    let (exit, plan) = cluster.tool(1, &["cluster", "plan", "remove", "n2", "n3"]);
+    assert!(exit.success() && plan.contains(", then 256") && plan.lines().count() < 10, "{plan}");
+    let (_, list) = cluster.tool(1, &["cluster", "plan", "remove", "n2", "--list-vnodes"]);
+    assert!(list.lines().filter(|line| line.starts_with("vnode ")).count() > 80, "{list}");
 }
 
 #[test]

@@ -162,10 +162,15 @@ fn cluster_restored_from_snapshots_serves_them_after_recover() {
         until("every replica is amnesiac, and none leads", WITHIN, || {
             let (exit, table) = cluster.tool(node, &["status"]);
             let is_stopped = table.contains("candidate (amnesiac)") && !exit.success();
+            let is_stopped = is_stopped && table.contains("`kvorum cluster recover`");
             if is_stopped && table.matches(" up ").count() == 3 { Ok(()) } else { Err(table) }
         });
     }
-    assert!(run(&mut cluster.client(1), "GET k0").is_rejection());
+    until("the error names the remedy", WITHIN, || {
+        let reply = run(&mut cluster.client(1), "GET k0");
+        assert!(reply.is_rejection(), "{reply:?}");
+        if reply.text().contains("kvorum cluster recover") { Ok(()) } else { Err(reply.text()) }
+    });
     let (exit, output) = cluster.tool(2, &["cluster", "recover"]);
     assert!(exit.success() && output.contains("did not have are lost"), "{output}");
     cluster.await_all();

@@ -8,6 +8,7 @@ pub(crate) mod admin;
 pub(crate) mod bank;
 pub(crate) mod client;
 pub(crate) mod cluster;
+pub(crate) mod dev_cluster;
 pub(crate) mod divergence;
 pub(crate) mod env;
 pub(crate) mod filler;

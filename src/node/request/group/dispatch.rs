@@ -2,6 +2,7 @@
 //! request.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use crate::base::id::MemberIndex;
 use crate::base::id::{NodeId, VnodeId};
@@ -29,6 +30,8 @@ const CROSS_GROUP: &str =
     "CROSSSLOT Keys in request belong to different keyspaces, one of level linear";
 const NO_LEADER: &str =
     "CLUSTERDOWN no majority of this keyspace's replicas is reachable, nothing was done";
+const STALLED: &str = "CLUSTERDOWN this keyspace's replicas have elected no leader, nothing was \
+    done; if most of them were restored or lost their data, run `kvorum cluster recover`";
 const NOT_SERVING: &str =
     "TRYAGAIN this keyspace's leader is unreachable or overloaded, nothing was done";
 
@@ -106,7 +109,11 @@ impl Router {
         match route {
             GroupRoute::Serve => executor?.router.execute_as_leader(batch, request, out, take),
             GroupRoute::Wait => None,
-            GroupRoute::Down => Some(self.coordinator.cluster_down(out, NO_LEADER)),
+            GroupRoute::Down => {
+                let is_stalled = group.is_stalled.load(Ordering::Relaxed);
+                let why = if is_stalled { STALLED } else { NO_LEADER };
+                Some(self.coordinator.cluster_down(out, why))
+            }
             GroupRoute::Forward(leader) => {
                 // What is sent without a link would be uncertain for no reason.
                 let peer = self.cluster.routes.index(leader)?;

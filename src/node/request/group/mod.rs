@@ -37,6 +37,8 @@ pub(crate) struct LinearGroup {
     pub(in crate::node) queue: Arc<WaitingQueue>,
     /// The requests blocked on its keys. The table outlives a reload of the store.
     pub(in crate::node) blocked: Arc<BlockedClients>,
+    /// Whether it has no leader although a majority of its voters is reachable.
+    pub(in crate::node) is_stalled: AtomicBool,
     /// Where requests go, and the executor of the loaded store, if there is one.
     state: RwLock<(GroupRoute, Option<Arc<Executor>>)>,
 }
@@ -49,6 +51,7 @@ impl LinearGroup {
             inbox: Arc::new(HeldInbox { batches, wake, origin }),
             queue: Arc::default(),
             blocked: Arc::new(BlockedClients::of_group(spec.id)),
+            is_stalled: AtomicBool::new(false),
             state: RwLock::new((GroupRoute::Wait, None)),
             spec,
         }
