@@ -26,6 +26,7 @@ use crate::resp::decode::ReplyDecoder;
 use crate::resp::reply::{Protocol, Reply};
 use crate::resp::value::RespValue;
 use crate::server::Server;
+use crate::server::client_registry::CONSOLE_CLIENT_NAME;
 use crate::server::origin::ConnectionOrigin;
 
 use super::response::{HttpResponse, with_body, with_line};
@@ -44,6 +45,7 @@ const ALLOWED: &[&[&str]] = &[
     &["LLEN"],
     &["MEMORY", "USAGE"],
     &["PTTL"],
+    &["SCAN"],
     &["SCARD"],
     &["SELECT"],
     &["STRLEN"],
@@ -52,7 +54,7 @@ const ALLOWED: &[&[&str]] = &[
     &["ZCARD"],
 ];
 
-const COMMANDS_MAX: usize = 16;
+const COMMANDS_MAX: usize = 128;
 const BODY_SIZE_MAX: usize = 512 << 10;
 const REPLY_SIZE_MAX: usize = 4 << 20;
 
@@ -123,13 +125,32 @@ impl CommandApi {
         };
         let mut replies = Vec::new();
         for command in &commands {
-            replies.push(match session.call(command).await.map_err(unavailable)? {
+            let mut reply = session.call(command).await.map_err(unavailable)?;
+            if command[0].eq_ignore_ascii_case(b"SCAN") {
+                self.hide_unreadable_keys(server, &login, &mut reply);
+            }
+            replies.push(match reply {
                 RespValue::Error(line) => json!({ "error": binary_string(&line) }),
                 value => json!({ "value": to_json(&value) }),
             });
         }
         *slot = Some(session);
         Ok(replies.into())
+    }
+
+    /// As in Redis, SCAN lists every key. The console shows only those that the user may read.
+    fn hide_unreadable_keys(&self, server: &Server, login: &[Vec<u8>], reply: &mut RespValue) {
+        let RespValue::Array(parts) = reply else { return };
+        let [_, RespValue::Array(keys)] = &mut parts[..] else { return };
+        let table = server.node.access.table();
+        let user = match login.first() {
+            Some(name) => table.enabled(name),
+            None => {
+                let named = self.origin.certificate_user.as_ref();
+                named.and_then(|name| table.enabled(name)).or(Some(table.default_user()))
+            }
+        };
+        keys.retain(|key| user.zip(key.as_bytes()).is_some_and(|(user, key)| user.can_read(key)));
     }
 
     async fn log_in(
@@ -140,7 +161,8 @@ impl CommandApi {
     ) -> Result<ConsoleSession, ApiError> {
         let stream = server.connect_in_process(self.origin.clone()).map_err(unavailable)?;
         let mut session = ConsoleSession { stream, input: BytesMut::new(), login: digest };
-        let mut hello: Vec<&[u8]> = vec![b"HELLO", b"3", b"SETNAME", b"kvorum-console"];
+        let mut hello: Vec<&[u8]> =
+            vec![b"HELLO", b"3", b"SETNAME", CONSOLE_CLIENT_NAME.as_bytes()];
         if let [user, password] = login {
             hello.extend([&b"AUTH"[..], user, password]);
         }

@@ -18,6 +18,9 @@ use crate::runtime::lock::Mutex;
 
 use super::origin::{ConnectionOrigin, Endpoint, ListenerRole};
 
+/// The client name of the web console's sessions.
+pub(crate) const CONSOLE_CLIENT_NAME: &str = "kvorum-console";
+
 /// The reply to a client over the connection limit.
 pub(super) const MAX_CLIENTS_ERROR: &[u8] = b"-ERR max number of clients reached\r\n";
 

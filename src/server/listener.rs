@@ -15,7 +15,7 @@ use crate::runtime::time::{Instant, sleep};
 
 use super::client_registry::MAX_CLIENTS_ERROR;
 use super::fd_limit::{self, SpareFd};
-use super::handlers::{kv_report, sentinel_events};
+use super::handlers::{kv_report, sentinel_events, stats_sampler};
 use super::origin::ConnectionOrigin;
 use super::sockets::ClientListeners;
 use super::{Server, session};
@@ -43,10 +43,14 @@ impl Server {
         mut stop: watch::Receiver<bool>,
     ) {
         kv_report::install(&self);
-        let server = self.clone();
-        let rates = spawn(async move { server.rates.sample_loop(server.node.metrics()).await });
-        let events = spawn(sentinel_events::publish_loop(self.clone()));
-        let users = spawn(self.clone().wake_on_user_changes());
+        let (sampled, watched) = (self.clone(), self.clone());
+        let background = [
+            spawn(async move { sampled.rates.sample_loop(sampled.node.metrics()).await }),
+            spawn(async move { watched.events.record_loop(&watched.node).await }),
+            spawn(stats_sampler::sample_loop(self.clone())),
+            spawn(sentinel_events::publish_loop(self.clone())),
+            spawn(self.clone().wake_on_user_changes()),
+        ];
         let mut spare = SpareFd::new();
         let mut warned_at: Option<Instant> = None;
         loop {
@@ -84,9 +88,7 @@ impl Server {
                 }
             }
         }
-        rates.abort();
-        events.abort();
-        users.abort();
+        background.iter().for_each(|task| task.abort());
         self.clients.drain();
         let deadline = Instant::now() + session::DRAIN_TIMEOUT;
         while !self.clients.is_empty() && Instant::now() < deadline {

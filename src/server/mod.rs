@@ -37,6 +37,8 @@ use client_pause::ClientPause;
 use client_registry::ClientRegistry;
 use import_gate::ImportGate;
 use slot_map_cache::SlotMapCache;
+use stats::events::EventLog;
+use stats::history::StatsHistory;
 use stats::hot_keys::HotKeySampler;
 use stats::latency::LatencyMonitor;
 use stats::rates::ThroughputSampler;
@@ -84,6 +86,8 @@ pub(crate) struct Server {
     latency: LatencyMonitor,
     pauses: ClientPause,
     rates: ThroughputSampler,
+    history: StatsHistory,
+    events: EventLog,
     slot_map_cache: SlotMapCache,
     /// Notified when a client subscribes to Sentinel's events.
     sentinel_subscribed: Notify,
@@ -134,6 +138,8 @@ impl Server {
             latency: LatencyMonitor::default(),
             pauses: ClientPause::default(),
             rates: ThroughputSampler::default(),
+            history: StatsHistory::default(),
+            events: EventLog::default(),
             slot_map_cache: SlotMapCache::default(),
             sentinel_subscribed: Notify::new(),
             saved_writes: Arc::default(),

@@ -87,7 +87,9 @@ test("a cluster of three", async (t) => {
     await page.getByRole("link", { name: "Data" }).click();
     await underLoad("#hot-keys", "cart:7");
     await shows(page, "#keyspaces", "stock:");
+    assert.equal(await page.locator("#keyspaces").getByText("noeviction").count(), 2);
     await shows(page, "#slowlog", `ECHO ${MARKUP}`);
+    assert.doesNotMatch(await page.locator("#slowlog").textContent(), /KV\./);
     await page.getByRole("button", { name: "Compare replicas" }).click();
     await shows(page, "#divergence", "256 vnodes compared");
     await photograph(page, "data");
@@ -118,6 +120,28 @@ test("a cluster of three", async (t) => {
     await shows(page, "#key-details", "does not exist");
   });
 
+  await t.test("lists keys by prefix and by pattern, a page at a time", async () => {
+    const keys = Array.from({ length: 70 }, (_, at) => `${MARKUP}${at}`);
+    await cluster.send(1, ...keys.map((key) => ["SET", key, "one\ntwo", "EX", "7200"]));
+    const list = async (text, status) => {
+      await page.locator("#key-name").fill(text);
+      await page.getByRole("button", { name: "List matches" }).click();
+      await shows(page, "#key-list", status);
+    };
+    await list("<script>", "50 keys so far");
+    await page.getByRole("button", { name: "Show more" }).click();
+    await shows(page, "#key-list", "71 keys in all");
+    const listed = await page.locator("#key-list a").allTextContents();
+    assert.deepEqual(listed.sort(), [MARKUP, ...keys].sort());
+    assert.equal(await page.locator("main script, main img").count(), 0);
+    await list("nothing:", "No key");
+    await list("*>6?", "10 keys in all");
+    await page.locator("#key-list a").first().click();
+    await shows(page, "#key-details h1", keys[60]);
+    assert.equal(await page.locator(".sibling pre").textContent(), "one\ntwo");
+    await photograph(page, "browser");
+  });
+
   await t.test("shows a join as it moves", async () => {
     const value = () => randomBytes(8000).toString("base64");
     await cluster.send(
@@ -142,6 +166,21 @@ test("a cluster of three", async (t) => {
     await shows(page, "#ring", /degraded \d+/);
     await photograph(page, "degraded");
   });
+
+  await t.test("a page that is opened later has the charts, the events and all keys", async (t) => {
+    const later = await open(t, cluster.url(2));
+    for (const text of ["n4 has joined", "Rebalancing has ended", "n3 is unreachable"]) {
+      await shows(later.page, "#events", text);
+    }
+    const trace = await later.page.locator("#charts .trace").first().getAttribute("d");
+    const [oldest, newest] = [/^M([\d.]+)/, /([\d.]+) [\d.]+$/].map((x) => trace.match(x)[1]);
+    assert.ok(newest - oldest > 100, trace);
+    const keys = Number((await cluster.send(1, ["DBSIZE"])).match(/\d+/)[0]);
+    await shows(later.page, "#tiles", `Keys${Number((keys / 1000).toFixed(1))}k`);
+    await shows(later.page, "#nodes", /its log: [1-9]/);
+    await photograph(later.page, "reopened");
+    assert.deepEqual(later.problems, []);
+  });
   assert.deepEqual(problems, []);
 });
 
@@ -165,6 +204,34 @@ test("a node with a password shows nothing without a login", async (t) => {
   await page.getByLabel("Password").waitFor();
   assert.doesNotMatch(await page.locator("body").textContent(), /private|n1/);
   assert.deepEqual(problems, []);
+});
+
+test("the key browser obeys the rights of the user", async (t) => {
+  const cluster = await Cluster.start(1, ["--requirepass=word"]);
+  t.after(() => cluster.stop());
+  await until("the users are created", async () => {
+    const replies = await cluster.send(
+      1,
+      ["AUTH", "word"],
+      ["ACL", "SETUSER", "shop", "on", ">word", "~shop:*", "+@all"],
+      ["ACL", "SETUSER", "blind", "on", ">word", "~*", "+@all", "-scan"],
+      ["MSET", "shop:1", "x", "payroll:1", "y"],
+    );
+    return replies === "+OK\r\n".repeat(5);
+  });
+  for (const [user, status, keys] of [
+    ["shop", "1 key in all", ["shop:1"]],
+    ["blind", "may not list keys", []],
+  ]) {
+    const { page, problems } = await open(t, `${cluster.url(1)}`);
+    await page.getByLabel("User").fill(user);
+    await page.getByLabel("Password").fill("word");
+    await page.getByRole("button", { name: "Log in" }).click();
+    await page.getByRole("link", { name: "Keys" }).click();
+    await shows(page, "#key-list", status);
+    assert.deepEqual(await page.locator("#key-list a").allTextContents(), keys);
+    assert.deepEqual(problems, []);
+  }
 });
 
 test("a denied command blanks only its own panel, and is not repeated", async (t) => {

@@ -8,7 +8,7 @@ import { toBinary } from "./format.js";
  */
 
 /**
- * @typedef {{prefix: string, leader: string | null}} Group
+ * @typedef {{prefix: string, leader: string | null, stalled: number}} Group
  * @typedef {{node: string, host: string, port: number, me: number, state: string,
  *   "lag-ms": number, hints: number, "memory-used": number | null, "memory-limit": number | null,
  *   "disk-used": number | null, "disk-limit": number | null, "clock-off": number,
@@ -20,9 +20,10 @@ import { toBinary } from "./format.js";
  *   vnodes: Vnode[], change: Change | null}} Ring
  * @typedef {{prefix: string, level: string, n: number, r: number, w: number, state: string,
  *   layout: string, policy?: string}} Keyspace
- * @typedef {{version: string, "waits-for": string | null, calls: number, unsettled: number[],
- *   "latency-bounds-ns": number[], "latency-counts": number[],
- *   metrics: Record<string, number>}} Stats
+ * @typedef {{calls: number, "latency-counts": number[], metrics: Record<string, number>}} Counters
+ * @typedef {Counters & {version: string, "waits-for": string | null, unsettled: number[],
+ *   "latency-bounds-ns": number[], "vnode-keys"?: Record<string, number>,
+ *   "maxmemory-policy"?: string}} Stats
  * @typedef {{members?: Reply<Member[]>, ring?: Reply<Ring>, keyspaces?: Reply<Keyspace[]>,
  *   stats?: Reply<Record<string, Stats>>}} Cluster
  */
@@ -48,7 +49,7 @@ export const hasLogin = () => login !== null;
  * Runs commands whose arguments are binary strings.
  * @type {(commands: string[][], timeoutMs?: number) => Promise<Reply<any>[]>}
  */
-export async function run(commands, timeoutMs = 35000) {
+async function run(commands, timeoutMs = 35000) {
   const response = await fetch("api/commands", {
     method: "POST",
     headers: { "Content-Type": "application/json" },
@@ -57,6 +58,13 @@ export async function run(commands, timeoutMs = 35000) {
   });
   if (response.ok) return response.json();
   throw new (response.status === 401 ? LoginError : Error)((await response.text()).trim());
+}
+
+/** @type {(db: string, commands: string[][]) => Promise<Reply<any>[]>} */
+export async function runInDatabase(db, commands) {
+  const [selected, ...replies] = await run([["SELECT", db], ...commands]);
+  // A user who may not SELECT is in database 0 anyway.
+  return selected.error && db !== "0" ? replies.map(() => selected) : replies;
 }
 
 /**

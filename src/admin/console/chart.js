@@ -5,7 +5,7 @@ import { html, legend, svg } from "./dom.js";
 /** @typedef {{name: string, tone: string, values: (number | undefined)[]}} Series */
 
 /** How much history is kept. */
-export const WINDOW_MS = 300000;
+export const WINDOW_MS = 600000;
 
 const [WIDTH, HEIGHT, LEFT, TOP, BOTTOM] = [380, 132, 52, 8, 112];
 
@@ -48,7 +48,11 @@ export function chart(title, times, series, format) {
     { viewBox: `0 0 ${WIDTH + 2} ${HEIGHT}`, role: "img", "aria-label": title },
     ...grid,
     ...traces,
-    svg("text", { x: LEFT, y: HEIGHT - 3 }, `${spanMs / 1000} s ago`),
+    svg(
+      "text",
+      { x: LEFT, y: HEIGHT - 3 },
+      spanMs < 120000 ? `${spanMs / 1000} s ago` : `${spanMs / 60000} min ago`,
+    ),
     svg("text", { x: WIDTH, y: HEIGHT - 3, "text-anchor": "end" }, "now"),
   );
   const latest = legend(series.map((one) => [one.tone, one.name, format(one.values.at(-1))]));

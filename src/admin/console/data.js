@@ -19,8 +19,21 @@ const AUTO_SCAN_KEYS_MAX = 1e6;
 
 let hasScanned = false;
 
+/**
+ * The policy of the longest enclosing prefix that has one, or else the setting of the nodes.
+ * @type {(prefix: string, cluster: Cluster) => string}
+ */
+function policyInForce(prefix, { keyspaces, stats }) {
+  const own = keyspaces?.value?.findLast((one) => one.policy && prefix.startsWith(one.prefix));
+  const settings = Object.values(stats?.value ?? {}).flatMap(
+    (one) => one["maxmemory-policy"] ?? [],
+  );
+  return own?.policy ?? ([...new Set(settings)].join(" or ") || UNKNOWN);
+}
+
 /** @type {(cluster: Cluster) => Node} */
-function renderKeyspaces({ keyspaces, members }) {
+function renderKeyspaces(cluster) {
+  const { keyspaces, members } = cluster;
   const groups = members?.value?.flatMap((member) => member["linear-groups"] ?? []) ?? [];
   return panel(keyspaces, (all) =>
     table(
@@ -33,7 +46,7 @@ function renderKeyspaces({ keyspaces, members }) {
           `N=${one.n} R=${one.r} W=${one.w}`,
           one.layout,
           group ? (group.leader ?? badge("bad", "none")) : UNKNOWN,
-          one.policy ?? (one.prefix ? "inherited" : "as configured"),
+          policyInForce(one.prefix, cluster),
           badge(one.state === "holds" ? "good" : "info", one.state),
         ];
       }),

@@ -26,6 +26,13 @@ export function seconds(value) {
   return value < 172800 ? `${Math.round(value / 3600)} h` : `${Math.round(value / 86400)} d`;
 }
 
+/**
+ * The reply to PTTL.
+ * @type {Format}
+ */
+export const timeLeft = (ms) =>
+  ms === -1 ? "never" : seconds(ms != null && ms >= 0 ? ms / 1e3 : null);
+
 /** @type {(number: number, noun: string) => string} */
 export const plural = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
 
@@ -41,19 +48,31 @@ const escapeBytes = (binary) =>
   Array.from(binary, (one) => `\\x${one.charCodeAt(0).toString(16).padStart(2, "0")}`).join("");
 
 /**
- * The text of a key or value. Invalid UTF-8, invisible characters and a backslash that would read
- * as an escape are written as \xNN, so that `fromText` gives the same bytes again.
- * @type {(binary: string) => string}
+ * Decodes UTF-8, and writes what `escaped` matches as \xNN. Other data keeps only its ASCII.
+ * @type {(binary: string, escaped: RegExp) => string}
  */
-export function toText(binary) {
+function decode(binary, escaped) {
   const raw = Uint8Array.from(binary, (one) => one.charCodeAt(0));
   try {
     const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(raw);
-    return text.replace(/[\p{Cc}\p{Cf}]|\\(?=x)/gu, (one) => escapeBytes(toBinary(one)));
+    return text.replace(escaped, (one) => escapeBytes(toBinary(one)));
   } catch {
     return binary.replace(/[^ -~]|\\(?=x)/g, escapeBytes);
   }
 }
+
+/**
+ * The text of a key. Invalid UTF-8, invisible characters and a backslash that would read as an
+ * escape are written as \xNN, so that `fromText` gives the same bytes again.
+ * @type {(binary: string) => string}
+ */
+export const toText = (binary) => decode(binary, /[\p{Cc}\p{Cf}]|\\(?=x)/gu);
+
+/**
+ * The text of a value, in which line ends and tabs stay as they are.
+ * @type {(binary: string) => string}
+ */
+export const toLines = (binary) => decode(binary, /(?![\n\t]|\r\n)[\p{Cc}\p{Cf}]/gu);
 
 /** @type {(text: string) => string} */
 export const fromText = (text) =>

@@ -22,11 +22,13 @@ function memberFindings(member) {
     isDiskFull && ["warn", `The disk of ${node} is nearly full.`, "Free or add space."],
     ...(member["linear-groups"] ?? []).map(
       /** @returns {Finding | false} */
-      ({ leader, prefix }) =>
+      ({ leader, prefix, stalled }) =>
         !leader && [
           "bad",
           `The linear keyspace "${toText(prefix)}" has no leader.`,
-          "Bring back a majority of its replicas.",
+          stalled
+            ? "If most replicas were restored or lost their data, run `kvorum cluster recover`."
+            : "Bring back a majority of its replicas.",
         ],
     ),
   ];

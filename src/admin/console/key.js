@@ -1,8 +1,8 @@
 // The key view: one key's siblings, and each replica's version vector.
 
-import { run } from "./api.js";
+import { runInDatabase } from "./api.js";
 import { badge, html, inputById, note, panel, show, table } from "./dom.js";
-import { bytes, fromText, plural, seconds, toText, UNKNOWN } from "./format.js";
+import { bytes, fromText, plural, timeLeft, toLines, toText, UNKNOWN } from "./format.js";
 import { nodeTone } from "./ring.js";
 
 /**
@@ -39,10 +39,11 @@ export function keyLink(key, db) {
 /** @type {(value: unknown) => string} */
 function valueText(value) {
   /** @type {(one: unknown) => string} */
-  const inline = (one) => (Array.isArray(one) ? one.map(inline).join("  ") : toText(`${one}`));
-  if (Array.isArray(value)) return value.map(inline).join("\n");
+  const inline = (one) => (Array.isArray(one) ? one.map(inline).join("  ") : toLines(`${one}`));
   if (!value || typeof value !== "object") return inline(value);
-  return Object.entries(value).map(inline).join("\n");
+  // An element's further lines are indented, so that they do not look like elements.
+  const elements = Array.isArray(value) ? value : Object.entries(value);
+  return elements.map((one) => inline(one).replaceAll("\n", "\n    ")).join("\n");
 }
 
 /**
@@ -91,11 +92,7 @@ const renderReplicas = ({ replicas, coordinator }, copies) =>
 async function renderKey(name, db) {
   const key = fromText(name);
   /** @type {(...commands: string[][]) => Promise<import("./api.js").Reply<any>[]>} */
-  const ask = async (...commands) => {
-    const [selected, ...replies] = await run([["SELECT", db], ...commands]);
-    // A user who may not SELECT is in database 0 anyway.
-    return selected.error && db !== "0" ? replies.map(() => selected) : replies;
-  };
+  const ask = (...commands) => runInDatabase(db, commands);
   const [type, ttl, memory, placement, copies] = await ask(
     ["TYPE", key],
     ["PTTL", key],
@@ -120,7 +117,7 @@ async function renderKey(name, db) {
   } else if (isString) {
     const [start] = await ask(["GETRANGE", key, "0", `${PREVIEW_SIZE - 1}`]);
     value = panel(start, (text) =>
-      html("div", html("h2", "Start of the value"), html("pre", toText(text))),
+      html("div", html("h2", "Start of the value"), html("pre", toLines(text))),
     );
   } else {
     value = note("This collection is too large to show here.");
@@ -130,7 +127,7 @@ async function renderKey(name, db) {
   const facts = [
     ["Type", type.value],
     ["Size", size],
-    ["Expires in", ttl.value === -1 ? "never" : seconds(ttl.value >= 0 ? ttl.value / 1e3 : null)],
+    ["Expires in", timeLeft(ttl.value)],
     ["Keyspace", placement.value && (toText(placement.value.keyspace) || "default")],
     ["Slot", placement.value?.slot],
     ["Vnode", placement.value?.vnode],
@@ -152,9 +149,10 @@ export async function showKey() {
   const address = location.hash;
   const query = new URLSearchParams(address.slice("#key?".length));
   const [name, db] = [query.get("name"), query.get("db") ?? "0"];
-  if (name === null)
-    return show("key-details", note("Look up a key to see its replicas and siblings."));
+  if (name === null) return show("key-details");
   [inputById("key-name").value, inputById("key-db").value] = [name, db];
   const details = await renderKey(name, db).catch((error) => note(error.message));
-  if (location.hash === address) show("key-details", details);
+  if (location.hash !== address) return;
+  show("key-details", details);
+  scrollTo(0, 0);
 }

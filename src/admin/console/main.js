@@ -1,12 +1,14 @@
 // Starts the console: the login, the tabs, and the polling that keeps the page live.
 
 import { hasLogin, LoginError, runOne, runPolled, setLogin } from "./api.js";
+import { listKeys, listKeysOnce, showMoreKeys } from "./browser.js";
 import { compareReplicas, refreshActivity, scanKeys, showData } from "./data.js";
-import { byId, html, inputById, show } from "./dom.js";
+import { byId, html, inputById, panel, show } from "./dom.js";
+import { renderEvents } from "./events.js";
 import { toText } from "./format.js";
 import { banner, renderHealth } from "./health.js";
 import { keyAddress, showKey } from "./key.js";
-import { recordSample, showOverview } from "./overview.js";
+import { recordHistory, recordSample, showOverview } from "./overview.js";
 
 const VIEWS = ["overview", "data", "key"];
 const TOPOLOGY_COMMANDS = [["KV.STATUS"], ["KV.RING"], ["KV.KEYSPACE", "LIST"]];
@@ -22,6 +24,9 @@ let failure = "";
 
 /** @type {() => string} */
 const currentView = () => VIEWS.find((view) => location.hash.startsWith(`#${view}`)) ?? "overview";
+
+/** @type {(view: string) => boolean} */
+const isShown = (view) => phase === "live" && currentView() === view && !document.hidden;
 
 /** @type {() => void} */
 function render() {
@@ -51,7 +56,9 @@ function render() {
 /** @type {() => void} */
 function openView() {
   render();
-  if (phase === "live" && currentView() === "key") showKey();
+  if (phase !== "live" || currentView() !== "key") return;
+  listKeysOnce();
+  showKey();
 }
 
 /**
@@ -80,9 +87,20 @@ async function refreshTopology() {
 
 /** @type {() => Promise<void>} */
 async function refreshStats() {
+  const past = cluster.stats?.value ? {} : await runOne("KV.REPORT", "HISTORY");
   cluster.stats = await runOne("KV.REPORT", "STATS");
-  if (cluster.stats.value) recordSample(cluster.stats.value);
+  const stats = cluster.stats.value;
+  if (stats) {
+    const boundsNs = Object.values(stats)[0]?.["latency-bounds-ns"] ?? [];
+    if (past.value) recordHistory(past.value, boundsNs);
+    recordSample(stats, boundsNs, performance.now());
+  }
   render();
+}
+
+/** @type {() => Promise<void>} */
+async function refreshEvents() {
+  show("events", panel(await runOne("KV.REPORT", "EVENTS"), renderEvents));
 }
 
 /**
@@ -108,6 +126,11 @@ byId("lookup").addEventListener("submit", (event) => {
   if (location.hash === address) showKey();
   else location.hash = address;
 });
+byId("list").addEventListener("click", () => {
+  location.hash = "#key";
+  listKeys();
+});
+byId("more").addEventListener("click", showMoreKeys);
 byId("logout").addEventListener("click", () => location.reload());
 byId("scan").addEventListener("click", scanKeys);
 byId("compare").addEventListener("click", compareReplicas);
@@ -115,4 +138,5 @@ addEventListener("hashchange", openView);
 
 poll(700, () => phase !== "login", refreshTopology);
 poll(1000, () => phase === "live", refreshStats);
-poll(4000, () => phase === "live" && currentView() === "data" && !document.hidden, refreshActivity);
+poll(2000, () => isShown("overview"), refreshEvents);
+poll(4000, () => isShown("data"), refreshActivity);

@@ -1,4 +1,4 @@
-// The cluster view: totals, nodes, and charts of what this page has seen since it was opened.
+// The cluster view: totals, nodes, and charts of the last minutes.
 
 import { isReachable } from "./api.js";
 import { chart, WINDOW_MS } from "./chart.js";
@@ -7,7 +7,7 @@ import { bytes, count, seconds, sum, toText, UNKNOWN } from "./format.js";
 import { nodeTone, renderChange, renderRing } from "./ring.js";
 
 /**
- * @typedef {import("./api.js").Stats} Stats
+ * @typedef {import("./api.js").Counters} Counters
  * @typedef {import("./api.js").Cluster} Cluster
  * @typedef {{time: number, nodes: Record<string, Record<string, number | undefined>>,
  *   p50?: number, p99?: number}} Sample
@@ -16,8 +16,11 @@ import { nodeTone, renderChange, renderRing } from "./ring.js";
 /** @type {Sample[]} */
 const history = [];
 
-/** @type {Record<string, Stats>} */
+/** @type {Record<string, Counters>} */
 let previous = {};
+
+/** The interval of the samples that the nodes keep. */
+const NODE_SAMPLE_MS = 5000;
 
 /**
  * A quantile in seconds, interpolated within its bucket.
@@ -34,10 +37,10 @@ function quantile(share, boundsNs, counts) {
   return undefined;
 }
 
-/** @type {(stats: Record<string, Stats>) => void} */
-export function recordSample(stats) {
+/** @type {(stats: Record<string, Counters>, boundsNs: number[], time: number) => void} */
+export function recordSample(stats, boundsNs, time) {
   /** @type {Sample} */
-  const sample = { time: performance.now(), nodes: {} };
+  const sample = { time, nodes: {} };
   /** @type {number[]} */
   const latencies = [];
   for (const [node, now] of Object.entries(stats)) {
@@ -61,14 +64,51 @@ export function recordSample(stats) {
       latencies[at] = (latencies[at] ?? 0) + calls - before["latency-counts"][at];
     }
   }
-  const bounds = Object.values(stats)[0]?.["latency-bounds-ns"] ?? [];
   history.push({
     ...sample,
-    p50: quantile(0.5, bounds, latencies),
-    p99: quantile(0.99, bounds, latencies),
+    p50: quantile(0.5, boundsNs, latencies),
+    p99: quantile(0.99, boundsNs, latencies),
   });
   while (history[0].time < sample.time - WINDOW_MS) history.shift();
   previous = stats;
+}
+
+/**
+ * Starts the charts again from the samples that the nodes have kept, oldest first.
+ * @type {(lists: Record<string, (Counters & {"age-ms": number})[]>, boundsNs: number[]) => void}
+ */
+export function recordHistory(lists, boundsNs) {
+  /** @type {Record<string, Counters>[]} */
+  const byAge = [];
+  for (const [node, samples] of Object.entries(lists)) {
+    // Rounding each sample's own age could put two into one step, and none into the next.
+    let [step, youngerMs] = [0, 0];
+    for (const sample of samples.toReversed()) {
+      step += Math.max(1, Math.round((sample["age-ms"] - youngerMs) / NODE_SAMPLE_MS));
+      youngerMs = sample["age-ms"];
+      byAge[step] = { ...byAge[step], [node]: sample };
+    }
+  }
+  [history.length, previous] = [0, {}];
+  const now = performance.now();
+  for (let step = byAge.length - 1; step > 0; step--) {
+    recordSample(byAge[step] ?? {}, boundsNs, now - (step - 0.5) * NODE_SAMPLE_MS);
+  }
+}
+
+/**
+ * Counts each vnode once, by the replica that has most of its keys.
+ * @type {(stats: Cluster["stats"]) => number | undefined}
+ */
+function distinctKeys(stats) {
+  /** @type {Record<string, number>} */
+  const counts = {};
+  for (const one of Object.values(stats?.value ?? {})) {
+    for (const [vnode, keys] of Object.entries(one["vnode-keys"] ?? {})) {
+      counts[vnode] = Math.max(keys, counts[vnode] ?? 0);
+    }
+  }
+  return stats?.value && sum(Object.values(counts));
 }
 
 /** @type {(sample: Sample | undefined, field: string) => number | undefined} */
@@ -87,7 +127,7 @@ function renderTiles({ members, stats }) {
     ["Nodes up", all ? `${all.filter(isReachable).length} of ${all.length}` : UNKNOWN],
     ["Commands/s", count(total(latest, "calls"))],
     ["Execution, p99", seconds(latest?.p99)],
-    ["Keys, all copies", count(metric("keys"))],
+    ["Keys", count(distinctKeys(stats))],
     ["Data in memory", bytes(metric("data_memory_bytes"))],
     ["Clients", count(metric("connected_clients"))],
   ];
@@ -97,11 +137,12 @@ function renderTiles({ members, stats }) {
   );
 }
 
-/** @type {(used: number | null, limit: number | null) => Node | string} */
-function usage(used, limit) {
+/** @type {(used: number | null, limit: number | null, detail?: string) => Node | string} */
+function usage(used, limit, detail) {
   if (used === null || !limit) return UNKNOWN;
   const bar = meter(used / limit, used > 0.85 * limit ? "warn" : "c0");
-  return html("div", bytes(used), html("span.muted", ` of ${bytes(limit)}`), bar);
+  const ofLimit = html("span.muted", ` of ${bytes(limit)}`);
+  return html("div", bytes(used), ofLimit, bar, detail && html("small", detail));
 }
 
 /** @type {(member: import("./api.js").Member) => Node} */
@@ -118,6 +159,7 @@ const renderNodes = ({ members, ring, stats }) =>
       all.map((member) => {
         const { node } = member;
         const own = stats?.value?.[node];
+        const log = own && `its log: ${bytes(own.metrics.log_bytes)}`;
         const name = html(`b.swatch.${nodeTone(node)}`, node);
         return [
           html("div", name, html("small", `${toText(member.host)}:${member.port}`)),
@@ -125,8 +167,8 @@ const renderNodes = ({ members, ring, stats }) =>
           toText(ring?.value?.members[node]?.zone ?? "") || UNKNOWN,
           count(history.at(-1)?.nodes[node]?.calls),
           count(own?.metrics.keys),
-          usage(member["memory-used"], member["memory-limit"]),
-          usage(member["disk-used"], member["disk-limit"]),
+          isReachable(member) ? usage(member["memory-used"], member["memory-limit"]) : UNKNOWN,
+          isReachable(member) ? usage(member["disk-used"], member["disk-limit"], log) : UNKNOWN,
           html(
             "div",
             seconds(own?.metrics.uptime_seconds),

@@ -21,6 +21,13 @@ const fn report_spec(
         .docs(CommandGroup::Kvorum, "0.1.0", complexity, summary)
 }
 
+/// A report of the recent past. It needs the rights that `KV.REPORT STATS` needs.
+const fn recent_spec(name: &'static str, report: Report, summary: &'static str) -> Spec {
+    report_spec(name, report, PER_NODE, summary)
+        .flags(&[Noscript, NoMulti, Loading, Stale], &[AclCategory::Dangerous])
+        .docs(CommandGroup::Kvorum, "0.2.0", PER_NODE, summary)
+}
+
 /// Spec of the container command.
 pub const SPEC: Spec = Spec::new("kv.report", -2, ExecKind::Session(SessionCommand::Container))
     .docs(CommandGroup::Kvorum, "0.1.0", BY_SUBCOMMAND, "Collects a report from every member")
@@ -31,9 +38,19 @@ pub const SPEC: Spec = Spec::new("kv.report", -2, ExecKind::Session(SessionComma
             "O(N) in the number of keys",
             "Lists the largest keys that each member coordinates; walks all keys",
         ),
+        recent_spec(
+            "kv.report|events",
+            Report::Events,
+            "Lists the latest failures, joins and elections that each member has seen",
+        ),
         Spec::new("kv.report|help", 2, ExecKind::Session(SessionCommand::Help))
             .flags(&[Loading, Stale], &[])
             .docs(CommandGroup::Kvorum, "0.1.0", CONSTANT, "Lists these subcommands"),
+        recent_spec(
+            "kv.report|history",
+            Report::History,
+            "Shows each member's main counters over the last ten minutes",
+        ),
         report_spec(
             "kv.report|hotkeys",
             Report::HotKeys,

@@ -121,7 +121,7 @@ command_names! {
 }
 command_names! {
     /// KV.REPORT's subcommands.
-    Report { BigKeys HotKeys Key Slowlog Stats }
+    Report { BigKeys Events History HotKeys Key Slowlog Stats }
 }
 command_names! {
     /// Transaction commands.

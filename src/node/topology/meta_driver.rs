@@ -178,6 +178,11 @@ impl Node {
         self.meta.view.lock().clone()
     }
 
+    /// Whether a topology change is running.
+    pub(crate) fn is_rebalancing(&self) -> bool {
+        self.meta.view.lock().as_ref().is_some_and(|view| view.document.change.is_some())
+    }
+
     /// Submits a proposal to the metadata group and waits for the result.
     ///
     /// # Errors

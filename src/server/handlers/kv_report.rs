@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::base::id::VnodeId;
 use crate::command::spec::handler::Report;
 use crate::metrics::exposition::MetricSet;
-use crate::metrics::latency_buckets::{BOUNDS_NS, LatencyBuckets};
+use crate::metrics::latency_buckets::BOUNDS_NS;
 use crate::node::backup;
 use crate::node::common::reply_queue::ReplyBytes;
 use crate::node::common::{Submitted, clock};
@@ -21,13 +21,17 @@ use crate::runtime::task::{spawn, spawn_blocking};
 use crate::runtime::time::Instant;
 
 use super::info_metrics;
+use super::stats_sampler::application_calls;
 use crate::server::Server;
 use crate::server::session::Session;
 use crate::server::session::flow_control::ExpectedReply;
+use crate::server::stats::history::SAMPLED_METRICS;
 
 /// Each report, its name between nodes, and how many seconds a peer has for it.
-const REPORTS: [(Report, &str, u64); 5] = [
+const REPORTS: [(Report, &str, u64); 7] = [
     (Report::BigKeys, "bigkeys", 25),
+    (Report::Events, "events", 1),
+    (Report::History, "history", 1),
     (Report::HotKeys, "hotkeys", 3),
     (Report::Key, "key", 3),
     (Report::Slowlog, "slowlog", 1),
@@ -76,9 +80,11 @@ impl ReportWriter {
             out.bulk(server.node.cluster.id().to_string().as_bytes());
             match report {
                 Report::BigKeys => value::encode(&big_keys(&server), &mut out),
+                Report::Events => value::encode(&events(&server), &mut out),
+                Report::History => value::encode(&history(&server), &mut out),
                 Report::HotKeys => value::encode(&hot_keys(&server), &mut out),
                 Report::Key => value::encode(&key_state(&server, &key), &mut out),
-                Report::Slowlog => server.slowlog.get(LIST_LEN, &mut out),
+                Report::Slowlog => server.slowlog.get_for_console(LIST_LEN, &mut out),
                 Report::Stats => value::encode(&stats(&server), &mut out),
             }
             out.bytes.to_vec()
@@ -135,17 +141,15 @@ fn stats(server: &Server) -> RespValue {
     let metrics = set
         .unlabelled()
         .map(|(name, value)| (RespValue::bulk(name.to_owned()), RespValue::Double(value)));
-    // On a quiet cluster, the commands that watch it would be all that the figures show.
-    let is_monitoring = |name: &str| {
-        name.starts_with("kv.report")
-            || ["kv.ring", "kv.status", "kv.keyspace|list", "hello", "client|no-touch", "info"]
-                .contains(&name)
+    let (calls, latencies) = application_calls(node);
+    let keys_in = |vnode: VnodeId| {
+        let databases = node.executor.router.engine_of(vnode).store().databases(vnode).into_iter();
+        let visible = databases.filter(|(database, _)| *database != Database::INTERNAL);
+        let keys: usize = visible.map(|(_, keys)| keys.live).sum();
+        (keys > 0).then(|| (RespValue::bulk(vnode.0.to_string()), integer(keys)))
     };
-    let (mut calls, mut latencies) = (0, LatencyBuckets::default());
-    for (_, totals) in node.metrics().commands.totals().iter().filter(|one| !is_monitoring(one.0)) {
-        calls += totals.calls;
-        latencies.0.iter_mut().zip(totals.latencies.0).for_each(|(sum, count)| *sum += count);
-    }
+    let topology = node.cluster.topology();
+    let vnode_keys = topology.vnodes_of(node.cluster.id()).filter_map(keys_in).collect();
     let waits_for = node.repair.unready_reason().map_or(RespValue::Null, RespValue::bulk);
     fields([
         ("version", RespValue::bulk(env!("CARGO_PKG_VERSION"))),
@@ -155,7 +159,35 @@ fn stats(server: &Server) -> RespValue {
         ("latency-counts", RespValue::array(latencies.0.map(integer))),
         ("unsettled", RespValue::array(node.cluster.unsettled_vnodes().map(|one| integer(one.0)))),
         ("metrics", RespValue::Map(metrics.collect())),
+        ("vnode-keys", RespValue::Map(vnode_keys)),
+        ("maxmemory-policy", RespValue::bulk(server.settings().maxmemory_policy.name())),
     ])
+}
+
+/// The samples, oldest first, with the fields that they have in [`stats`].
+fn history(server: &Server) -> RespValue {
+    let samples = server.history.samples().into_iter().map(|sample| {
+        let metrics = SAMPLED_METRICS.into_iter().zip(sample.metrics);
+        let metrics =
+            metrics.map(|(name, value)| (RespValue::bulk(name), RespValue::Double(value)));
+        fields([
+            ("age-ms", integer(sample.taken.elapsed().as_millis())),
+            ("calls", integer(sample.calls)),
+            ("latency-counts", RespValue::array(sample.latencies.0.map(integer))),
+            ("metrics", RespValue::Map(metrics.collect())),
+        ])
+    });
+    RespValue::array(samples)
+}
+
+fn events(server: &Server) -> RespValue {
+    RespValue::array(server.events.recent().into_iter().map(|(time, event)| {
+        fields([
+            ("time-ms", integer(time.0)),
+            ("kind", RespValue::bulk(event.kind)),
+            ("text", RespValue::bulk(event.text)),
+        ])
+    }))
 }
 
 fn hot_keys(server: &Server) -> RespValue {

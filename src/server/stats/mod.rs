@@ -1,5 +1,7 @@
-//! Statistics that sessions record, and that INFO, LATENCY and SLOWLOG report.
+//! Statistics and events that INFO, LATENCY, SLOWLOG and KV.REPORT show.
 
+pub(super) mod events;
+pub(super) mod history;
 pub(super) mod hot_keys;
 pub(super) mod latency;
 pub(super) mod process;

@@ -10,7 +10,7 @@ use crate::node::common::command_trace::SlowCommand;
 use crate::resp::reply::Reply;
 use crate::runtime::lock::Mutex;
 use crate::runtime::time::unix_time;
-use crate::server::client_registry::ClientInfo;
+use crate::server::client_registry::{CONSOLE_CLIENT_NAME, ClientInfo};
 
 #[derive(Debug)]
 struct SlowlogEntry {
@@ -54,8 +54,17 @@ impl Slowlog {
 
     /// Writes the newest `count` entries, as SLOWLOG GET does.
     pub(in crate::server) fn get(&self, count: usize, out: &mut Reply) {
+        self.write(count, |_| true, out);
+    }
+
+    /// The same without the console's own commands.
+    pub(in crate::server) fn get_for_console(&self, count: usize, out: &mut Reply) {
+        self.write(count, |entry| entry.name != CONSOLE_CLIENT_NAME, out);
+    }
+
+    fn write(&self, count: usize, is_shown: fn(&&SlowlogEntry) -> bool, out: &mut Reply) {
         let log = self.0.lock();
-        let shown: Vec<&SlowlogEntry> = log.1.iter().take(count).collect();
+        let shown: Vec<&SlowlogEntry> = log.1.iter().filter(is_shown).take(count).collect();
         out.array(shown.len());
         for entry in shown {
             out.array(6);

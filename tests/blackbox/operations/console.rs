@@ -85,4 +85,23 @@ fn one_node_reports_on_all_members() {
     assert_eq!(sample.join().unwrap()["n2"][0]["key"], "two");
     cluster.kill(3);
     assert_eq!(run(port, &["KV.REPORT", "STATS"]).as_object().unwrap().len(), 2);
+    until("the failure is an event on both", WITHIN, || {
+        let events = run(port, &["KV.REPORT", "EVENTS"]).to_string();
+        if events.matches("n3 is unreachable").count() == 2 { Ok(()) } else { Err(events) }
+    });
+    let history = run(port, &["KV.REPORT", "HISTORY"]);
+    assert!(history["n2"][0]["metrics"]["log_bytes"].is_number(), "{history}");
+}
+
+#[test]
+fn scan_lists_only_keys_that_the_user_may_read() {
+    let node = AdminNode::start("");
+    let mut client = node.client();
+    for command in ["ACL SETUSER shop on >word ~shop:* %W~log:* +@all", "MSET shop:1 x log:1 y"] {
+        assert_eq!(client.run(command).unwrap().error_code(), None);
+    }
+    let scan = ["scan", "0", "COUNT", "1000"];
+    assert_eq!(run(node.port, &scan)[1].as_array().map(Vec::len), Some(2));
+    let response = post(node.port, &json!({ "login": ["shop", "word"], "commands": [scan] }));
+    assert_eq!(response.body, r#"[{"value":["0",["shop:1"]]}]"#);
 }

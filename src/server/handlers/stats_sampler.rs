@@ -1,0 +1,50 @@
+//! Fills the [history](crate::server::stats::history) from the metrics.
+
+use std::sync::Arc;
+
+use crate::metrics::exposition::MetricSet;
+use crate::metrics::latency_buckets::LatencyBuckets;
+use crate::node::Node;
+use crate::runtime::task::spawn_blocking;
+use crate::runtime::time::{Instant, Ticker};
+
+use super::info_metrics;
+use crate::server::Server;
+use crate::server::stats::history::{SAMPLE_INTERVAL, SAMPLED_METRICS, StatsSample};
+
+/// Takes samples until it is cancelled.
+pub(in crate::server) async fn sample_loop(server: Arc<Server>) {
+    let mut ticks = Ticker::new(SAMPLE_INTERVAL);
+    loop {
+        ticks.tick().await;
+        let sampled = server.clone();
+        // A long script holds locks that the key counts need.
+        if let Ok(sample) = spawn_blocking(move || take_sample(&sampled)).await {
+            server.history.record(sample);
+        }
+    }
+}
+
+fn take_sample(server: &Server) -> StatsSample {
+    let mut set = MetricSet::default();
+    info_metrics::collect_own(server, &mut set);
+    let value = |name| set.unlabelled().find(|one| one.0 == name).map_or(0.0, |one| one.1);
+    let (calls, latencies) = application_calls(&server.node);
+    StatsSample { taken: Instant::now(), calls, latencies, metrics: SAMPLED_METRICS.map(value) }
+}
+
+/// The calls and latencies of all commands but those that watch the cluster, which would be all
+/// that a quiet one shows.
+pub(super) fn application_calls(node: &Node) -> (u64, LatencyBuckets) {
+    let is_monitoring = |name: &str| {
+        name.starts_with("kv.report")
+            || ["kv.ring", "kv.status", "kv.keyspace|list", "hello", "client|no-touch", "info"]
+                .contains(&name)
+    };
+    let (mut calls, mut latencies) = (0, LatencyBuckets::default());
+    for (_, totals) in node.metrics().commands.totals().iter().filter(|one| !is_monitoring(one.0)) {
+        calls += totals.calls;
+        latencies.0.iter_mut().zip(totals.latencies.0).for_each(|(sum, count)| *sum += count);
+    }
+    (calls, latencies)
+}

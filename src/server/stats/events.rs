@@ -1,0 +1,166 @@
+//! The latest changes in this node's view of the cluster: failures, joins, elections.
+//!
+//! The view is compared at intervals, so a change that is undone sooner leaves no event.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use crate::base::id::{NodeId, VnodeId};
+use crate::base::time::UnixMs;
+use crate::coordinator::reachability::Reachability;
+use crate::node::Node;
+use crate::node::common::clock;
+use crate::ring::layout::Layout;
+use crate::runtime::lock::Mutex;
+use crate::runtime::time::Ticker;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const EVENTS_MAX: usize = 100;
+
+/// One change. Its text is the same on every node that sees it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(in crate::server) struct ClusterEvent {
+    /// `failure`, `recovery`, `membership` or `election`.
+    pub(in crate::server) kind: &'static str,
+    pub(in crate::server) text: String,
+}
+
+/// What the events are about.
+#[derive(Clone, Debug, Default)]
+struct ClusterView {
+    /// Whether each member is reachable; `None` while its link is being set up.
+    members: BTreeMap<NodeId, Option<bool>>,
+    /// The last known leader of each group of level `linear`, by prefix.
+    leaders: BTreeMap<Vec<u8>, Option<NodeId>>,
+    /// The last known coordinator of all keys, in the layout `together`.
+    coordinator: Option<NodeId>,
+    is_rebalancing: bool,
+}
+
+impl ClusterView {
+    /// The view now. What is undecided at the moment stays as it was `before`.
+    fn read(node: &Node, before: &ClusterView) -> ClusterView {
+        let (cluster, topology) = (&node.cluster, node.cluster.topology());
+        let members = topology.members().iter().map(|member| {
+            let is_reachable = match cluster.reachability(member.node) {
+                Reachability::Reconnecting => before.members.get(&member.node).copied().flatten(),
+                Reachability::Down => Some(false),
+                _ => Some(true),
+            };
+            (member.node, is_reachable)
+        });
+        let leaders = node.linear.views().into_iter().map(|group| {
+            let leader = group.leader.or(before.leaders.get(&group.spec.prefix).copied().flatten());
+            (group.spec.prefix, leader)
+        });
+        let has_coordinator = cluster.layout() == Layout::Together && !topology.is_linear(None);
+        let coordinator = || cluster.coordinator(VnodeId(0)).or(before.coordinator);
+        ClusterView {
+            members: members.collect(),
+            leaders: leaders.collect(),
+            coordinator: has_coordinator.then(coordinator).flatten(),
+            is_rebalancing: node.is_rebalancing(),
+        }
+    }
+
+    /// The events that lead from `before` to this view.
+    fn changes_since(&self, before: &ClusterView) -> Vec<ClusterEvent> {
+        let mut events = Vec::new();
+        let mut add = |kind, text| events.push(ClusterEvent { kind, text });
+        for (node, now) in &self.members {
+            match (before.members.get(node), now) {
+                (None, _) => add("membership", format!("{node} has joined")),
+                (Some(Some(true)), Some(false)) => add("failure", format!("{node} is unreachable")),
+                (Some(Some(false)), Some(true)) => add("recovery", format!("{node} is up")),
+                _ => {}
+            }
+        }
+        for node in before.members.keys().filter(|node| !self.members.contains_key(node)) {
+            add("membership", format!("{node} has left"));
+        }
+        match (before.is_rebalancing, self.is_rebalancing) {
+            (false, true) => add("membership", "Rebalancing has begun".to_owned()),
+            (true, false) => add("membership", "Rebalancing has ended".to_owned()),
+            _ => {}
+        }
+        if let (Some(old), Some(new)) = (before.coordinator, self.coordinator)
+            && old != new
+        {
+            add("election", format!("{new} coordinates all keys"));
+        }
+        for (prefix, leader) in &self.leaders {
+            if let Some(node) = leader.filter(|_| before.leaders.get(prefix) != Some(leader)) {
+                let prefix = prefix.escape_ascii();
+                add("election", format!("{node} leads the linear keyspace \"{prefix}\""));
+            }
+        }
+        events
+    }
+}
+
+/// The events and their times, oldest first.
+#[derive(Debug, Default)]
+pub(in crate::server) struct EventLog(Mutex<VecDeque<(UnixMs, ClusterEvent)>>);
+
+impl EventLog {
+    pub(in crate::server) fn recent(&self) -> Vec<(UnixMs, ClusterEvent)> {
+        self.0.lock().iter().cloned().collect()
+    }
+
+    fn record(&self, event: ClusterEvent) {
+        let mut events = self.0.lock();
+        if events.len() == EVENTS_MAX {
+            events.pop_front();
+        }
+        events.push_back((clock::now(), event));
+    }
+
+    /// Records events until it is cancelled.
+    pub(in crate::server) async fn record_loop(&self, node: &Node) {
+        let text = format!("{} has started", node.cluster.id());
+        self.record(ClusterEvent { kind: "recovery", text });
+        let mut before = ClusterView::read(node, &ClusterView::default());
+        // That the peers are found after a start is no news.
+        before.members.values_mut().for_each(|is_reachable| *is_reachable = None);
+        let mut ticks = Ticker::new(POLL_INTERVAL);
+        loop {
+            ticks.tick().await;
+            let now = ClusterView::read(node, &before);
+            now.changes_since(&before).into_iter().for_each(|event| self.record(event));
+            before = now;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn view(members: &[(u16, Option<bool>)], leader: u16) -> ClusterView {
+        ClusterView {
+            members: members.iter().map(|&(node, is_up)| (NodeId(node), is_up)).collect(),
+            leaders: [(b"bank:".to_vec(), Some(NodeId(leader)))].into(),
+            coordinator: Some(NodeId(leader)),
+            is_rebalancing: members.len() > 3,
+        }
+    }
+
+    #[test]
+    fn each_change_of_the_view_has_its_event() {
+        let (up, down) = (Some(true), Some(false));
+        let before = view(&[(1, up), (2, down), (3, None), (4, up)], 1);
+        assert_eq!(before.changes_since(&before), []);
+        let events = view(&[(1, down), (2, up), (5, up)], 2).changes_since(&before);
+        let expected = [
+            "n1 is unreachable",
+            "n2 is up",
+            "n5 has joined",
+            "n3 has left",
+            "n4 has left",
+            "Rebalancing has ended",
+            "n2 coordinates all keys",
+            "n2 leads the linear keyspace \"bank:\"",
+        ];
+        assert_eq!(events.iter().map(|event| &event.text).collect::<Vec<_>>(), expected);
+    }
+}
