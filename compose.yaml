@@ -19,9 +19,10 @@
 #
 # To grow to five nodes and shrink back to three, while clients keep running:
 #
+#   docker compose exec kvorum1 kvorum cluster commit layout spread         so that all five hold keys
 #   docker compose --profile five up --detach --wait
 #   docker compose exec kvorum1 kvorum cluster status                       until it says: change none
-#   docker compose exec kvorum1 kvorum cluster commit remove n4 remove n5
+#   docker compose exec kvorum1 kvorum cluster commit remove n4 n5
 #   docker compose exec kvorum1 kvorum cluster status                       until it says: change none
 #   docker compose --profile five stop kvorum4 kvorum5
 
@@ -47,6 +48,9 @@ x-settings: &settings
   KVORUM_ANNOUNCE_CLIENT: ${KVORUM_ANNOUNCE_CLIENT:-}
   # Shared secret for node-to-node authentication.
   KVORUM_SECRET: ${KVORUM_SECRET:?put KVORUM_SECRET into .env, see the head of compose.yaml}
+  # `spread` shards like Redis Cluster; `together` keeps all keys on three nodes, and lets one request
+  # combine any of them.
+  KVORUM_LAYOUT: ${KVORUM_LAYOUT:-together}
   # Replication factor, read quorum and write quorum. With R + W > N no read is stale.
   KVORUM_N: ${KVORUM_N:-3}
   KVORUM_R: ${KVORUM_R:-1}

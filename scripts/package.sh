@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# A Debian package of Kvorum: the program, a systemd service and its settings file.
+# A Debian package of Kvorum, with its systemd units and settings, and an archive for other systems.
 #
 #   scripts/package.sh                     builds the program for release first, which takes minutes
 #   scripts/package.sh --binary FILE       packs this one, for amd64 or arm64: what it was built for
-#   scripts/package.sh --output DIR        puts the package there, not into target/package
+#   scripts/package.sh --output DIR        puts both there, not into target/package
 #
-# The last line printed is the package's path. What goes into it is in scripts/package.
+# The last two lines printed are the paths of archive and package. What goes into them is in scripts/package.
 set -euo pipefail
 here=$PWD
 cd "$(dirname "$0")/.."
@@ -52,8 +52,11 @@ put() { install -D --mode="$1" "$2" "$root/$3"; } # mode, file, where
 put 755 "$binary" usr/bin/kvorum
 # Line tables are three quarters of it. The tools of this machine may not know a program for another one.
 strip --strip-debug "$root/usr/bin/kvorum" 2>/dev/null || echo 'package.sh: line tables stay in the program'
-put 644 scripts/package/kvorum.service usr/lib/systemd/system/kvorum.service
+for unit in kvorum.service kvorum-backup.service kvorum-backup.timer; do
+  put 644 "scripts/package/$unit" "usr/lib/systemd/system/$unit"
+done
 put 640 scripts/package/kvorum.toml etc/kvorum/kvorum.toml
+put 600 scripts/package/backup.env etc/kvorum/backup.env
 chmod 750 "$root/etc/kvorum"
 for file in prometheus-alerts.yml grafana-dashboard.json; do
   put 644 "scripts/package/$file" "usr/share/kvorum/$file"
@@ -80,7 +83,7 @@ fi
 
 mkdir "$root/DEBIAN"
 for script in postinst prerm postrm; do put 755 "scripts/package/$script" "DEBIAN/$script"; done
-echo /etc/kvorum/kvorum.toml >"$root/DEBIAN/conffiles"
+printf '%s\n' /etc/kvorum/kvorum.toml /etc/kvorum/backup.env >"$root/DEBIAN/conffiles"
 (cd "$root" && find usr -type f -exec md5sum {} +) >"$root/DEBIAN/md5sums"
 cat >"$root/DEBIAN/control" <<END
 Package: kvorum
@@ -99,6 +102,13 @@ Description: key-value store without a leader that speaks the Redis protocol
 END
 
 mkdir -p "$output"
+name=kvorum-$version-linux-$machine
+cp -r "$root/usr/share/doc/kvorum" "$work/$name"
+cp "$root/usr/bin/kvorum" "$work/$name"
+mkdir "$work/$name/deploy"
+cp "$root"/etc/kvorum/* "$root"/usr/lib/systemd/system/* "$root"/usr/share/kvorum/* "$work/$name/deploy"
+tar --create --gzip --owner=0 --group=0 --numeric-owner -C "$work" -f "$output/$name.tar.gz" "$name"
+echo "$output/$name.tar.gz"
 package=$output/kvorum_${version}_$architecture.deb
 dpkg-deb --root-owner-group --build "$root" "$package" >/dev/null
 echo "$package"

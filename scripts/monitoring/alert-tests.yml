@@ -189,6 +189,28 @@ tests:
         eval_time: 40m
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
 
+  - name: KvorumBackupOverdue
+    interval: 1m
+    input_series:
+      - {series: 'kvorum_last_backup_timestamp_seconds{job="bad"}', values: 60x1700}
+      - {series: 'kvorum_last_backup_timestamp_seconds{job="good",instance="a"}', values: 60x1700}
+      - {series: 'kvorum_last_backup_timestamp_seconds{job="good",instance="b"}', values: 9000x1700}
+      - {series: 'kvorum_last_backup_timestamp_seconds{job="never"}', values: 0x1700}
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="KvorumBackupOverdue",alertstate="firing"})
+        eval_time: 27h
+        exp_samples: [{labels: '{job="bad"}', value: 1}]
+
+  - name: KvorumNoBackup
+    interval: 1m
+    input_series:
+      - {series: 'kvorum_last_backup_timestamp_seconds{job="bad"}', values: 0x1700}
+      - {series: 'kvorum_last_backup_timestamp_seconds{job="good"}', values: 0x1400 84000x300}
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="KvorumNoBackup",alertstate="firing"})
+        eval_time: 27h
+        exp_samples: [{labels: '{job="bad"}', value: 1}]
+
   - name: KvorumClientsNearLimit
     interval: 1m
     input_series:

@@ -167,6 +167,24 @@ groups:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its disk space"
           description: "A node with a full disk rejects writes. Free or add space, or add nodes."
 
+      - alert: KvorumBackupOverdue
+        expr: time() - (max by (job) (kvorum_last_backup_timestamp_seconds) > 0) > 26 * 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The last good backup is {{ $value | humanizeDuration }} old"
+          description: >-
+            See why `kvorum backup` fails: `journalctl -u kvorum-backup`, or the log of the CronJob.
+
+      - alert: KvorumNoBackup
+        expr: max by (job) (kvorum_last_backup_timestamp_seconds) == 0
+        for: 26h
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster has never been backed up"
+          description: >-
+            Enable kvorum-backup.timer or the CronJob. For a cache, remove this rule.
+
       - alert: KvorumClientsNearLimit
         expr: kvorum_connected_clients / kvorum_max_clients > 0.9
         for: 5m

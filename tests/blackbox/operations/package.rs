@@ -7,6 +7,7 @@ use std::path::Path;
 
 use tempfile::TempDir;
 
+use crate::support::cluster::Cluster;
 use crate::support::hosts::{free_ports, tool};
 
 fn read_package_file(name: &str) -> String {
@@ -50,5 +51,26 @@ fn packaged_service_and_settings_are_accepted() {
         let (exit, output) = tool(&args, dir.path());
         let is_taken = output.contains(&format!("127.0.0.1:{taken} is taken"));
         assert!(!exit.success() && is_taken, "{output}\n{text}");
+    }
+}
+
+#[test]
+fn scheduled_backups_run_their_commands() {
+    let (cluster, dir) = (Cluster::start(1, 1, 1, 1), tempfile::tempdir().unwrap());
+    let after = |name, start| {
+        let line = read_package_file(name).lines().find_map(|line| {
+            line.trim().strip_prefix(start).map(|rest: &str| rest.replace([',', '"', ']'], ""))
+        });
+        line.expect(start)
+    };
+    let service = after("kvorum-backup.service", "ExecStart=/usr/bin/kvorum ")
+        .replace("${BACKUP_KEEP}", &after("backup.env", "BACKUP_KEEP="))
+        .replace("$BACKUP_FLAGS", &after("backup.env", "BACKUP_FLAGS="));
+    let job = after("kubernetes-backup.yaml", "args: [").replace("--host kvorum", "");
+    for line in [service, job] {
+        let mut args: Vec<&str> = line.split_whitespace().collect();
+        args[1] = dir.path().to_str().unwrap();
+        let (exit, output) = cluster.tool(1, &args);
+        assert!(exit.success() && output.contains(".backup"), "{line}: {output}");
     }
 }
