@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # What clusters of many nodes cost: balance, moves, the size of the topology, gossip. The program's own planner and
-# gossip work it out in one process, so a thousand nodes need no thousand machines. Prints the tables of docs/performance.md.
+# gossip work it out in one process, so a thousand nodes need no thousand machines.
 #
 #   scripts/scale.sh                 10, 100, 250 and 1,000 nodes: some ten minutes
 #   scripts/scale.sh 30              as many as you like

@@ -105,7 +105,7 @@ def parse(summaries: dict[str, str], commands: Collection[str]) -> Options:
         help="multiplies sizes and durations, for a trial run")
     add = parser.add_argument_group("files and programs").add_argument
     add("--output", type=Path, metavar="FILE", help="also writes the report to this file")
-    add("--write-docs", action="store_true", help="updates the tables of docs/performance.md")
+    add("--write-docs", action="store_true", help="updates the tables of the manual")
     add("--dir", type=Path, default=TARGET, help="for the servers' data (%(default)s)")
     add("--recordings", type=Path, default=TARGET / "recordings", metavar="DIR",
         help="the programs' traffic; a missing one is installed and recorded (%(default)s)")

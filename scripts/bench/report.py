@@ -1,4 +1,4 @@
-"""The table printer, and the marked sections of docs/performance.md."""
+"""The table printer, and the marked sections of the pages with figures."""
 
 import datetime
 import itertools
@@ -14,7 +14,7 @@ from bench.measure import PER_CPU, Row
 from bench.options import Options
 from bench.servers import read_version
 
-DOCS = Path("docs/performance.md")
+PAGES = (Path("docs/performance.md"), Path("docs/internals/measurements.md"))
 # Longer tables are sorted, worst row first. The docs get only their first rows.
 LONG_TABLE_ROWS, EXCERPT_ROWS = 40, 5
 LOW_RATIO = 0.7
@@ -114,15 +114,16 @@ def describe_run(options: Options, subject: str, programs: Iterable[str]) -> str
     )
 
 
-def split_docs(subject: str) -> tuple[str, str]:
-    """The page before and after a subject's section, markers included."""
+def split_docs(subject: str) -> tuple[Path, str, str]:
+    """A subject's page, and its text before and after the section, markers included."""
     opening, closing = f"<!-- bench {subject} -->\n", f"<!-- /bench {subject} -->\n"
-    head, _, rest = DOCS.read_text().partition(opening)
-    if closing not in rest:
-        raise RuntimeError(f"{DOCS} lacks {opening.strip()} or {closing.strip()}")
-    return head + opening, rest[rest.index(closing) :]
+    for page in PAGES:
+        head, _, rest = page.read_text().partition(opening)
+        if closing in rest:
+            return page, head + opening, rest[rest.index(closing) :]
+    raise RuntimeError(f"no page has {opening.strip()} and {closing.strip()}")
 
 
 def write_docs(subject: str, text: str) -> None:
-    head, tail = split_docs(subject)
-    DOCS.write_text(f"{head}{text}\n{tail}")
+    page, head, tail = split_docs(subject)
+    page.write_text(f"{head}{text}\n{tail}")

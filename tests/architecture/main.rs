@@ -6,6 +6,7 @@
 
 mod dependencies;
 mod determinism;
+mod manual;
 mod mutants;
 mod packages;
 mod rules;

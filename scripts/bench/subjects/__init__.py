@@ -33,7 +33,7 @@ class Subject:
     # What it needs besides Kvorum, as `find_programs` names them.
     programs: str
     is_documented: bool = True
-    # The metrics that docs/performance.md leaves out.
+    # The metrics that the manual leaves out.
     hidden_in_docs: Sequence[str] = ()
 
     @property

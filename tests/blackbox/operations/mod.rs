@@ -21,5 +21,6 @@ pub(crate) mod redis_conf;
 pub(crate) mod resource_limits;
 pub(crate) mod sentinel;
 pub(crate) mod tls;
+pub(crate) mod tutorial;
 pub(crate) mod user_routes;
 pub(crate) mod users;
