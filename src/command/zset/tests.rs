@@ -63,9 +63,15 @@ fn check(cases: Vec<Case>) {
     for (line, reply, changes) in cases {
         let request = split_args(line);
         let request: Vec<&[u8]> = request.iter().map(Vec::as_slice).collect();
-        let (actual, changed) =
+        let (actual, mut changed) =
             invoke(&model, model.now, model.protocol, handler_for(line), &request);
         assert_eq!(String::from_utf8_lossy(&actual), reply, "{line}");
+        for (_, change) in &mut changed {
+            // The members of a new sorted set come in any order.
+            if let Mutation::Create(new) = change {
+                new.elements.sort_by(|a, b| a.score.total_cmp(&b.score).then(a.name.cmp(&b.name)));
+            }
+        }
         let expected: Vec<(&[u8], Mutation<'_>)> =
             changes.into_iter().map(|(key, change)| (key.as_bytes(), change)).collect();
         assert_eq!(changed, expected, "{line}");
