@@ -46,7 +46,7 @@ def run_subject(options: Options, name: str) -> list[Row]:
         tables = report.format_rows(rows, subject.hidden_in_docs, for_docs=True)
         report.write_docs(name, f"{caption}\n\n{tables}")
     elif options.write_docs:
-        progress.show(f"{name} has no table in {report.DOCS}")
+        progress.show(f"{name} has no table in the manual")
     return rows
 
 

@@ -84,7 +84,7 @@ def start_cluster(stack: ExitStack, binary: str, home: Path) -> tuple[list[int],
     """Starts three nodes with TLS, and returns their client ports and their admin ports."""
     request = (
         "req -x509 -newkey rsa:2048 -nodes -days 90 -subj /CN=kvorum -keyout node.key "
-        "-out node.crt -addext subjectAltName=IP:127.0.0.1"
+        "-out node.crt -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"
     )
     subprocess.run(["openssl", *request.split()], cwd=home, check=True, capture_output=True)
     ports = free_ports(12)

@@ -13,11 +13,17 @@ use crate::net::blocking::{BlockingStream, Timeout};
 use crate::net::resp_connection::RespConnection;
 use crate::resp::value::RespValue;
 use crate::runtime::host::{print_error, print_line};
+use crate::runtime::thread;
+use crate::runtime::time::Instant;
 
 use super::client_tls::{self, tls_args};
 
 /// Timeout for one reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long and how often a request is repeated after `-TRYAGAIN`, as during a leader election.
+const RETRY_TIME_MAX: Duration = Duration::from_secs(15);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum size of a reply.
 const REPLY_SIZE_MAX: usize = 1 << 20;
@@ -127,6 +133,24 @@ impl Client {
     pub(crate) fn round_trip(&mut self, args: &[&str]) -> io::Result<RespValue> {
         self.0.send_request(args);
         self.0.receive_reply()
+    }
+}
+
+/// Sends a request whose reply may take `longer` than others. Retries after `-TRYAGAIN`, which means
+/// that nothing was done.
+pub(super) fn call_with_retry(
+    (host, port): (&str, u16),
+    words: &[&str],
+    longer: Duration,
+) -> io::Result<RespValue> {
+    let deadline = Instant::after(RETRY_TIME_MAX);
+    loop {
+        match Client::connect(host, port)?.with_extra_timeout(longer).call(words) {
+            Err(why) if why.to_string().starts_with("TRYAGAIN ") && Instant::now() < deadline => {
+                thread::sleep(RETRY_INTERVAL);
+            }
+            reply => return reply,
+        }
     }
 }
 

@@ -9,17 +9,14 @@ use crate::runtime::host::{print_error, print_line};
 use crate::runtime::thread;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
-use super::client::{Client, fail, node_address, node_args};
+use super::client::{Client, call_with_retry, fail, node_address, node_args};
 use super::recover::{recover_command, run_recover};
 
-/// Interval between status polls, and between retries.
+/// Interval between status polls.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Failed polls in a row that `--watch` tolerates: nodes restart, and may be busy.
 const FAILED_POLLS_MAX: u32 = 60;
-
-/// Retries after `-TRYAGAIN`, as during a leader election.
-const TRIES_MAX: u32 = 15;
 
 /// Width of the progress bar, in characters.
 const BAR_WIDTH: usize = 40;
@@ -120,7 +117,7 @@ pub(crate) fn run_cluster(flags: &ArgMatches) -> ExitCode {
     if what == "commit" {
         warn_of_spreading(host, port, &words[2..]);
     }
-    let done = call_with_retry(host, port, &words).and_then(|text| {
+    let done = call(host, port, &words).and_then(|text| {
         if !watches || what != "status" {
             let is_shown = |line: &&str| is_set("list-vnodes") || !line.starts_with("vnode ");
             print_line(with_bar(&text.lines().filter(is_shown).collect::<Vec<_>>().join("\n")))?;
@@ -145,17 +142,9 @@ fn warn_of_spreading(host: &str, port: u16, changes: &[&str]) {
     }
 }
 
-/// Sends a request, and retries on `-TRYAGAIN`, which means that nothing was done.
-fn call_with_retry(host: &str, port: u16, words: &[&str]) -> io::Result<String> {
-    let mut tries = 0;
-    loop {
-        let reply = Client::connect(host, port).and_then(|mut client| client.call(words));
-        match reply {
-            Err(why) if why.to_string().starts_with("TRYAGAIN ") && tries < TRIES_MAX => tries += 1,
-            reply => return reply.and_then(|reply| format_reply(&reply)),
-        }
-        thread::sleep(POLL_INTERVAL);
-    }
+/// Sends a request, and formats its reply.
+fn call(host: &str, port: u16, words: &[&str]) -> io::Result<String> {
+    format_reply(&call_with_retry((host, port), words, Duration::ZERO)?)
 }
 
 /// Extracts the epoch from the reply to a commit or a status request.
@@ -170,7 +159,7 @@ fn watch(host: &str, port: u16, since: u64) -> io::Result<()> {
     let is_terminal = io::stdout().is_terminal();
     let (mut failed_polls, mut last) = (0, String::new());
     loop {
-        match call_with_retry(host, port, &["KV.CLUSTER", "status"]) {
+        match call(host, port, &["KV.CLUSTER", "status"]) {
             Ok(text) => {
                 failed_polls = 0;
                 // The queried node may not have seen the change yet.

@@ -9,7 +9,7 @@ use crate::node::topology::prefix_move::PREFIX_MOVE_TIMEOUT;
 use crate::resp::value::RespValue;
 use clap::{Arg, ArgMatches, Command};
 
-use super::client::{Client, conclude, node_address, node_args};
+use super::client::{call_with_retry, conclude, node_address, node_args};
 
 const AFTER_HELP: &str = "Use LEVEL quorum for keys that must never be read stale, LEVEL eventual for keys that must \
      stay available during a network partition, or R 2 W 2 for explicit quorums. N 1 or N 5 sets \
@@ -75,8 +75,7 @@ pub(crate) fn run_keyspace(flags: &ArgMatches) -> ExitCode {
     let words: Vec<&str> =
         ["KV.KEYSPACE", what].into_iter().chain(words.map(String::as_str)).collect();
     let longer = if what == "list" { Duration::ZERO } else { PREFIX_MOVE_TIMEOUT };
-    let reply = Client::connect(host, port)
-        .and_then(|client| client.with_extra_timeout(longer).call(&words));
+    let reply = call_with_retry((host, port), &words, longer);
     conclude((host, port), reply.map(|reply| format_reply(&reply)))
 }
 

@@ -57,8 +57,8 @@ pub fn yield_now() {
 /// Gives the calling thread about a tenth of a core that others want too. Only Linux has a priority
 /// for each thread.
 pub fn lower_priority() {
-    if_simulated!(());
-    if cfg!(target_os = "linux") {
+    // Simulated threads share one real thread.
+    if cfg!(all(target_os = "linux", not(test))) {
         // It only affects latency.
         let _ = rustix::process::nice(10);
     }

@@ -25,6 +25,10 @@ fn steps() -> Vec<(&'static str, Regex)> {
     blocks.flat_map(|block| block.split("\n$ ").skip(1)).map(step).collect()
 }
 
+fn is_rejection(output: &str) -> bool {
+    ["(error) TRYAGAIN", "(error) CLUSTERDOWN"].iter().any(|code| output.starts_with(code))
+}
+
 #[test]
 fn tutorial_prints_what_the_page_shows() {
     let dir = tempfile::tempdir().unwrap();
@@ -54,11 +58,11 @@ fn tutorial_prints_what_the_page_shows() {
             text.replace(&format!("-p {port}"), &format!("-p {own}"))
         };
         let command = (6379..).zip(&dev.ports).fold(command.to_owned(), with_port);
-        // A reader takes some seconds before looking at the cluster.
+        // A reader takes some seconds for each step, and repeats one that was rejected.
         let is_a_look = command.ends_with("status") || command.ends_with("divergence");
         until(&command, WITHIN, || match run(&command) {
             (is_ok, output) if (is_ok || is_a_look) && expected.is_match(&output) => Ok(()),
-            (_, output) if is_a_look => Err(output),
+            (_, output) if is_a_look || is_rejection(&output) => Err(output),
             (_, output) => panic!("{command} has printed:\n{output}"),
         });
     }
