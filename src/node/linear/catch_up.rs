@@ -323,3 +323,26 @@ fn write_chunk(dir: &Path, chunk: CopyChunk) -> io::Result<Option<CopyOffset>> {
     }
     dir.ancestors().take(2).try_for_each(sync_dir).map(|()| None)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_segments_share_a_chunk_and_large_ones_are_split() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = local_disk().create(&dir.path().join("segment")).unwrap();
+        let sizes = [1, 1, 1, 1, 1, 9].map(|quarters| quarters * CHUNK_SIZE as u64 / 4);
+        let parts = (0..).zip(sizes).map(|(segment, size)| (segment, Arc::downgrade(&file), size));
+        let (last, in_flight) = Default::default();
+        let source = CopySource { last, parts: parts.collect(), in_flight, task: None };
+        let pieces_per_chunk = |can_batch| {
+            let first = source.plan_chunk(CopyOffset { last, file: 0, offset: 0 }, can_batch);
+            let chunks =
+                std::iter::successors(first, |(_, end)| source.plan_chunk(*end, can_batch));
+            chunks.map(|(reads, _)| reads.len()).collect::<Vec<_>>()
+        };
+        assert_eq!(pieces_per_chunk(true), [4, 1, 1, 1, 1]);
+        assert_eq!(pieces_per_chunk(false), [1; 8]);
+    }
+}

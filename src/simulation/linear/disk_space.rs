@@ -28,9 +28,9 @@ fn full_disk_of_a_follower_lowers_no_limit_of_the_others() {
     });
 }
 
-/// At one chunk per round trip, or one segment per chunk, a moderate load outruns the copy.
+/// At one chunk per round trip, a moderate load outruns the copy.
 #[test]
-fn copy_of_small_segments_takes_fewer_round_trips_than_it_has_files() {
+fn copy_has_several_chunks_in_flight() {
     simulate(|| {
         const ROUND_TRIP: Duration = Duration::from_millis(250);
         let (mut cluster, leader) = start(options(3, &format!("--maxdisk {MAXDISK}")));
