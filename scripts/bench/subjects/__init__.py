@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from bench.measure import PER_CPU, PER_SECOND, Rows
+from bench.measure import PER_SECOND, Rows
 from bench.options import Options
 from bench.subjects import (
     builtin,
@@ -67,10 +67,10 @@ SUBJECTS = {
     "stream": Subject(memory.stream, "valkey replay_load"),
     "hits": Subject(cache.hits, "valkey"),
     "eviction": Subject(cache.eviction, "replay_load", is_documented=False),
-    "waits": Subject(large.waits, "redis"),
+    "waits": Subject(large.waits, "redis", is_documented=False),
     "deltas": Subject(large.deltas, "", is_documented=False),
     "large": Subject(large.paging, ""),
-    "tiers": Subject(tiers.run, "redis storage_load", hidden_in_docs=[PER_CPU]),
+    "tiers": Subject(tiers.run, "redis storage_load", is_documented=False),
     "writes": Subject(log.writes, "redis redis-benchmark", hidden_in_docs=[PER_SECOND]),
     "compaction": Subject(log.compaction, "storage_load"),
     "tail": Subject(log.tail, "valkey storage_load"),
