@@ -285,9 +285,15 @@ impl LinksShared {
     }
 }
 
+/// How long a link is still read after a write has failed.
+const READ_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+
 async fn write(mut socket: StreamWriter, slot: Arc<LinkSlot>, outbox: Arc<Outbox>) {
     let written = writer::write_all(&mut socket, &outbox, &slot.counters).await;
     if let Err(error) = written {
+        // A peer that has died may have sent messages for which its clients have replies. The
+        // reader delivers those, and then closes the link itself.
+        let _ = timeout(READ_DRAIN_TIMEOUT, outbox.wait_for_close()).await;
         outbox.close(DownReason::Broken(error.kind()));
     }
 }

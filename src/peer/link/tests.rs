@@ -470,6 +470,16 @@ async fn silent_peer_times_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failed_write_closes_link_only_after_the_reader_had_its_time() {
+    let (stream, other_end) = Stream::pair().unwrap();
+    drop(other_end);
+    let (outbox, started) = (Arc::new(Outbox::new(1 << 20, 1 << 20)), Instant::now());
+    outbox.send(&Message::Ping { sent_at_us: 0 }).unwrap();
+    write(stream.writer, Arc::new(LinkSlot::new(NodeId(2))), outbox.clone()).await;
+    assert!(outbox.is_closed() && started.elapsed() >= READ_DRAIN_TIMEOUT);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn malformed_data_closes_link() {
     let mut unknown = BytesMut::new();
     unknown.put_u32(1);
