@@ -78,6 +78,8 @@ pub struct OwnProgress {
     pub sent: Hlc,
     /// The replicas that the streams alone keep up to date.
     pub in_step: SmallVec<[NodeId; 4]>,
+    /// The same in other regions. They are sent the report, but are in no write quorum.
+    pub remote_in_step: SmallVec<[NodeId; 4]>,
     /// How many other replicas form a write quorum with this one.
     pub others_needed: usize,
 }
@@ -120,14 +122,14 @@ impl AuthorProgress {
         vnodes: impl IntoIterator<Item = OwnProgress>,
     ) -> BTreeMap<NodeId, ProgressReport> {
         let mut reports = BTreeMap::new();
-        for OwnProgress { vnode, sent, in_step, others_needed } in vnodes {
+        for OwnProgress { vnode, sent, in_step, remote_in_step, others_needed } in vnodes {
             let received_by = |peer| Some(self.links.get(peer)?.confirmed.get(&vnode)?.received);
             let mut copies: SmallVec<[Hlc; 5]> =
                 in_step.iter().filter_map(received_by).chain([sent]).collect();
             copies.sort_unstable_by(|a, b| b.cmp(a));
             let known = self.known.entry((vnode, actor)).or_default();
             *known = copies.get(others_needed).map_or(*known, |&hlc| hlc.min(sent).max(*known));
-            for peer in in_step {
+            for peer in in_step.into_iter().chain(remote_in_step) {
                 let link = self.links.entry(peer).or_default();
                 let received = link.confirmed.get(&vnode).map_or(Hlc::ZERO, |theirs| theirs.sent);
                 let progress = VnodeProgress { sent, replicated: sent.min(*known), received };
@@ -188,7 +190,13 @@ mod tests {
 
     /// Returns how many peers get a report.
     fn send_up_to_seven(progress: &mut AuthorProgress, others_needed: usize) -> usize {
-        let own = OwnProgress { vnode: V, sent: Hlc(7), in_step: [PEER][..].into(), others_needed };
+        let own = OwnProgress {
+            remote_in_step: SmallVec::new(),
+            vnode: V,
+            sent: Hlc(7),
+            in_step: [PEER][..].into(),
+            others_needed,
+        };
         progress.on_own_progress(ME, [own]).len()
     }
 

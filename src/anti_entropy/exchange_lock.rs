@@ -14,10 +14,13 @@
 //! busy, the vnode backs off from that peer for a random time, so that three nodes that wait for
 //! each other do not all retry at once.
 //!
-//! Invariant: a vnode has at most one lock. An exchange that acquires it ends the one that this
+//! Exchanges with other regions have locks of their own, so that a slow link holds up no failover.
+//!
+//! Invariant: a vnode has at most one lock of each kind.
+//! An exchange that acquires it ends the one that this
 //! node had started with the same peer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::id::{NodeId, VnodeId};
 use crate::base::time::MonotonicMs;
@@ -58,7 +61,9 @@ pub struct ExchangeLock {
 pub struct ExchangeLocks {
     me: NodeId,
     timeouts: ExchangeLockTimeouts,
-    locks: BTreeMap<VnodeId, ExchangeLock>,
+    /// By vnode, and whether the peer is in another region.
+    locks: BTreeMap<(VnodeId, bool), ExchangeLock>,
+    remote: BTreeSet<NodeId>,
     /// Until when a vnode is not compared with a peer that was busy with it.
     backoff_until: BTreeMap<(NodeId, VnodeId), MonotonicMs>,
 }
@@ -66,18 +71,33 @@ pub struct ExchangeLocks {
 impl ExchangeLocks {
     /// A table without any locks.
     pub fn new(me: NodeId, timeouts: ExchangeLockTimeouts) -> ExchangeLocks {
-        ExchangeLocks { me, timeouts, locks: BTreeMap::new(), backoff_until: BTreeMap::new() }
+        ExchangeLocks {
+            me,
+            timeouts,
+            locks: BTreeMap::new(),
+            remote: BTreeSet::new(),
+            backoff_until: BTreeMap::new(),
+        }
+    }
+
+    /// Sets whether `peer` is in another region.
+    pub fn set_remote(&mut self, peer: NodeId, is_remote: bool) {
+        _ = if is_remote { self.remote.insert(peer) } else { self.remote.remove(&peer) };
     }
 
     /// Whether this node may begin to compare `vnode` with `peer`.
     pub fn is_free(&self, vnode: VnodeId, peer: NodeId, now: MonotonicMs) -> bool {
-        self.active_lock(vnode, now).is_none()
+        self.active_lock(vnode, peer, now).is_none()
             && self.backoff_until.get(&(peer, vnode)).is_none_or(|until| *until <= now)
     }
 
-    fn active_lock(&self, vnode: VnodeId, now: MonotonicMs) -> Option<&ExchangeLock> {
+    fn key(&self, vnode: VnodeId, peer: NodeId) -> (VnodeId, bool) {
+        (vnode, self.remote.contains(&peer))
+    }
+
+    fn active_lock(&self, vnode: VnodeId, peer: NodeId, now: MonotonicMs) -> Option<&ExchangeLock> {
         let is_active = |lock: &&ExchangeLock| now.since(lock.progress_at) < self.timeouts.stall_ms;
-        self.locks.get(&vnode).filter(is_active)
+        self.locks.get(&self.key(vnode, peer)).filter(is_active)
     }
 
     /// Acquires the lock for this node's exchange `number` of `vnode` with `peer`, if it is free.
@@ -96,7 +116,7 @@ impl ExchangeLocks {
                 progress_at: now,
                 settles_up_to: None,
             };
-            self.locks.insert(vnode, lock);
+            self.locks.insert(self.key(vnode, peer), lock);
         }
         is_free
     }
@@ -117,7 +137,7 @@ impl ExchangeLocks {
             // The peer has restarted its exchange.
             ExchangeOrigin::Remote(_) => false,
         };
-        if self.active_lock(vnode, now).is_some_and(goes_first) {
+        if self.active_lock(vnode, peer, now).is_some_and(goes_first) {
             return false;
         }
         let lock = ExchangeLock {
@@ -126,13 +146,15 @@ impl ExchangeLocks {
             progress_at: now,
             settles_up_to,
         };
-        self.locks.insert(vnode, lock);
+        self.locks.insert(self.key(vnode, peer), lock);
         true
     }
 
     /// The exchange of `vnode` with `peer` has made progress.
     pub fn on_progress(&mut self, vnode: VnodeId, peer: NodeId, now: MonotonicMs) {
-        if let Some(lock) = self.locks.get_mut(&vnode).filter(|lock| lock.peer == peer) {
+        if let Some(lock) =
+            self.locks.get_mut(&self.key(vnode, peer)).filter(|lock| lock.peer == peer)
+        {
             lock.progress_at = now;
         }
     }
@@ -145,14 +167,17 @@ impl ExchangeLocks {
         peer: NodeId,
         origin: ExchangeOrigin,
     ) -> Option<ExchangeLock> {
-        let held = self.locks.get(&vnode).filter(|lock| (lock.peer, lock.origin) == (peer, origin));
-        held.is_some().then(|| self.locks.remove(&vnode)).flatten()
+        let held = self
+            .locks
+            .get(&self.key(vnode, peer))
+            .filter(|lock| (lock.peer, lock.origin) == (peer, origin));
+        held.is_some().then(|| self.locks.remove(&self.key(vnode, peer))).flatten()
     }
 
     /// `peer` has started an exchange of `vnode`, and the roots match, so any earlier exchange of
     /// that peer is over. Returns whether a lock was released.
     pub fn on_same(&mut self, vnode: VnodeId, peer: NodeId) -> bool {
-        match self.locks.get(&vnode) {
+        match self.locks.get(&self.key(vnode, peer)) {
             Some(&ExchangeLock {
                 peer: other, origin: origin @ ExchangeOrigin::Remote(_), ..
             }) if other == peer => self.release(vnode, peer, origin).is_some(),
@@ -185,7 +210,7 @@ impl ExchangeLocks {
     /// Releases the locks of `peer` on all but these vnodes, since it will send nothing more about
     /// the others.
     pub fn retain(&mut self, peer: NodeId, vnodes: &[VnodeId]) {
-        self.locks.retain(|vnode, lock| lock.peer != peer || vnodes.contains(vnode));
+        self.locks.retain(|(vnode, _), lock| lock.peer != peer || vnodes.contains(vnode));
     }
 
     /// The link to `peer` is gone, with all its exchanges. Returns whether a lock was released.

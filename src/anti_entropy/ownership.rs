@@ -35,11 +35,29 @@ pub struct VnodeQuorums {
     pub main: RecoveryQuorums,
     /// For the vnodes of keyspace rings.
     pub keyspace_rings: BTreeMap<VnodeId, RecoveryQuorums>,
+    /// The replicas that those quorums leave out.
+    pub remote: RemoteReplicas,
+}
+
+/// The replicas of other regions, where N counts for each region.
+#[derive(Clone, Debug, Default)]
+pub struct RemoteReplicas {
+    /// The members of other regions, each with a number for its region.
+    pub peers: BTreeMap<NodeId, u8>,
+    /// The vnodes whose N counts for each region, and whether every region coordinates them.
+    pub vnodes: BTreeMap<VnodeId, bool>,
+}
+
+impl RemoteReplicas {
+    /// Whether the copy that `peer` has of `vnode` counts toward no quorum of this node.
+    pub fn contains(&self, vnode: VnodeId, peer: NodeId) -> bool {
+        self.peers.contains_key(&peer) && self.vnodes.contains_key(&vnode)
+    }
 }
 
 impl From<RecoveryQuorums> for VnodeQuorums {
     fn from(main: RecoveryQuorums) -> VnodeQuorums {
-        VnodeQuorums { main, keyspace_rings: BTreeMap::new() }
+        VnodeQuorums { main, keyspace_rings: BTreeMap::new(), remote: RemoteReplicas::default() }
     }
 }
 

@@ -35,6 +35,7 @@ use super::recovery::{LossExtent, Recovery};
 use super::schedule::{ExchangeTrigger, UrgentExchanges};
 
 mod authors;
+mod regions;
 mod topology;
 
 /// A sequence number that orders the events which make exchanges pending.
@@ -133,6 +134,8 @@ struct PeerSync {
     delivered_at: Option<u64>,
     /// Vnodes that it no longer replicates, and whose last writes it may have coordinated.
     former_vnodes: BTreeSet<VnodeId>,
+    /// Whether its first status on the present link said that it is quorum-eligible.
+    was_eligible: Option<bool>,
 }
 
 impl PeerSync {
@@ -147,6 +150,7 @@ impl PeerSync {
             fenced: (0, SyncSeq::default()),
             delivered_at: None,
             former_vnodes: BTreeSet::new(),
+            was_eligible: None,
         }
     }
 
@@ -201,8 +205,10 @@ impl PendingSync {
         peers: impl IntoIterator<Item = NodeId>,
         other_replicas: BTreeMap<VnodeId, Box<[NodeId]>>,
         quorums: impl Into<VnodeQuorums>,
-        recovery: Recovery,
+        mut recovery: Recovery,
     ) -> PendingSync {
+        let quorums = quorums.into();
+        recovery.set_remote(quorums.remote.clone());
         PendingSync {
             other_replicas,
             peers: peers
@@ -215,7 +221,7 @@ impl PendingSync {
             moving: BTreeMap::new(),
             seq: SyncSeq::default(),
             last_loss: SyncSeq::default(),
-            quorums: quorums.into(),
+            quorums,
             recovery,
             is_returning: false,
             has_met_no_peer: false,
@@ -240,6 +246,9 @@ impl PendingSync {
         }
         (self.is_returning, self.has_met_no_peer) =
             (startup.is_restart || startup.has_met_no_peer, startup.has_met_no_peer);
+        if startup.is_restart {
+            self.schedule_within_region();
+        }
         self.check_eligibility(out);
     }
 
@@ -262,6 +271,8 @@ impl PendingSync {
     /// returning node, not before `until`.
     pub fn on_process_pause(&mut self, until: MonotonicMs, out: &mut Vec<Effect>) {
         (self.is_returning, self.ineligible_until) = (true, Some(until));
+        self.schedule_within_region();
+        self.start_pending_exchanges(out);
         self.check_eligibility(out);
     }
 
@@ -314,6 +325,7 @@ impl PendingSync {
     pub fn on_link_up(&mut self, peer: NodeId) {
         self.is_directory_verified = true;
         self.recovery.on_linked(peer);
+        self.peers.entry(peer).and_modify(|state| state.was_eligible = None);
         self.set_stream(peer, StreamState::CatchingUp);
     }
 
@@ -341,6 +353,13 @@ impl PendingSync {
         if let Some(state) = self.peers.get_mut(&peer) {
             state.gap = Some(after);
             self.schedule_all(peer);
+        }
+    }
+
+    /// Other messages of `peer` overtake its stream from now on, until that has caught up again.
+    pub fn on_fallen_behind(&mut self, peer: NodeId) {
+        if self.peers.get(&peer).is_some_and(PeerSync::is_linked) {
+            self.set_stream(peer, StreamState::CatchingUp);
         }
     }
 
@@ -472,6 +491,7 @@ impl PendingSync {
         is_eligible: bool,
         busy: impl Fn(VnodeId) -> bool,
     ) -> UrgentExchanges {
+        let busy = |vnode| busy(vnode) || self.fills_locally_first(vnode, peer);
         let wanted = |vnode: &VnodeId| {
             !busy(*vnode) && self.recovery.sources(*vnode).any(|other| other == peer)
         };
@@ -657,10 +677,14 @@ impl PendingSync {
 
     // ---- queries ------------------------------------------------------------------------------
 
-    /// Whether `vnode` waits for a peer's stream or for an exchange.
+    /// Whether `vnode` waits for the stream of a replica in this node's quorums, or for an
+    /// exchange.
     pub fn is_unsettled(&self, vnode: VnodeId) -> bool {
-        let others = self.other_replicas.get(&vnode).into_iter().flatten();
-        others.filter_map(|peer| self.peers.get(peer)).any(|state| match state.stream {
+        self.local_replicas(vnode).any(|peer| self.waits_for(vnode, peer))
+    }
+
+    fn waits_for(&self, vnode: VnodeId, peer: NodeId) -> bool {
+        self.peers.get(&peer).is_some_and(|state| match state.stream {
             StreamState::Disconnected | StreamState::CatchingUp => true,
             StreamState::CaughtUp => state.pending.contains_key(&vnode),
             StreamState::DeclaredDead { .. } => false,
@@ -691,7 +715,9 @@ impl PendingSync {
         // as soon as its stream has caught up.
         let is_open = stream == Some(StreamState::DeclaredDead { unresolved: true });
         let is_pending = |vnode: &VnodeId, third: &NodeId| {
-            let state = self.peers.get(third).filter(|_| *third != lost || is_back);
+            let state = self.peers.get(third).filter(|_| {
+                (*third != lost || is_back) && !self.quorums.remote.contains(*vnode, *third)
+            });
             state.filter(|state| state.is_linked()).is_some_and(|state| {
                 state.pending.contains_key(vnode)
                     || is_open && state.stream == StreamState::CatchingUp
@@ -710,7 +736,11 @@ impl PendingSync {
     /// Whether no vnode is unsettled.
     pub fn is_settled(&self) -> bool {
         let is_serving = |vnode: &&VnodeId| !self.non_serving.contains(vnode);
-        !self.other_replicas.keys().filter(is_serving).any(|&vnode| self.is_unsettled(vnode))
+        !self
+            .other_replicas
+            .keys()
+            .filter(is_serving)
+            .any(|&vnode| self.is_unsettled(vnode) || self.waits_for_other_regions(vnode))
     }
 
     /// Whether recovery is over, and every peer has caught up and has no pending exchange.

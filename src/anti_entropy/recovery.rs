@@ -24,6 +24,9 @@
 //! * at level `eventual`, once it has been absent for long. What only it stores is missing until it
 //!   returns, as in a network partition.
 //!
+//! Where N counts for each region, all this is about the node's own region. Only if no replica
+//! there is eligible does it need those of the other regions too.
+//!
 //! Invariant: at level `quorum`, unless a peer is given up, a vnode becomes eligible only after
 //! every write that W replicas acknowledged has been seen on another replica, whatever this node
 //! lost.
@@ -39,6 +42,8 @@ use smallvec::SmallVec;
 
 use crate::base::id::{NodeId, VnodeId};
 use crate::base::time::MonotonicMs;
+
+use super::ownership::RemoteReplicas;
 
 /// How long a node in an `eventual` cluster waits for an absent peer, in milliseconds. Machines
 /// that lost power together come back at about the same time, or much later.
@@ -92,6 +97,8 @@ enum ExchangeStatus {
 #[derive(Clone, Debug)]
 struct VnodeRecovery {
     others: SmallVec<[(NodeId, ExchangeStatus); 4]>,
+    /// How many of them, from the first, are in this node's quorums.
+    local: usize,
     quorums: RecoveryQuorums,
     lost: LossExtent,
     /// Whether the vnode is eligible, although absent peers may store what it lacks.
@@ -101,8 +108,18 @@ struct VnodeRecovery {
 }
 
 impl VnodeRecovery {
+    /// The replicas to recover from. An eligible local one has what other regions have sent.
+    fn candidates(&self) -> &[(NodeId, ExchangeStatus)] {
+        let local = &self.others[..self.local];
+        if local.iter().any(|(_, state)| *state == ExchangeStatus::WhileEligible) {
+            local
+        } else {
+            &self.others
+        }
+    }
+
     fn unsynced_peers(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.others
+        self.candidates()
             .iter()
             .filter(|(_, state)| *state == ExchangeStatus::NotDone)
             .map(|(node, _)| *node)
@@ -110,14 +127,15 @@ impl VnodeRecovery {
 
     /// Whether no acknowledged write can be missing.
     fn is_complete(&self, absent_at_sync: &BTreeSet<NodeId>) -> bool {
-        let done = |least| self.others.iter().filter(|(_, state)| *state >= least).count();
-        let needed = self.quorums.covering_count(self.others.len() + 1);
+        let others = self.candidates();
+        let done = |least| others.iter().filter(|(_, state)| *state >= least).count();
+        let needed = self.quorums.covering_count(others.len() + 1);
         // With W above 2, a peer absent at the last sync may store what both this node and another
         // peer lost.
         let sure = self.quorums.w <= 2
             || done(ExchangeStatus::WhileRecovering) == done(ExchangeStatus::WhileEligible);
-        done(ExchangeStatus::WhileEligible) >= needed
-            || done(ExchangeStatus::WhileRecovering) == self.others.len()
+        done(ExchangeStatus::WhileEligible) >= needed && others.len() == self.local
+            || done(ExchangeStatus::WhileRecovering) == others.len()
             || self.lost == LossExtent::Tail
                 && sure
                 // Only a peer can tell whether this node's data directory is an older copy.
@@ -129,8 +147,10 @@ impl VnodeRecovery {
     fn can_skip_absent(&self, absent: &BTreeMap<NodeId, AbsentPeer>) -> bool {
         let is = |fits: fn(&AbsentPeer) -> bool| move |node| absent.get(&node).is_some_and(fits);
         // Serving an empty vnode in place of the lost data would be useless.
-        let empty =
-            self.lost == LossExtent::Anything && self.unsynced_peers().count() == self.others.len();
+        let (local, remote) = self.candidates().split_at(self.local);
+        let mut sources = if remote.is_empty() { local } else { remote }.iter();
+        let empty = self.lost == LossExtent::Anything
+            && sources.all(|(_, state)| *state == ExchangeStatus::NotDone);
         self.unsynced_peers().all(is(|absent| absent.is_abandoned))
             || !empty
                 && self.unsynced_peers().all(is(|absent| absent.is_abandoned || absent.timed_out))
@@ -146,6 +166,7 @@ pub struct Recovery {
     vnodes: BTreeMap<VnodeId, VnodeRecovery>,
     absent: BTreeMap<NodeId, AbsentPeer>,
     absent_at_sync: BTreeSet<NodeId>,
+    remote: RemoteReplicas,
 }
 
 impl Recovery {
@@ -158,6 +179,7 @@ impl Recovery {
             vnodes: BTreeMap::new(),
             absent: BTreeMap::new(),
             absent_at_sync,
+            remote: RemoteReplicas::default(),
         }
     }
 
@@ -176,10 +198,15 @@ impl Recovery {
             let known = before.iter().flat_map(|vnode_state| &vnode_state.others);
             known.filter(|(peer, _)| *peer == node).map(|(_, state)| *state).next()
         };
-        let others =
-            others.iter().map(|&node| (node, state_of(node).unwrap_or(ExchangeStatus::NotDone)));
+        let (local, remote): (Vec<NodeId>, Vec<NodeId>) =
+            others.iter().partition(|&&node| !self.remote.contains(vnode, node));
+        let others = local
+            .iter()
+            .chain(&remote)
+            .map(|&node| (node, state_of(node).unwrap_or(ExchangeStatus::NotDone)));
         let vnode_state = VnodeRecovery {
             others: others.collect(),
+            local: local.len(),
             quorums,
             lost,
             is_eligible: false,
@@ -244,6 +271,11 @@ impl Recovery {
     pub fn remove_peer(&mut self, peer: NodeId) {
         self.absent.remove(&peer);
         self.absent_at_sync.remove(&peer);
+    }
+
+    /// Sets which replicas are in other regions, for the recoveries that begin from now on.
+    pub fn set_remote(&mut self, remote: RemoteReplicas) {
+        self.remote = remote;
     }
 
     /// Changes the absence timeout after a change of the keyspace's level. See [`Recovery::new`].
@@ -371,8 +403,7 @@ impl Recovery {
 
     /// The peers to exchange `vnode` with: those with no exchange yet while they were eligible.
     pub fn sources(&self, vnode: VnodeId) -> impl Iterator<Item = NodeId> + '_ {
-        let others =
-            self.vnodes.get(&vnode).into_iter().flat_map(|vnode_state| &vnode_state.others);
+        let others = self.vnodes.get(&vnode).into_iter().flat_map(VnodeRecovery::candidates);
         others.filter(|(_, state)| *state != ExchangeStatus::WhileEligible).map(|(node, _)| *node)
     }
 

@@ -28,6 +28,10 @@ const AFTER_HELP: &str = "CHANGE is one of these; several can be combined:
   replace n2 n4=HOST:PORT   n4 takes over exactly n2's data; n2 may be dead
   weight n2 3               n2 holds three times as much as a member of weight 1
   zone n2 a                 put n2 in zone a; a key's replicas are spread over zones
+  region add us             let nodes join with --region us; each region gets a copy of the data
+  region remove us          remove the region with all its members, which may be dead
+  region rename default eu  name a region; a cluster without regions has only `default`
+  home eu                   coordinate the default keyspace in eu, or with `any` in every region
   layout spread             sharded, like Redis Cluster; transactions, scripts and
                             commands over several keys then need a common {hash tag}
   layout together           a single coordinator, like standalone Redis; N members hold the keys

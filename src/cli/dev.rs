@@ -26,6 +26,7 @@ use crate::config::environment::{LOG_COLOR, STOP_WITH_STDIN};
 use crate::config::error::ConfigError;
 use crate::config::settings::Settings;
 use crate::config::source::SettingSources;
+use crate::ring::topology::Topology;
 use clap::{Arg, ArgMatches, Command, value_parser};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWriteExt, BufReader};
@@ -36,6 +37,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::ports::{free_admin_ports, free_ports};
+use super::regions::founding_topology;
 use super::usage_error;
 
 /// How long the children may take to start serving.
@@ -55,7 +57,8 @@ command with the same --nodes restarts the cluster with its data.
 Examples:
 
   kvorum dev --nodes 5 --n 3 --r 2 --w 2
-  kvorum dev --level linear";
+  kvorum dev --level linear
+  kvorum dev --regions eu,us --home any";
 
 /// Name of the secret's file in the cluster's data directory.
 const SECRET_FILE: &str = "secret";
@@ -65,7 +68,7 @@ pub(crate) fn dev_command() -> Command {
     let arg = |name: &'static str, value: &'static str, help: &'static str| {
         Arg::new(name).long(name).value_name(value).help(help)
     };
-    let nodes = arg("nodes", "COUNT", "Number of nodes, up to 32")
+    let nodes = arg("nodes", "COUNT", "Number of nodes, up to 32; with --regions, in each region")
         .value_parser(value_parser!(u16).range(1..=32))
         .default_value("3");
     let port = arg("port", "PORT", "The first client port to try")
@@ -83,6 +86,8 @@ pub(crate) fn dev_command() -> Command {
             )
             .value_parser(value_parser!(u16)),
             arg("data-dir", "DIR", "Keep the data here [default: a temporary directory]"),
+            arg("regions", "LIST", "Names of regions, such as eu,us; they are not delayed"),
+            arg("home", "REGION", "With --regions: the home region, or any [default: the first]"),
             arg("level", "LEVEL", "The consistency level: eventual, quorum or linear"),
             arg(
                 "linear-fsync",
@@ -100,8 +105,9 @@ pub(crate) fn dev_command() -> Command {
 
 /// Runs a cluster until it is stopped.
 pub(crate) fn run_dev(flags: &ArgMatches) -> ExitCode {
-    let (nodes, first) = (number(flags, "nodes"), number(flags, "port"));
-    let ports = match free_ports(first, nodes.into()) {
+    let (regions, first) = (region_names(flags).len().max(1), number(flags, "port"));
+    let nodes = usize::from(number(flags, "nodes")) * regions;
+    let ports = match free_ports(first, nodes) {
         Ok(ports) => ports,
         Err(why) => return usage_error("dev", &why),
     };
@@ -109,13 +115,16 @@ pub(crate) fn run_dev(flags: &ArgMatches) -> ExitCode {
         print_line(&format!("skipped ports in use: {}", list(&ports.taken)));
     }
     let dir = DevDataDir::choose(flags.get_one::<String>("data-dir"));
-    if let Err(why) = dir.prepare(nodes.into()) {
+    if let Err(why) = dir.prepare(nodes) {
         return usage_error("dev", &why);
     }
     let cluster = match settings(flags, &ports.free, &dir.path) {
         Ok(cluster) => cluster,
         Err(why) => return usage_error("dev", &why),
     };
+    if let Err(why) = founding_topology(&cluster[0]) {
+        return usage_error("dev", &why);
+    }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     match runtime.and_then(|runtime| runtime.block_on(run(&cluster))) {
         Ok(code) => code,
@@ -124,6 +133,14 @@ pub(crate) fn run_dev(flags: &ArgMatches) -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+fn region_names(flags: &ArgMatches) -> Vec<&str> {
+    flags
+        .get_one::<String>("regions")
+        .into_iter()
+        .flat_map(|list| list.split(',').map(str::trim))
+        .collect()
 }
 
 fn number(flags: &ArgMatches, name: &str) -> u16 {
@@ -202,8 +219,13 @@ fn random_u64() -> u64 {
 /// The settings of each node. They share the members, the contract and the secret.
 fn settings(flags: &ArgMatches, ports: &[u16], dir: &Path) -> Result<Vec<Settings>, ConfigError> {
     let secret = dir.join(SECRET_FILE).display().to_string();
-    let members: Vec<String> =
-        ports.iter().zip(1..).map(|(port, id)| format!("{id}=127.0.0.1:{port}")).collect();
+    let (regions, region_size) = (region_names(flags), usize::from(number(flags, "nodes")));
+    let member = |(at, port)| {
+        let region =
+            regions.get(at / region_size).map_or(String::new(), |name| format!(";region={name}"));
+        format!("{}=127.0.0.1:{port}{region}", at + 1)
+    };
+    let members: Vec<String> = ports.iter().enumerate().map(member).collect();
     // At `info`, the nodes' startup would bury the welcome text. An empty variable counts as unset.
     let log = flags.get_one::<String>("log").filter(|log| !log.is_empty());
     let log = log.map_or("warn", String::as_str);
@@ -223,7 +245,7 @@ fn settings(flags: &ArgMatches, ports: &[u16], dir: &Path) -> Result<Vec<Setting
             ("log", log.to_owned()),
         ];
         pairs.extend(admin_ports.get(id - 1).map(|port| ("admin-port", port.to_string())));
-        for name in ["level", "linear-fsync", "n", "r", "w"] {
+        for name in ["level", "linear-fsync", "n", "r", "w", "home"] {
             pairs.extend(flags.get_one::<String>(name).map(|text| (name, text.clone())));
         }
         Settings::read(&SettingSources::of(pairs))
@@ -399,11 +421,24 @@ async fn sees_all_up(port: u16) -> bool {
     matches!(timeout(Duration::from_secs(1), ask).await, Ok(Ok(true)))
 }
 
+/// A line with the ports of each region, and one for the home; empty without regions.
+fn describe_regions(topology: &Topology) -> String {
+    let line = |name: &String| {
+        let members = topology.members().iter().filter(|member| member.region == *name);
+        let ports: Vec<u16> = members.map(|member| member.client_port).collect();
+        format!("Region {name}: {}\n", list(&ports))
+    };
+    let home = topology.scope_of(None).map(|main| format!("Home: {}\n\n", main.home.name()));
+    topology.regions().names().iter().map(line).chain(home).collect()
+}
+
 /// The welcome text, with commands to try.
 fn welcome(settings: &[Settings]) -> String {
     let ports: Vec<u16> = settings.iter().map(|node| node.port).collect();
     let (first, last) = (ports[0], ports[ports.len() - 1]);
-    let contract = settings[0].contract().capped(ports.len());
+    let topology = founding_topology(&settings[0]).ok();
+    let contract = topology.as_ref().map_or_else(|| settings[0].contract(), Topology::contract);
+    let regions = topology.as_ref().map_or(String::new(), describe_regions);
     let (nodes, ports, them) = match ports.len() {
         1 => ("One node is".to_owned(), format!("port {first}"), "it"),
         count => (format!("{count} nodes are"), format!("ports {}", list(&ports)), "them all"),
@@ -417,7 +452,7 @@ fn welcome(settings: &[Settings]) -> String {
          \x20 redis-cli -p {first} set greeting hello\n\
          \x20 redis-cli -p {last} get greeting\n\
          \x20 redis-cli -p {first} cluster nodes\n\n\
-         {admin}Ctrl-C stops {them}.\n"
+         {regions}{admin}Ctrl-C stops {them}.\n"
     )
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::node::topology::prefix_move::PREFIX_MOVE_TIMEOUT;
 use crate::resp::value::RespValue;
+use crate::transfer::connection::map_field;
 use clap::{Arg, ArgMatches, Command};
 
 use super::client::{call_with_retry, conclude, node_address, node_args};
@@ -23,6 +24,9 @@ const AFTER_HELP: &str = "Use LEVEL quorum for keys that must never be read stal
      kvorum keyspace create lock: LEVEL linear N 3 FSYNC always\n\n\
      POLICY takes the values of --maxmemory-policy. With POLICY noeviction for a job queue, or \
      POLICY allkeys-lru for a cache, both can share a cluster.\n\n\
+    In a cluster with regions, HOME us coordinates the keys there, and HOME any in every region, \
+    with local latency and writes that merge. REGIONS eu,us stores them nowhere else. Both need \
+    a prefix that has no keys yet.\n\n\
      The client password is read from KVORUM_CLI_PASSWORD.";
 
 /// The command-line definition of `kvorum keyspace`.
@@ -32,7 +36,7 @@ pub(crate) fn keyspace_command() -> Command {
     let options = word(
         "option",
         "OPTION",
-        "LEVEL, N, R, W, LAYOUT, FSYNC or POLICY, each with a value; see below",
+        "LEVEL, N, R, W, LAYOUT, FSYNC, POLICY, HOME or REGIONS, each with a value; see below",
     )
     .num_args(1..);
     Command::new("keyspace")
@@ -48,9 +52,9 @@ pub(crate) fn keyspace_command() -> Command {
                 .after_help(AFTER_HELP),
         )
         .subcommand(
-            Command::new("alter").about("Set the eviction policy of a keyspace").args([
+            Command::new("alter").about("Set the eviction policy or the home region of a keyspace").args([
                 prefix(),
-                word("option", "OPTION", "POLICY, and a value of --maxmemory-policy or inherit")
+                word("option", "OPTION", "POLICY, and a value of --maxmemory-policy or inherit; or HOME, and a region")
                     .num_args(2),
             ]),
         )
@@ -86,25 +90,21 @@ fn format_reply(reply: &RespValue) -> String {
     };
     let mut out = String::new();
     for one in all {
-        let fields = match one {
-            RespValue::Map(pairs) => pairs.iter().map(|(_, value)| value).collect(),
-            RespValue::Array(flat) => flat.iter().skip(1).step_by(2).collect(),
-            _ => Vec::new(),
+        let text = |name| match map_field(one, name)? {
+            RespValue::Integer(number) => Some(number.to_string()),
+            field => field.as_bytes().map(|text| text.escape_ascii().to_string()),
         };
-        let fields = fields.into_iter().map(|field| match field {
-            RespValue::Bulk(text) => text.escape_ascii().to_string(),
-            RespValue::Integer(number) => number.to_string(),
-            _ => String::new(),
-        });
-        let fields: Vec<String> = fields.collect();
-        if let [prefix, level, n, r, w, state, rest @ ..] = &fields[..] {
-            // Older builds send no layout.
-            let layout = rest.first().map_or("", String::as_str);
-            let shown = if prefix.is_empty() { "all other keys" } else { prefix };
-            let policy = rest.get(1).map_or(String::new(), |policy| format!("  {policy}"));
-            let contract = format!("{level:<8} N={n} R={r} W={w}");
-            let _ = writeln!(out, "{shown:<24} {contract}  {layout:<8}  {state}{policy}");
-        }
+        // Older builds send no layout.
+        let [prefix, level, n, r, w, state, layout] =
+            ["prefix", "level", "n", "r", "w", "state", "layout"]
+                .map(|name| text(name).unwrap_or_default());
+        let shown = if prefix.is_empty() { "all other keys" } else { &prefix };
+        let policy = text("policy").map_or(String::new(), |policy| format!("  {policy}"));
+        let scope = text("home")
+            .zip(text("regions"))
+            .map_or(String::new(), |(home, regions)| format!("  home {home}, in {regions}"));
+        let contract = format!("{level:<8} N={n} R={r} W={w}");
+        let _ = writeln!(out, "{shown:<24} {contract}  {layout:<8}  {state}{policy}{scope}");
     }
     out.trim_end().to_owned()
 }

@@ -28,6 +28,7 @@ mod pre_join;
 mod progress;
 mod recover;
 mod redis_files;
+mod regions;
 mod repair;
 mod restore;
 pub(crate) mod serve;

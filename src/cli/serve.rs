@@ -41,10 +41,10 @@ use tokio::sync::{oneshot, watch};
 use tracing_subscriber::EnvFilter;
 
 use super::client_tls;
-use super::join;
 use super::peer_secrets::{accepted_secrets, cluster_identity};
 use super::pre_join::{self, PreJoinState};
 use super::redis_files::StartupImport;
+use super::{join, regions};
 
 /// How many ready tasks a thread polls before it checks for new I/O events. Two for each of sixty
 /// sessions: one to run a command and one to reply.
@@ -227,18 +227,13 @@ fn open_node(
     keyring: Keyring,
     tls: Option<Arc<TlsAcceptor>>,
 ) -> io::Result<(Arc<Node>, Arc<NodeState>)> {
-    let topology = Topology::from_members(
-        &settings.cluster,
-        settings.members.clone(),
-        settings.vnodes,
-        settings.contract(),
-    )
-    .map_err(io::Error::other)?;
+    let topology = regions::founding_topology(settings)?;
     let (node_state, log) = open_data_dir(settings, &secrets)?;
     let is_together_requested =
         settings.is_layout_given && settings.layout == layout::Layout::Together;
     check_level(settings, &node_state)?;
     let topology = startup_topology(topology, is_together_requested, &node_state)?;
+    regions::check_recorded(settings, &topology)?;
     warn_of_overridden_layout(settings, &topology);
     let moved_members = load_moved_addresses(settings, &topology, &node_state)?;
     let others = topology.members().iter().map(|member| member.node);
@@ -266,6 +261,7 @@ fn open_node(
         client_address: settings.announce_client.clone(),
         moved_members,
         zone: settings.zone.clone(),
+        region: settings.region.clone(),
         remove_lost_after_ms: settings.remove_lost_after.as_millis() as u64,
     };
     let node = Node::new(options, Some(log), node_state.clone());
@@ -385,7 +381,7 @@ fn check_level(settings: &Settings, node_state: &NodeState) -> io::Result<()> {
 
 /// Warns if `--layout` names another layout than the cluster has.
 fn warn_of_overridden_layout(settings: &Settings, topology: &Topology) {
-    let is_large = topology.members_by_weight().len() > settings.n;
+    let is_large = topology.regions().capacity(0, topology.members()) > settings.n;
     let actual = topology.layout().or(is_large.then_some(layout::Layout::Spread));
     if let Some(actual) =
         actual.filter(|actual| settings.is_layout_given && *actual != settings.layout)

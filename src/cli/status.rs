@@ -5,6 +5,7 @@
 //!      └───────▶ no reply, a member is not up, or no leader   exit 1
 //! ```
 
+use std::collections::BTreeMap;
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -34,7 +35,10 @@ Columns (phi, behind, last exchange and clock only with --wide):
   last exchange  when anti-entropy last compared this node with the member
   clock          how far the member's clock is ahead of this node's
 
-A second table lists the keyspaces of level linear, if there are any:
+With regions, another table has each region's lag: the age of its oldest write that no other
+region has, which is what losing the region would cost.
+
+A further table lists the keyspaces of level linear, if there are any:
   role           the part that the asked node has in the keyspace's Raft group
   lag            entries by which that node is behind the leader; on the leader, the slowest replica
 
@@ -46,6 +50,10 @@ const GROUPS: &str = "linear-groups";
 /// The advice for a group whose voters are reachable and have no leader.
 const STALLED: &str = "has a majority, but no leader. A replica that was restored or lost its data \
     (amnesiac) does not vote;\nif most are, `kvorum cluster recover` continues from the newest log";
+
+/// The advice for a cluster of exactly two regions.
+const TWO_REGIONS: &str = "\nOne of two regions has the majority of the voters. So that members can be changed after losing\n\
+    either, add a member of weight 0 in a third region.";
 
 /// The width of the tables without `--wide`; longer cells are wrapped.
 const WIDTH_MAX: u16 = 100;
@@ -130,7 +138,7 @@ fn report(host: &str, port: u16, flags: &ArgMatches) -> io::Result<(String, bool
 
 /// The line above the table. It leaves out what the node cannot or may not tell.
 fn summary(client: &mut Client, members: &[MemberFields]) -> String {
-    let info = client.call(&["INFO", "quorum", "cluster"]).map(|reply| text(&reply));
+    let info = client.call(&["INFO", "quorum", "cluster", "replication"]).map(|reply| text(&reply));
     let info = info.unwrap_or_default();
     let value = |name: &str| info.lines().find_map(|it| it.strip_prefix(name)?.strip_prefix(':'));
     let level = || {
@@ -143,6 +151,7 @@ fn summary(client: &mut Client, members: &[MemberFields]) -> String {
         value("cluster").map(|name| format!("cluster {name}")),
         level(),
         value("cluster_layout").map(|layout| format!("layout {layout}")),
+        value("home").map(|home| format!("home {home}")),
         keys.map(|count| format!("keys {}", text(&count))),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join(", ") + "\n"
@@ -282,8 +291,36 @@ fn table(members: &[MemberFields], is_wide: bool) -> String {
     let stalled = groups.iter().filter(|group| *field(group, "stalled") == RespValue::Integer(1));
     let stalled = stalled.map(|group| format!("\n{} {STALLED}", keyspace_name(group)));
     let groups = (!groups.is_empty()).then(|| format!("\n{}", group_table(&groups, is_wide)));
-    let rest = groups.into_iter().chain(stalled).chain(fullest).chain(waits).chain(tombstones);
+    let rest = region_table(members, is_wide)
+        .into_iter()
+        .chain(groups)
+        .chain(stalled)
+        .chain(fullest)
+        .chain(waits)
+        .chain(tombstones);
     table.to_string() + &rest.collect::<String>()
+}
+
+/// The table of the regions, on a new line; `None` without regions.
+fn region_table(members: &[MemberFields], is_wide: bool) -> Option<String> {
+    let mut regions = BTreeMap::<String, Vec<&MemberFields>>::new();
+    for member in members.iter().filter(|member| *field(member, "region") != RespValue::Null) {
+        regions.entry(text(field(member, "region"))).or_default().push(member);
+    }
+    let mut table = new_table(is_wide);
+    table.set_header(["region", "up", "lag", "members"]);
+    for (name, members) in &regions {
+        let up = members.iter().filter(|member| text(field(member, "state")) == "up").count();
+        let nodes: Vec<String> = members.iter().map(|member| text(field(member, "node"))).collect();
+        table.add_row([
+            name.clone(),
+            format!("{up} of {}", members.len()),
+            duration(field(members[0], "region-lag-ms")),
+            nodes.join(" "),
+        ]);
+    }
+    let advice = if regions.len() == 2 { TWO_REGIONS } else { "" };
+    (!regions.is_empty()).then(|| format!("\n{table}{advice}"))
 }
 
 fn keyspace_name(group: &MemberFields) -> String {

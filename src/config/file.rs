@@ -112,11 +112,11 @@ impl ConfigFile<'_> {
                 "host" => host = text,
                 "port" => port = text,
                 "peer-port" => options.insert_str(0, &format!("@{text}")),
-                key @ ("zone" | "weight") => options.push_str(&format!(";{key}={text}")),
+                key @ ("region" | "zone" | "weight") => options.push_str(&format!(";{key}={text}")),
                 other => {
                     let why = format!(
-                        "a member has no {other}; valid keys are id, host, port, peer-port, zone \
-                         and weight"
+                        "a member has no {other}; valid keys are id, host, port, peer-port, zone, \
+                         region and weight"
                     );
                     return Err(ConfigError::Line(self.path.into(), self.line(key), why));
                 }

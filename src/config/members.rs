@@ -1,14 +1,15 @@
 //! Parses and formats `--members`.
 
 use crate::base::id::NodeId;
-use crate::ring::member::{Address, Member};
+use crate::ring::member::{Address, DEFAULT_REGION, Member};
+use crate::ring::region::{ANY_REGION, Home};
 use crate::ring::topology::MEMBERS_MAX;
 
 use super::parse::{count, host, name, peer_port_of, port};
 
 /// The syntax of `--members`, for errors.
-const MEMBER_FORM: &str = "must be ID=HOST:PORT, with @PEERPORT, ;zone=NAME and ;weight=NUMBER as optional suffixes, \
-     members separated by commas";
+const MEMBER_FORM: &str = "must be ID=HOST:PORT, with @PEERPORT, ;region=NAME, ;zone=NAME and \
+    ;weight=NUMBER as optional suffixes, members separated by commas";
 
 /// Parses a member list and sorts it by id. An entry without an id gets its position, from 1.
 pub(crate) fn members(text: &str) -> Result<Vec<Member>, String> {
@@ -32,6 +33,12 @@ pub(crate) fn members(text: &str) -> Result<Vec<Member>, String> {
     }
     if members.len() > MEMBERS_MAX {
         return Err(format!("must be at most {MEMBERS_MAX} members"));
+    }
+    let unnamed = members.iter().find(|member| member.region == DEFAULT_REGION);
+    if let Some(unnamed) =
+        unnamed.filter(|_| members.iter().any(|member| member.region != DEFAULT_REGION))
+    {
+        return Err(format!("{} has no ;region=NAME, although other members have", unnamed.node));
     }
     if members.iter().all(|member| member.weight == 0) {
         return Err("at least one member must have a weight above 0".to_owned());
@@ -75,12 +82,17 @@ fn member(entry: &str, position: u16) -> Result<Member, String> {
     for option in parts {
         match option.split_once('=') {
             Some(("zone", text)) => member.zone = zone(text)?,
+            Some(("region", text)) => member.region = region(text)?,
             Some(("weight", weight)) => {
                 let weight = count(weight, 0..=1_000);
                 member.weight =
                     weight.map_err(|why| format!("the weight {}", why.startup_message))?;
             }
-            _ => return Err(format!("{option:?} is neither zone=NAME nor weight=NUMBER")),
+            _ => {
+                return Err(format!(
+                    "{option:?} is neither zone=NAME nor weight=NUMBER nor region=NAME"
+                ));
+            }
         }
     }
     Ok(member)
@@ -92,6 +104,31 @@ fn member(entry: &str, position: u16) -> Result<Member, String> {
 /// Why the name is invalid.
 pub(crate) fn zone(text: &str) -> Result<String, String> {
     name(text).map_err(|why| format!("the zone {why}"))
+}
+
+/// Parses a region name.
+///
+/// # Errors
+/// Why the name is invalid.
+pub(crate) fn region(text: &str) -> Result<String, String> {
+    match text.eq_ignore_ascii_case(ANY_REGION) {
+        true => Err(format!("no region can be called {ANY_REGION}")),
+        // A name in another letter case would be another region, and be copied to.
+        false => name(text)
+            .map(|name| name.to_ascii_lowercase())
+            .map_err(|why| format!("the region {why}")),
+    }
+}
+
+/// Parses a home: a region name, or `any`.
+///
+/// # Errors
+/// Why the name is invalid.
+pub(crate) fn home(text: &str) -> Result<Home, String> {
+    match text.eq_ignore_ascii_case(ANY_REGION) {
+        true => Ok(Home::Any),
+        false => region(text).map(Home::Region),
+    }
 }
 
 /// Validates `--join`: the client addresses of nodes of a running cluster.
@@ -113,7 +150,13 @@ pub(crate) fn address_text(member: &Member) -> String {
 pub fn member_text(member: &Member) -> String {
     let Member { node, peer_port, zone, weight, .. } = member;
     let address = address_text(member);
-    format!("{}={address}@{peer_port};zone={zone};weight={weight}", node.0)
+    // Earlier releases reject the suffix.
+    let region = if member.region == DEFAULT_REGION {
+        String::new()
+    } else {
+        format!(";region={}", member.region)
+    };
+    format!("{}={address}@{peer_port};zone={zone};weight={weight}{region}", node.0)
 }
 
 #[cfg(test)]

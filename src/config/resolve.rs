@@ -11,7 +11,8 @@ use clap::ArgMatches;
 use crate::base::id::NodeId;
 use crate::ring::contract::{ConsistencyLevel, Contract, ContractError};
 use crate::ring::layout::Layout;
-use crate::ring::member::Member;
+use crate::ring::member::{DEFAULT_REGION, Member};
+use crate::ring::region::{Home, RegionError};
 use crate::ring::slot::vnode_count_for;
 
 use super::descriptor::{SettingDefault, SettingDescriptor, find_setting};
@@ -55,6 +56,7 @@ impl Settings {
             settings.peer_encryption = PeerEncryption::Require;
         }
         settings.resolve_contract(sources)?;
+        settings.resolve_regions(sources)?;
         settings.resolve_layout(sources, &founders);
         settings.resolve_sizes(sources, &founders);
         Ok(settings)
@@ -238,10 +240,46 @@ impl Settings {
         Err(given.reject(why))
     }
 
+    /// Rejects a `--region` that contradicts `--members`, and a `--home` or level that cannot work.
+    fn resolve_regions(&mut self, sources: &SettingSources) -> Result<(), ConfigError> {
+        if let Some(region) = self.region.clone() {
+            let listed = &self.own_member().region;
+            if ![DEFAULT_REGION, &region].contains(&&**listed) {
+                return Err(given_or(sources, "region", region)
+                    .reject(format!("--members has this node in region {listed}")));
+            }
+            if let [alone] = &mut self.members[..] {
+                alone.region = region;
+            }
+        }
+        let is_strong = self.level.is_some_and(|level| level != ConsistencyLevel::Eventual);
+        let mut contracts = [self.contract()].into_iter().chain(self.contract_also());
+        if self.home == Some(Home::Any)
+            && (is_strong || !contracts.all(Contract::counts_per_region))
+        {
+            return Err(
+                given_or(sources, "home", "any").reject(RegionError::AnyNeedsEventual.to_string())
+            );
+        }
+        let has_regions = self.members.iter().any(|member| member.region != self.members[0].region);
+        if has_regions && is_strong && self.contract().counts_per_region() {
+            return Err(
+                given_or(sources, "n", self.n).reject(RegionError::SingleReplica.to_string())
+            );
+        }
+        Ok(())
+    }
+
     /// Defaults the layout to `together` if every node holds every key.
     fn resolve_layout(&mut self, sources: &SettingSources, founders: &[Member]) {
-        let members = self.members.iter().chain(founders);
-        let weighted_count = members.filter(|member| member.weight > 0).count();
+        let members = self.members.iter().chain(founders).filter(|member| member.weight > 0);
+        let is_beside = |one: &Member, other: &Member| {
+            !self.contract().counts_per_region() || one.region == other.region
+        };
+        let sizes = members
+            .clone()
+            .map(|one| members.clone().filter(|other| is_beside(one, other)).count());
+        let weighted_count = sizes.max().unwrap_or(0);
         let is_linear = self.level == Some(ConsistencyLevel::Linear);
         self.is_layout_given = sources.get("layout").is_some() || is_linear;
         if is_linear || !self.is_layout_given && weighted_count <= self.n {

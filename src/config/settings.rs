@@ -22,6 +22,7 @@ use crate::base::limits::{
 use crate::ring::contract::{ConsistencyLevel, Contract};
 use crate::ring::layout::Layout;
 use crate::ring::member::{Address, Member};
+use crate::ring::region::Home;
 
 use super::acl::{AclSettings, pubsub_default};
 use super::bind::BindAddresses;
@@ -32,7 +33,7 @@ use super::keywords::{
     LogFormat, event_classes, eviction_policy, fsync, layout, level, linear_fsync, log_filter,
     log_format, only_yes, vnode_count,
 };
-use super::members::{join, member_text, members};
+use super::members::{home, join, member_text, members, region};
 use super::memory_limit::maxmemory;
 use super::output_limit::OutputLimits;
 use super::parse::{
@@ -82,6 +83,10 @@ pub struct Settings {
     pub rejoin: bool,
     /// This node's zone, if configured separately from `members`.
     pub zone: Option<String>,
+    /// This node's region, if configured separately from `members`.
+    pub region: Option<String>,
+    /// The home of the default keyspace in a new cluster, if configured.
+    pub home: Option<Home>,
     /// Shared secret for node-to-node authentication.
     pub secret: Option<Secret>,
     /// A second secret that is accepted during a rotation.
@@ -409,8 +414,8 @@ pub static SETTINGS: &[SettingDescriptor] = &[
         print: |of| of.cluster.clone(), ..CLUSTER },
     SettingDescriptor { name: "members", value: "LIST", default: Described("only this node"),
         help: "The initial members, up to 250: 1=host:6379,2=host:6379 and so on. Each may end \
-             with @PEERPORT, ';zone=NAME' and ';weight=NUMBER' (quote the semicolons for the \
-             shell). A node whose --node-id is not among them joins them",
+             with @PEERPORT, ';region=NAME', ';zone=NAME' and ';weight=NUMBER' (quote the \
+               semicolons for the shell). A node whose --node-id is not among them joins them",
         read: |to, text| set(&mut to.members, members(text)),
         print: |of| of.members.iter().map(member_text).collect::<Vec<_>>().join(","), ..CLUSTER },
     SettingDescriptor { name: "join", value: "HOST:PORT", default: Described("the nodes in --members, if --node-id is not among them"),
@@ -429,6 +434,16 @@ pub static SETTINGS: &[SettingDescriptor] = &[
              changed to this one",
         read: |to, text| set(&mut to.zone, name(text).map(Some)),
         print: |of| of.zone.clone().unwrap_or_default(), ..CLUSTER },
+    SettingDescriptor { name: "region", value: "NAME", default: Described("the region that the cluster has recorded"),
+        help: "This node's region, a site far from the others. A node can join only a region that \
+               the cluster has: see kvorum cluster commit region add",
+        read: |to, text| set(&mut to.region, region(text).map(Some)),
+        print: |of| of.region.clone().unwrap_or_default(), ..CLUSTER },
+    SettingDescriptor { name: "home", value: "REGION", default: Described("the first member's region"),
+        help: "The region that coordinates the default keyspace of a new cluster. With any, every \
+               region reads and writes locally, and their writes merge; that needs level eventual",
+        read: |to, text| set(&mut to.home, home(text).map(Some)),
+        print: |of| of.home.as_ref().map_or("", Home::name).to_owned(), ..CLUSTER },
     SettingDescriptor { name: "secret", value: "TEXT", secret: true,
         help: "Shared secret for node-to-node authentication. Other users can see flags, so \
              prefer KVORUM_SECRET or --secret-file",

@@ -22,6 +22,7 @@ use crate::base::id::{MemberIndex, VnodeId};
 use super::quorum::{self, EffectiveQuorum, Quorum, QuorumOverride};
 use super::quorum_round::JointQuorum;
 use super::reachability::NoQuorum;
+use super::replica_set::Coordination;
 use super::routing_table::RoutingTable;
 use super::sloppy_quorum::{QuorumPlan, pick_fallbacks, widen_read};
 
@@ -77,6 +78,8 @@ pub enum AdmissionError {
     CoordinatorReconnecting,
     /// No replica is quorum-eligible, and no fallback replica may take the request.
     NoReplica,
+    /// The key is of level `quorum`, and only its home region counts its quorums.
+    HomeUnreachable,
     /// A peer considers this node the coordinator, but it is not and knows of no other.
     CoordinatorChanging,
     /// The key's prefix is moving to another ring.
@@ -97,6 +100,9 @@ impl fmt::Display for AdmissionError {
             }
             AdmissionError::NoReplica => {
                 "CLUSTERDOWN no replica of the key is reachable, nothing was done"
+            }
+            AdmissionError::HomeUnreachable => {
+                "CLUSTERDOWN the key's home region is unreachable, nothing was done"
             }
             AdmissionError::CoordinatorChanging => {
                 "TRYAGAIN the key's coordinator is changing, nothing was done"
@@ -215,6 +221,9 @@ impl Admission<'_> {
         request: &RequestTraits<impl Fn() -> bool>,
         may_be_stale: impl FnOnce() -> bool,
     ) -> Result<QuorumPlan, AdmissionError> {
+        if self.is_left_to_home(vnode) {
+            return Err(AdmissionError::HomeUnreachable);
+        }
         let effective = self
             .effective(vnode, request.requested, may_be_stale)
             .map_err(AdmissionError::Contract)?;
@@ -282,9 +291,14 @@ impl Admission<'_> {
             routes.reachability(peer).is_quorum_eligible() && !routes.is_slow(peer)
         };
         let mut replicas = routes.replicas(vnode).iter().copied().filter(fits);
-        let first = replicas.next()?;
+        let first = replicas.next().filter(|_| !self.is_left_to_home(vnode))?;
         let is_mine = first == me || replicas.any(|peer| peer == me);
         Some(if is_mine { me } else { first })
+    }
+
+    /// Whether this node's region has only asynchronous copies of keys that must not be read stale.
+    fn is_left_to_home(&self, vnode: VnodeId) -> bool {
+        self.quorum.is_strict() && self.routes.coordination(vnode) == Coordination::Standby
     }
 
     fn can_read_locally<B>(&self, vnode: VnodeId, request: &RequestTraits<B>) -> bool {
@@ -293,6 +307,7 @@ impl Admission<'_> {
             && !request.writes
             && !request.blocks
             && request.requested.r.unwrap_or(self.quorum.r) <= 1
+            && !self.is_left_to_home(vnode)
             && self.routes.is_serving(vnode, me)
             && self.routes.reachability(me).is_quorum_eligible()
     }

@@ -64,18 +64,25 @@ const NONE: u32 = 0;
 
 /// The joint quorum of `contracts`, scaled to `copies` replicas. Contracts with a smaller N are
 /// ignored.
-fn joint_quorum(contracts: impl IntoIterator<Item = Contract>, copies: usize) -> Option<Quorum> {
+fn joint_quorum(
+    contracts: impl IntoIterator<Item = Contract>,
+    copies: usize,
+    is_per_region: bool,
+) -> Option<Quorum> {
     let fitting = contracts.into_iter().filter(|contract| contract.n() >= copies);
     let quorums = fitting.map(|contract| {
-        let quorum = quorum_of(contract.scaled(copies));
+        let quorum =
+            quorum_of(contract.scaled(copies), is_per_region && contract.counts_per_region());
         if contract.is_majority() { quorum.scaling() } else { quorum }
     });
     quorums.reduce(Quorum::and)
 }
 
-fn quorum_of(contract: Contract) -> Quorum {
-    Quorum::new(contract.n() as u8, contract.r() as u8, contract.w() as u8)
-        .expect("contracts are validated on creation")
+/// `is_per_region`: other regions have replicas too, so even a single one can be stale.
+fn quorum_of(contract: Contract, is_per_region: bool) -> Quorum {
+    let quorum = Quorum::new(contract.n() as u8, contract.r() as u8, contract.w() as u8)
+        .expect("contracts are validated on creation");
+    if is_per_region { quorum.without_guarantee() } else { quorum }
 }
 
 impl ContractTable {
@@ -106,18 +113,27 @@ impl ContractTable {
         // `--r` and `--w` are plain counts, which peers compare in the handshake: they do not
         // scale.
         let configured = configured.iter().filter(|contract| contract.n() >= copies);
-        let configured = configured.map(|contract| quorum_of(contract.capped(copies)));
-        let usual = configured.fold(quorum_of(topology.contract()), Quorum::and);
+        let capped = |contract: &Contract| {
+            quorum_of(
+                contract.capped(copies),
+                topology.is_per_region(None) && contract.counts_per_region(),
+            )
+        };
+        let usual = configured.map(capped).fold(capped(&topology.contract()), Quorum::and);
         let mut entries: Vec<KeyspaceEntry> = Vec::new();
         for keyspace in topology.keyspaces().all() {
             let parent =
                 entries.iter().rposition(|entry| keyspace.prefix.starts_with(&entry.prefix));
             let (ring, copies) = (keyspace.ring, topology.replica_count_in(keyspace.ring));
-            let own = joint_quorum(keyspace.contract, copies);
+            let own = joint_quorum(keyspace.contract, copies, topology.is_per_region(ring));
             let own = own.unwrap_or_else(|| {
                 parent.map_or(usual, |parent| Quorum::from_bits(entries[parent].bits))
             });
-            let before = joint_quorum(keyspace.previous.iter().copied(), copies);
+            let before = joint_quorum(
+                keyspace.previous.iter().copied(),
+                copies,
+                topology.is_per_region(ring),
+            );
             let bits = before.map_or(own, |before| own.and(before)).to_bits();
             entries.push(KeyspaceEntry { prefix: keyspace.prefix.clone(), bits, parent, ring });
         }
@@ -125,6 +141,7 @@ impl ContractTable {
             let all = joint_quorum(
                 topology.contracts_in(Some(side)),
                 topology.replica_count_in(Some(side)),
+                topology.is_per_region(Some(side)),
             );
             (side, all.expect("the contracts of a ring have its N").to_bits())
         });
@@ -291,14 +308,15 @@ mod tests {
     #[test]
     fn majority_keyspace_requires_majority_of_any_replica_list() {
         let majorities = Contract::new(5, 3, 3).unwrap();
-        assert_eq!(numbers(joint_quorum([majorities], 3).unwrap()), (3, 2, 2));
+        assert_eq!(numbers(joint_quorum([majorities], 3, false).unwrap()), (3, 2, 2));
         // The cluster grows, and a vnode still has its three old replicas.
-        let growing = Quorum::from_bits(joint_quorum([majorities], 5).unwrap().to_bits());
+        let growing = Quorum::from_bits(joint_quorum([majorities], 5, false).unwrap().to_bits());
         let requested = |quorum: Quorum| {
             (quorum.default_for(3).r, quorum.default_for(3).w, quorum.default_for(3).read_copies)
         };
         assert_eq!(requested(growing), (2, 2, 2));
-        let with_another = joint_quorum([majorities, Contract::new(5, 4, 4).unwrap()], 5).unwrap();
+        let with_another =
+            joint_quorum([majorities, Contract::new(5, 4, 4).unwrap()], 5, false).unwrap();
         assert_eq!(requested(with_another), (3, 3, 2));
     }
 

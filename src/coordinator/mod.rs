@@ -18,6 +18,7 @@ pub mod reachability;
 pub mod read;
 pub mod read_race;
 pub mod replica_probe;
+pub mod replica_set;
 pub mod routing_table;
 pub mod sloppy_quorum;
 mod state_machine;

@@ -178,6 +178,12 @@ impl Quorum {
         Quorum { scales: self.n > 3, ..self }
     }
 
+    /// The same numbers at level `eventual`, for a region that has only some of a key's replicas.
+    #[must_use]
+    pub fn without_guarantee(self) -> Quorum {
+        Quorum { guarantee: None, ..self }
+    }
+
     /// The joint contract, which satisfies both. If their N differ, they belong to keys that never
     /// occur in the same request.
     #[must_use]

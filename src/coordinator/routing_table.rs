@@ -12,37 +12,19 @@ use smallvec::SmallVec;
 use crate::base::id::{MemberIndex, NodeId, VnodeId};
 use crate::ring::layout::Layout;
 use crate::ring::slot::vnode_capacity;
-use crate::ring::topology::{MEMBERS_MAX, MigrationStage, Placement, Topology};
+use crate::ring::topology::{MEMBERS_MAX, MigrationStage, Topology};
 
 use super::append_only_table::AppendOnlyTable;
 use super::member_index::MemberIndexTable;
 use super::quorum::Quorum;
 use super::quorum_round::JointQuorum;
 use super::reachability::{self, Reachability};
+use super::replica_set::{Coordination, ReplicaList, ReplicaSet, ReplicaSetBuilder};
 use super::sloppy_quorum::Fallback;
 use super::tally::AckTally;
 
 /// Sentinel for "no member".
 const NO_MEMBER: MemberIndex = MemberIndex::MAX;
-
-/// The member indexes of one vnode's replicas, in preference order.
-pub type ReplicaList = SmallVec<[MemberIndex; 8]>;
-
-/// The nodes that store one vnode.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub struct ReplicaSet {
-    /// The replicas that serve it, in preference order.
-    replicas: ReplicaList,
-    /// Non-serving nodes that also receive its writes while vnodes move. Their positions follow
-    /// those of the replicas.
-    non_serving: ReplicaList,
-    /// How many of them have or will have a full copy. The rest only receive writes that span other
-    /// vnodes too.
-    full_copies: u8,
-    /// Bit set of the positions in the other replica list, which needs its own write quorum. 0 if
-    /// the vnode is not moving.
-    joint: u16,
-}
 
 /// The current route of one vnode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -74,6 +56,10 @@ struct MemberView {
     is_slow: AtomicBool,
     /// Whether it agrees to the `together` layout.
     allows_together: AtomicBool,
+    /// A number that it shares with the other members of its region.
+    region: AtomicU8,
+    /// Whether it can store data, also as a fallback replica.
+    has_weight: AtomicBool,
 }
 
 /// Maps vnodes to their replicas and coordinators, based on the topology and on each member's
@@ -93,6 +79,8 @@ pub struct RoutingTable {
     replica_set: Box<[AtomicU32]>,
     /// Whether any vnode is moving.
     is_moving: AtomicBool,
+    /// Whether several regions each have their own replicas of some keys.
+    has_remote_replicas: AtomicBool,
     /// Each vnode's fallback replicas, in order.
     fallbacks: RwLock<Box<[ReplicaList]>>,
     vnode_routes: Box<[AtomicU32]>,
@@ -117,12 +105,14 @@ impl MemberView {
             hints_full: AtomicBool::new(false),
             is_slow: AtomicBool::new(false),
             allows_together: AtomicBool::new(true),
+            region: AtomicU8::new(0),
+            has_weight: AtomicBool::new(false),
         }
     }
 
     /// Resets the view for the next member that gets this index.
     fn reset(&self) {
-        let MemberView { reachability, hints_full, is_slow, allows_together } = self;
+        let MemberView { reachability, hints_full, is_slow, allows_together, .. } = self;
         reachability.store(reachability_code(Reachability::Down), Ordering::Release);
         hints_full.store(false, Ordering::Release);
         is_slow.store(false, Ordering::Release);
@@ -140,65 +130,6 @@ const fn reachability_code(reach: Reachability) -> u8 {
     }
 }
 
-impl ReplicaSet {
-    /// Whether writes need a quorum of the future replicas too.
-    pub const fn is_joint(&self) -> bool {
-        self.joint != 0
-    }
-
-    /// The members of the other replica list.
-    fn other_list(&self) -> impl Iterator<Item = MemberIndex> + '_ {
-        let replica_set = (0u8..).zip(self.replicas.iter().chain(&self.non_serving));
-        replica_set.filter(|(position, _)| self.joint >> position & 1 == 1).map(|(_, &peer)| peer)
-    }
-
-    fn contains(&self, peer: MemberIndex) -> bool {
-        self.replicas.contains(&peer) || self.non_serving.contains(&peer)
-    }
-
-    fn has_full_copy(&self, peer: MemberIndex) -> bool {
-        self.replicas.contains(&peer) || self.non_serving[..self.full_copies.into()].contains(&peer)
-    }
-}
-
-/// The replica set for one placement of the topology.
-fn replica_set_of(row: &Placement, list: impl Fn(&[NodeId]) -> ReplicaList) -> ReplicaSet {
-    let (replicas, other) = match row.stage {
-        MigrationStage::Stable => {
-            return ReplicaSet { replicas: list(&row.replicas), ..ReplicaSet::default() };
-        }
-        MigrationStage::BothReadOld => (list(&row.replicas), list(&row.pending)),
-        MigrationStage::BothReadNew => (list(&row.pending), list(&row.replicas)),
-    };
-    let non_serving: ReplicaList =
-        other.iter().copied().filter(|peer| !replicas.contains(peer)).collect();
-    let positions = (0u8..).zip(replicas.iter().chain(&non_serving));
-    let joint = positions.filter(|(_, peer)| other.contains(peer));
-    let joint = joint.fold(0, |joint, (position, _)| joint | 1 << position);
-    let full_copies = non_serving.len() as u8;
-    ReplicaSet { replicas, non_serving, full_copies, joint }
-}
-
-/// The nodes that can coordinate all vnodes during a move: if every node will store everything,
-/// those that already serve all vnodes.
-fn common_order_while_moving(
-    topology: &Topology,
-    rows: &[ReplicaSet],
-    list: impl Fn(&[NodeId]) -> ReplicaList,
-) -> ReplicaList {
-    let nodes = topology.members_by_weight();
-    let holds_all = |vnode: u16| {
-        let row = topology.placement(VnodeId(vnode));
-        row.pending.len().max(row.replicas.len()) == nodes.len()
-    };
-    let mut common = list(&nodes);
-    if !(0..topology.main_vnodes()).all(holds_all) {
-        common.clear();
-    }
-    common.retain(|peer| rows.iter().all(|row| row.replicas.contains(peer)));
-    common
-}
-
 impl RoutingTable {
     /// Builds the table. All other members start as down, and this node as recovering.
     pub fn new(topology: &Topology, me: NodeId) -> RoutingTable {
@@ -213,6 +144,7 @@ impl RoutingTable {
             main_vnodes: topology.main_vnodes(),
             vnodes: AtomicU16::new(0),
             is_moving: AtomicBool::new(false),
+            has_remote_replicas: AtomicBool::new(false),
             replica_set: (0..vnodes).map(|_| AtomicU32::new(0)).collect(),
             fallbacks: RwLock::default(),
             vnode_routes: (0..vnodes).map(|_| AtomicU32::new(0)).collect(),
@@ -243,63 +175,41 @@ impl RoutingTable {
 
     /// Rebuilds the replica sets from the topology.
     fn load_placements(&self, topology: &Topology) {
+        let (me, members) = (self.node(self.me), topology.members());
         let index_of = |node: NodeId| self.index(node).expect("replicas are members");
-        let list =
-            |nodes: &[NodeId]| nodes.iter().map(|&node| index_of(node)).collect::<ReplicaList>();
-        let vnodes = || (0..vnode_capacity(self.main_vnodes)).map(VnodeId);
-        let mut rows: Vec<ReplicaSet> =
-            vnodes().map(|vnode| replica_set_of(topology.placement(vnode), list)).collect();
-        let moves = rows.iter().any(|row| row.joint != 0);
-        let main = &mut rows[..self.main_vnodes.into()];
-        let main_moves = main.iter().any(|row| row.joint != 0);
-        let mut common = match main_moves {
-            false => list(&topology.common_order()),
-            true => common_order_while_moving(topology, main, list),
-        };
-        let is_aligned = topology.aligned_placement().is_some();
-        if is_aligned {
-            // Earlier releases use `common_order` if there is one, and otherwise the placement.
-            // Keeping that precedence makes all releases pick the same coordinator.
-            let rest = main[0].replicas.iter().copied().filter(|peer| !common.contains(peer));
-            common.extend(rest.collect::<ReplicaList>());
+        for member in members {
+            let mut regions =
+                [topology.region_of(me)].into_iter().chain(members.iter().map(|one| &*one.region));
+            let region = regions.position(|region| region == member.region).unwrap_or_default();
+            let view = self.member(index_of(member.node));
+            view.region.store(region as u8, Ordering::Release);
+            view.has_weight.store(member.weight > 0, Ordering::Release);
         }
+        let builder = ReplicaSetBuilder { topology, me, index_of: &index_of };
+        let (rows, common) = builder.build();
         *self.layout.lock() = topology.layout();
-        if main_moves && !common.is_empty() {
-            // A transaction over several vnodes is sent to the recipients of one of them.
-            let all: ReplicaList = self
-                .all_members()
-                .filter(|&peer| main.iter().any(|row| row.contains(peer)))
-                .collect();
-            for row in main {
-                let others = all.iter().copied().filter(|&peer| !row.contains(peer));
-                let others: ReplicaList = others.collect();
-                row.non_serving.extend(others);
-                if row.joint == 0 {
-                    row.joint = (0..row.replicas.len() + row.non_serving.len())
-                        .fold(0, |all, at| all | 1 << at);
-                }
-            }
-        }
-        let fallbacks = vnodes().zip(&rows).map(|(vnode, row)| {
-            if row.replicas.is_empty() {
-                return ReplicaList::new();
-            }
+        let is_aligned = topology.aligned_placement().is_some();
+        let fallbacks = (0..).map(VnodeId).zip(&rows).map(|(vnode, row)| {
+            let Some(&first) = row.replicas.first() else { return ReplicaList::new() };
             // A transaction over several vnodes goes to the fallbacks of one of them, so reads of
             // the others must look there too.
             let vnode = if is_aligned && vnode.0 < self.main_vnodes { VnodeId(0) } else { vnode };
-            let mut fallbacks = list(&topology.fallbacks(vnode));
-            fallbacks.retain(|peer| !row.contains(*peer));
-            fallbacks
+            let mut fallbacks = topology.fallbacks(vnode);
+            fallbacks.retain(|&node| topology.is_same_group(vnode, node, self.node(first)));
+            fallbacks.into_iter().map(index_of).filter(|&peer| !row.contains(peer)).collect()
         });
         *self.fallbacks.write() = fallbacks.collect();
-        let common = ReplicaSet { replicas: common, ..ReplicaSet::default() };
-        let resting = if main_moves { ReplicaSet::default() } else { common.clone() };
+        let resting =
+            if builder.is_main_ring_moving() { ReplicaSet::default() } else { common.clone() };
         self.stable_order.store(self.replica_sets.intern(resting), Ordering::Release);
         self.common_order.store(self.replica_sets.intern(common), Ordering::Release);
         for (row, number) in rows.into_iter().zip(&self.replica_set) {
             number.store(self.replica_sets.intern(row), Ordering::Release);
         }
-        self.is_moving.store(moves, Ordering::Release);
+        let moves = |vnode| topology.placement(VnodeId(vnode)).stage != MigrationStage::Stable;
+        self.is_moving.store((0..topology.vnodes()).any(moves), Ordering::Release);
+        let has_remote_replicas = topology.used_rings().any(|ring| topology.is_per_region(ring));
+        self.has_remote_replicas.store(has_remote_replicas, Ordering::Release);
         self.vnodes.store(topology.vnodes(), Ordering::Release);
     }
 
@@ -363,22 +273,81 @@ impl RoutingTable {
         self.main_vnodes
     }
 
-    /// The replicas that serve a vnode, in preference order.
+    /// The replicas that serve a vnode and count toward this node's quorums, in preference order.
     pub fn replicas(&self, vnode: VnodeId) -> &ReplicaList {
         &self.replica_set(vnode).replicas
     }
 
-    /// The order in which they would currently coordinate it.
+    /// The replicas of all regions, in the order in which they would currently coordinate it.
     pub fn order(&self, vnode: VnodeId) -> &ReplicaList {
-        if self.is_together() && vnode.0 < self.main_vnodes {
+        &self.coordinators(vnode, self.is_together()).order
+    }
+
+    fn coordinators(&self, vnode: VnodeId, is_together: bool) -> &ReplicaSet {
+        if is_together && vnode.0 < self.main_vnodes {
             self.common_order()
         } else {
-            self.replicas(vnode)
+            self.replica_set(vnode)
         }
     }
 
-    fn common_order(&self) -> &ReplicaList {
-        &self.replica_sets.get(self.common_order.load(Ordering::Acquire)).replicas
+    /// The replicas that serve a vnode in any region, whatever the layout.
+    pub fn all_replicas(&self, vnode: VnodeId) -> &ReplicaList {
+        &self.replica_set(vnode).order
+    }
+
+    /// The same, by the region within which they count quorums.
+    pub fn quorum_groups(&self, vnode: VnodeId) -> impl Iterator<Item = &[MemberIndex]> {
+        self.groups_of(self.replica_set(vnode))
+    }
+
+    fn groups_of<'a>(&'a self, set: &'a ReplicaSet) -> impl Iterator<Item = &'a [MemberIndex]> {
+        set.order.chunk_by(|&one, &other| {
+            set.coordination == Coordination::Global || self.region(one) == self.region(other)
+        })
+    }
+
+    /// Which regions coordinate a vnode.
+    pub fn coordination(&self, vnode: VnodeId) -> Coordination {
+        self.replica_set(vnode).coordination
+    }
+
+    /// A number that the members of one region share; 0 for this node's.
+    pub fn region(&self, peer: MemberIndex) -> u8 {
+        self.member(peer).region.load(Ordering::Acquire)
+    }
+
+    /// Whether a member is in another region.
+    pub fn is_remote(&self, peer: MemberIndex) -> bool {
+        self.region(peer) != 0
+    }
+
+    /// Whether several regions each have their own replicas of some keys.
+    pub fn has_remote_replicas(&self) -> bool {
+        self.has_remote_replicas.load(Ordering::Acquire)
+    }
+
+    /// Whether a member is in another region and may be sent writes that do not wait for it.
+    pub fn is_async(&self, peer: MemberIndex) -> bool {
+        self.has_remote_replicas() && self.is_remote(peer)
+    }
+
+    /// How many nodes of the region of `peer` could store a write, as replicas or fallback
+    /// replicas.
+    pub fn live_members_beside(&self, peer: MemberIndex) -> usize {
+        let is_live = |&other: &MemberIndex| {
+            self.region(other) == self.region(peer)
+                && self.member(other).has_weight.load(Ordering::Acquire)
+                && !matches!(
+                    self.reachability(other),
+                    Reachability::Down | Reachability::Recovering
+                )
+        };
+        self.all_members().filter(is_live).count()
+    }
+
+    fn common_order(&self) -> &ReplicaSet {
+        self.replica_sets.get(self.common_order.load(Ordering::Acquire))
     }
 
     /// Records whether a member has stopped accepting hints.
@@ -438,24 +407,25 @@ impl RoutingTable {
 
     /// Whether a member has or will have a full copy of a vnode.
     pub fn has_full_copy(&self, vnode: VnodeId, peer: MemberIndex) -> bool {
-        self.replica_set(vnode).has_full_copy(peer)
+        self.keepers(vnode).any(|keeper| keeper == peer)
     }
 
     /// The replicas of a vnode and, while it moves, those of its other list.
     pub fn keepers(&self, vnode: VnodeId) -> impl Iterator<Item = MemberIndex> + '_ {
-        let holders = self.replica_set(vnode);
-        holders.replicas.iter().chain(&holders.non_serving[..holders.full_copies.into()]).copied()
+        self.replica_set(vnode).keepers()
     }
 
     /// Whether this node is the vnode's only replica, with no other node taking it over.
     pub fn is_only_replica(&self, vnode: VnodeId) -> bool {
         let replica_set = self.replica_set(vnode);
-        replica_set.replicas[..] == [self.me] && replica_set.non_serving.is_empty()
+        replica_set.replicas[..] == [self.me]
+            && replica_set.non_serving.is_empty()
+            && replica_set.remote.is_empty()
     }
 
     /// Whether a member serves a vnode.
     pub fn is_serving(&self, vnode: VnodeId, peer: MemberIndex) -> bool {
-        self.replicas(vnode).contains(&peer)
+        self.all_replicas(vnode).contains(&peer)
     }
 
     /// Whether any vnode is moving. If so, a single copy may not suffice for a write.
@@ -576,22 +546,46 @@ impl RoutingTable {
             Some(layout) => layout == Layout::Together || self.members() == 1,
             None => self.all_members().all(agrees),
         };
-        let is_together = !common.is_empty() && is_wanted;
+        let is_together = !common.order.is_empty() && is_wanted;
+        let mut live_members = [None; MEMBERS_MAX + 1];
+        let mut live_beside = |peer| {
+            *live_members[usize::from(self.region(peer))]
+                .get_or_insert_with(|| self.live_members_beside(peer))
+        };
         for (vnode, route) in (0..).map(VnodeId).zip(&self.vnode_routes) {
-            let order = if is_together && vnode.0 < self.main_vnodes {
-                common
-            } else {
-                self.replicas(vnode)
-            };
-            let reachabilities: SmallVec<[Reachability; 8]> =
-                order.iter().map(|&p| self.reachability(p)).collect();
-            let coordinator = reachability::pick_coordinator(&reachabilities)
-                .map_or(NO_MEMBER, |position| order[position]);
-            let eligible = reachabilities.iter().filter(|reach| reach.is_quorum_eligible()).count();
+            let set = self.coordinators(vnode, is_together);
+            let coordinator = self.pick_coordinator(set, &mut live_beside).unwrap_or(NO_MEMBER);
+            let is_eligible = |peer: &&MemberIndex| self.reachability(**peer).is_quorum_eligible();
+            let eligible = set.replicas.iter().filter(is_eligible).count();
             route.store(u32::from(coordinator) << 8 | eligible as u32, Ordering::Release);
         }
         self.is_together.store(is_together, Ordering::Release);
         self.advance_version();
+    }
+
+    /// The coordinator of a set. Regions with too few nodes to acknowledge a write come last.
+    fn pick_coordinator(
+        &self,
+        set: &ReplicaSet,
+        mut live_beside: impl FnMut(MemberIndex) -> usize,
+    ) -> Option<MemberIndex> {
+        let pick = |order: &[MemberIndex]| {
+            let reachabilities: SmallVec<[Reachability; 8]> =
+                order.iter().map(|&peer| self.reachability(peer)).collect();
+            reachability::pick_coordinator(&reachabilities).map(|position| order[position])
+        };
+        if set.coordination == Coordination::Global {
+            return pick(&set.order);
+        }
+        let mut able = self
+            .groups_of(set)
+            .filter(|group| live_beside(group[0]) >= group.len().min(set.w.into()));
+        let preferred = match set.coordination {
+            // A local node that only yields is better than a round trip.
+            Coordination::Everywhere => able.find_map(pick),
+            _ => pick(&able.flatten().copied().collect::<ReplicaList>()),
+        };
+        preferred.or_else(|| pick(&set.order))
     }
 
     /// Records that requests in flight may be on another route than new ones will take.
@@ -674,7 +668,12 @@ impl RoutingTable {
         let fallback_recipients = fallbacks.iter().filter_map(|&Fallback { position, node }| {
             Some(WriteRecipient { position, peer: self.index(node)?, is_quorum_eligible: true })
         });
-        replicas.chain(fallback_recipients)
+        let remote = replica_set.remote.iter().filter(move |&&peer| {
+            peer != self.me && (is_replica || self.reachability(peer).is_linked())
+        });
+        let remote =
+            remote.map(|&peer| WriteRecipient { position: 0, peer, is_quorum_eligible: false });
+        replicas.chain(fallback_recipients).chain(remote)
     }
 }
 
@@ -683,6 +682,7 @@ mod tests {
     use super::*;
     use crate::ring::contract::Contract;
     use crate::ring::member::Member;
+    use crate::ring::topology::Placement;
 
     #[test]
     fn majority_of_a_short_list_needs_a_majority_of_the_longer_one() {

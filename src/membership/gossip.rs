@@ -157,6 +157,8 @@ pub(crate) struct GossipView {
 #[derive(Clone, Debug)]
 struct GossipMember {
     node: NodeId,
+    /// A number for its region; 0 for this node's.
+    region: u8,
     state: MemberState,
     /// The latest version received directly.
     version: HeartbeatVersion,
@@ -206,6 +208,7 @@ impl GossipMember {
     ) -> GossipMember {
         GossipMember {
             node,
+            region: 0,
             state: MemberState::Alive,
             version: HeartbeatVersion::default(),
             newest: HeartbeatVersion::default(),
@@ -314,6 +317,11 @@ impl Gossip {
         self.rotation = (0..self.members.len()).collect();
         self.rng.shuffle(&mut self.rotation);
         self.rotation_index = 0;
+    }
+
+    /// Sets the members' regions, as numbers. This node's is 0.
+    pub(crate) fn set_regions(&mut self, region_of: impl Fn(NodeId) -> u8) {
+        self.members.iter_mut().for_each(|member| member.region = region_of(member.node));
     }
 
     fn index_of(&self, node: NodeId) -> Option<usize> {
@@ -538,6 +546,7 @@ impl Gossip {
             }
             (_, false) => MemberState::Alive,
             (_, true) if member.refused => MemberState::Confirmed,
+            (_, true) if self.is_alive_in_own_region(member) => MemberState::Suspect,
             (_, true) => {
                 let others_alive = self.live_members().count();
                 let witnesses = 1 + self.witnesses_against(member).count();
@@ -548,6 +557,16 @@ impl Gossip {
                 if witnesses >= needed { MemberState::Confirmed } else { MemberState::Suspect }
             }
         }
+    }
+
+    /// Whether a silent member of another region has live neighbours, and none of them suspects it.
+    /// Witnesses outside that region share the link that may be at fault.
+    fn is_alive_in_own_region(&self, member: &GossipMember) -> bool {
+        let mut neighbours =
+            self.live_members().filter(|other| other.region == member.region).peekable();
+        member.region != 0
+            && neighbours.peek().is_some()
+            && !neighbours.any(|other| other.suspects(member.node, member.version.generation))
     }
 
     fn live_members(&self) -> impl Iterator<Item = &GossipMember> {

@@ -9,9 +9,11 @@
 //! | processor u16 | commands u32 | recovering u16
 //! | n u16 | n × suspect { node u16, generation u64 }
 //! | n u16 | n × rumour  { node u16, flags u8, generation u64, counter u64 }
-//! | memory used u64 | limit u64 | disk used u64 | limit u64              format 2 only
+//! | memory used u64 | limit u64 | disk used u64 | limit u64              from format 2
+//!  | region lag u32                                                       format 3 only
 //! ```
 //!
+//! Format 3 is only for clusters with regions.
 //! Format 2 is only for peers that are known to read it. A heartbeat without usage figures is
 //! written in format 1.
 //!
@@ -27,6 +29,7 @@ use super::usage::MemberUsage;
 /// The format bytes of the layouts above.
 const FORMAT: u8 = 1;
 const FORMAT_WITH_USAGE: u8 = 2;
+const FORMAT_WITH_REGION_LAG: u8 = 3;
 
 /// Maximum suspects per heartbeat. More than that means a partition so wide that any subset will
 /// do.
@@ -54,6 +57,8 @@ pub struct GossipReport {
     pub epoch: u64,
     /// Its memory and disk usage; `None` from an earlier release.
     pub fullness: Option<MemberUsage>,
+    /// The age of its oldest write that no other region has; `None` without regions.
+    pub region_lag_ms: Option<u32>,
 }
 
 /// The version of a heartbeat: the generation orders a member's processes, and the counter the
@@ -109,7 +114,11 @@ impl Message {
     /// Appends the bytes.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let flag = |set: bool, bit: u8| if set { bit } else { 0 };
-        out.put_u8(if self.own.fullness.is_some() { FORMAT_WITH_USAGE } else { FORMAT });
+        out.put_u8(match (self.own.fullness, self.own.region_lag_ms) {
+            (None, _) => FORMAT,
+            (Some(_), None) => FORMAT_WITH_USAGE,
+            (Some(_), Some(_)) => FORMAT_WITH_REGION_LAG,
+        });
         out.put_u8(
             flag(self.own.counting, ELIGIBLE)
                 | flag(self.leaving, LEAVING)
@@ -138,6 +147,7 @@ impl Message {
         }
         if let Some(fullness) = &self.own.fullness {
             fullness.encode(out);
+            self.own.region_lag_ms.into_iter().for_each(|lag_ms| out.put_u32(lag_ms));
         }
     }
 
@@ -148,7 +158,7 @@ impl Message {
     pub(crate) fn decode(bytes: &[u8]) -> Result<Message, WireError> {
         let mut cursor = Cursor::new(bytes);
         let format = cursor.u8()?;
-        if ![FORMAT, FORMAT_WITH_USAGE].contains(&format) {
+        if ![FORMAT, FORMAT_WITH_USAGE, FORMAT_WITH_REGION_LAG].contains(&format) {
             return Err(WireError::Malformed("format of a heartbeat"));
         }
         let flags = flags(cursor.u8()?, ELIGIBLE | LEAVING | CLOCK_SKEWED)?;
@@ -161,6 +171,7 @@ impl Message {
             commands_per_s: cursor.u32()?,
             recovering: cursor.u16()?,
             fullness: None,
+            region_lag_ms: None,
         };
         let suspects = list(&mut cursor, SUSPECTS_MAX, |cursor| {
             Ok(Suspect { node: NodeId(cursor.u16()?), generation: cursor.u64()? })
@@ -170,8 +181,11 @@ impl Message {
             let version = HeartbeatVersion { generation: cursor.u64()?, counter: cursor.u64()? };
             Ok(Rumour { node, version, left: flags & LEAVING != 0 })
         })?;
-        if format == FORMAT_WITH_USAGE {
+        if format >= FORMAT_WITH_USAGE {
             own.fullness = Some(MemberUsage::decode(&mut cursor)?);
+        }
+        if format >= FORMAT_WITH_REGION_LAG {
+            own.region_lag_ms = Some(cursor.u32()?);
         }
         cursor.end()?;
         let (leaving, clock_skewed) = (flags & LEAVING != 0, flags & CLOCK_SKEWED != 0);
@@ -222,19 +236,23 @@ mod tests {
             || (any::<u64>(), any::<u64>()).prop_map(|(used, limit)| ResourceUsage { used, limit });
         let fullness = (part(), part()).prop_map(|(memory, disk)| MemberUsage { memory, disk });
         let fullness = proptest::option::of(fullness);
-        let own = (any::<bool>(), any::<u16>(), any::<u16>(), any::<u32>(), any::<u64>(), fullness)
-            .prop_map(
-                |(counting, recovering, processor_percent, commands_per_s, epoch, fullness)| {
-                    GossipReport {
-                        counting,
-                        recovering,
-                        processor_percent,
-                        commands_per_s,
-                        epoch,
-                        fullness,
-                    }
-                },
-            );
+        let own = (any::<(bool, u16, u16, u32, u64)>(), fullness, any::<Option<u32>>()).prop_map(
+            |(
+                (counting, recovering, processor_percent, commands_per_s, epoch),
+                fullness,
+                lag_ms,
+            )| {
+                GossipReport {
+                    counting,
+                    recovering,
+                    processor_percent,
+                    commands_per_s,
+                    epoch,
+                    fullness,
+                    region_lag_ms: lag_ms.filter(|_| fullness.is_some()),
+                }
+            },
+        );
         (
             (version(), any::<u64>(), any::<bool>(), any::<bool>(), own),
             proptest::collection::vec(suspect, 0..=SUSPECTS_MAX),
@@ -301,6 +319,7 @@ mod tests {
                 commands_per_s: 6,
                 epoch: 4,
                 fullness: None,
+                region_lag_ms: None,
             },
             suspects: vec![Suspect { node: NodeId(8), generation: 9 }],
             rumours: vec![Rumour {

@@ -64,19 +64,22 @@ impl TopologyDocument {
         };
         let holds = |members: &Vec<Member>| members.iter().any(|member| member.weight > 0);
         let sides = self.change.iter().flat_map(|change| [&change.to, &change.from]);
-        let sides = sides.map(|side| left(&side.members));
-        let mut goals = sides.chain([left(self.topology.members())]);
-        let goal = goals.find(holds).ok_or("no member would be left to hold the data")?;
+        let sides = sides.map(|side| (left(&side.members), &side.regions));
+        let mut goals = sides.chain([(left(self.topology.members()), self.topology.regions())]);
+        let (goal, regions) = goals
+            .find(|(members, _)| holds(members))
+            .ok_or("no member would be left to hold the data")?;
         // Members that were leaving keep leaving.
         let stays = |member: &Member| goal.iter().any(|other| other.node == member.node);
         let leaving = left(self.topology.members()).into_iter().filter(|member| !stays(member));
         let leaving = leaving.map(|member| Member { weight: 0, ..member });
         let members: Vec<Member> = goal.iter().cloned().chain(leaving).collect();
 
-        let copies = self.contract.capped(goal.iter().filter(|one| one.weight > 0).count());
+        let copies = self.contract.capped(regions.capacity(0, &goal));
         let lists = self.placements().iter().map(|placement| survivors(placement, lost)).collect();
         let mut now = Assignment { lists };
-        let then = self.topology.planned(&goal, copies.n(), &now);
+        let base = self.topology.clone().with_regions(regions.clone());
+        let then = base.planned(&goal, copies.n(), &now);
         let mut lost_vnodes = Vec::new();
         for (vnode, (held, wanted)) in (0..).map(VnodeId).zip(now.lists.iter_mut().zip(&then.lists))
         {
@@ -90,13 +93,13 @@ impl TopologyDocument {
             ..Placement::default()
         };
         let placements = now.lists.iter().map(stable).collect();
-        let next = self.topology.next_version(members.clone(), copies, placements);
+        let next = base.next_version(members.clone(), copies, placements);
         let topology = next.map_err(|why| why.to_string())?.skip_epochs(epoch_jump);
         let is_complete = now == then && members.len() == goal.len();
         let layout = self.topology.layout();
         let sides = [
-            RingState { members, lists: now, layout },
-            RingState { members: goal, lists: then, layout },
+            RingState { members, lists: now, layout, regions: regions.clone() },
+            RingState { members: goal, lists: then, layout, regions: regions.clone() },
         ];
         let change = (!is_complete).then(|| {
             let [from, to] = sides;

@@ -5,13 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use crate::base::id::{NodeId, VnodeId};
+use crate::base::limits::REPLICAS_MAX;
 use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::ring::layout::{Layout, decode_layout, encode_layout};
 use crate::ring::member::Member;
 use crate::ring::planner::Assignment;
-use crate::ring::topology::{MEMBERS_MAX, Topology, decode_member, decode_text, encode_member};
+use crate::ring::region::RegionError;
+use crate::ring::topology::{
+    MEMBERS_MAX, Placement, Topology, decode_member, decode_text, encode_member,
+};
 
 use super::document::{RingState, TopologyChange, TopologyDocument};
+use super::region_change::{self, RegionOp};
 
 /// One requested operation. Several can be combined into one change.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -28,6 +33,8 @@ pub enum TopologyOp {
     Zone(NodeId, String),
     /// Records the main ring's layout, overriding the members' flags.
     Layout(Layout),
+    /// Changes the regions.
+    Region(RegionOp),
 }
 
 /// Why a change was rejected. Nothing was changed.
@@ -47,6 +54,10 @@ pub enum PlanError {
     TooManyMembers,
     /// The change must record the layout, and this member's release could not read that.
     Outdated(NodeId),
+    /// The old and new replicas of a vnode would be too many.
+    TooManyReplicas,
+    /// The regions could not work.
+    Regions(RegionError),
 }
 
 impl fmt::Display for PlanError {
@@ -55,6 +66,12 @@ impl fmt::Display for PlanError {
             PlanError::SpreadLinear => {
                 f.write_str("level linear needs the layout together, nothing was done")
             }
+            PlanError::Regions(why) => why.fmt(f),
+            PlanError::TooManyReplicas => write!(
+                f,
+                "a vnode would move between more than {REPLICAS_MAX} nodes: change fewer \
+                 members at once"
+            ),
             PlanError::NoChange => f.write_str("nothing would change"),
             PlanError::NotAMember(node) => write!(f, "{node} is not a member"),
             PlanError::AlreadyMember(node) => write!(f, "{node} is already a member"),
@@ -102,6 +119,10 @@ impl TopologyOp {
                 out.put_u8(6);
                 encode_layout(Some(*layout), out);
             }
+            TopologyOp::Region(op) => {
+                out.put_u8(7);
+                op.encode(out);
+            }
         }
     }
 
@@ -117,13 +138,18 @@ impl TopologyOp {
             4 => TopologyOp::Weight(NodeId(at.u16()?), at.u32()?),
             5 => TopologyOp::Zone(NodeId(at.u16()?), decode_text(at)?),
             6 => TopologyOp::Layout(decode_layout(at)?.ok_or(WireError::Malformed("layout"))?),
+            7 => TopologyOp::Region(RegionOp::decode(at)?),
             _ => return Err(WireError::Malformed("wish")),
         })
     }
 
     /// Applies the operation to the members, and to the lists that the planner will preserve where
     /// possible.
-    fn apply_to(&self, state: &mut RingState) -> Result<(), PlanError> {
+    fn apply_to(
+        &self,
+        document: &TopologyDocument,
+        state: &mut RingState,
+    ) -> Result<(), PlanError> {
         let index = |state: &RingState, node: NodeId| {
             let index = state.members.iter().position(|member| member.node == node);
             index.ok_or(PlanError::NotAMember(node))
@@ -156,6 +182,7 @@ impl TopologyOp {
                 state.members[index].zone.clone_from(zone);
             }
             TopologyOp::Layout(layout) => state.layout = Some(*layout),
+            TopologyOp::Region(op) => op.apply_to(document, state).map_err(PlanError::Regions)?,
         }
         Ok(())
     }
@@ -174,34 +201,48 @@ pub fn plan(document: &TopologyDocument, ops: &[TopologyOp]) -> Result<TopologyC
         Some(TopologyChange { from, to, .. }) => (from.clone(), to.clone()),
     };
     let mut to = before.clone();
-    ops.iter().try_for_each(|op| op.apply_to(&mut to))?;
+    ops.iter().try_for_each(|op| op.apply_to(document, &mut to))?;
     to.members.sort_by_key(|member| member.node);
-    let weighted_count = to.members.iter().filter(|member| member.weight > 0).count();
-    if weighted_count == 0 {
+    let capacity = to.regions.capacity(0, &to.members);
+    if capacity == 0 {
         return Err(PlanError::NoMembersLeft);
     }
     if to.members.len().max(from.members.len()) > MEMBERS_MAX {
         return Err(PlanError::TooManyMembers);
     }
-    let copies = document.contract.capped(weighted_count).n();
-    let topology = document.topology.clone().with_layout(to.layout);
+    region_change::check(document, &to).map_err(PlanError::Regions)?;
+    let copies = document.contract.capped(capacity).n();
+    let topology =
+        document.topology.clone().with_layout(to.layout).with_regions(to.regions.clone());
     to.lists = topology.planned(&to.members, copies, &to.lists);
+    for (Placement { replicas, pending, .. }, target) in
+        document.placements().iter().zip(&to.lists.lists)
+    {
+        if [replicas, pending]
+            .iter()
+            .any(|list| list.len() + difference(target, list).len() > REPLICAS_MAX)
+        {
+            return Err(PlanError::TooManyReplicas);
+        }
+    }
     match to == before {
         true => Err(PlanError::NoChange),
         false => Ok(TopologyChange { from, to, is_abort: false, lost: BTreeSet::new() }),
     }
 }
 
-/// The operation that removes a lost member, if the replication factor can be met without it. A
-/// running change then continues without waiting for it.
+/// The operation that removes a lost member, if the replication factor can be met without it, and
+/// its region keeps a member. A running change then continues without waiting for it.
 pub fn removal_if_redundant(document: &TopologyDocument, lost: NodeId) -> Option<TopologyOp> {
     let members = match &document.change {
         Some(change) => &change.to.members[..],
         None => document.topology.members(),
     };
-    let left = members.iter().filter(|member| member.weight > 0 && member.node != lost).count();
-    let stays = members.iter().any(|member| member.node == lost);
-    (stays && left >= document.contract.n()).then_some(TopologyOp::Remove(lost))
+    let region = &members.iter().find(|member| member.node == lost)?.region;
+    let left = members.iter().filter(|member| member.weight > 0 && member.node != lost);
+    let in_region = left.clone().filter(|member| member.region == *region).count();
+    let left = if document.topology.is_per_region(None) { in_region } else { left.count() };
+    (in_region > 0 && left >= document.contract.n()).then_some(TopologyOp::Remove(lost))
 }
 
 /// One vnode that a change moves.

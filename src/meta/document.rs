@@ -8,6 +8,7 @@
 //!  change:   0   or   1 forward, 2 rollback │ two ring states │ lost v × node u16
 //!  ring state: members v, each as in a topology │ vnodes u16, each: v × node u16
 //!  format 2, only if a ring state has a layout: as format 1 │ layout u8 of each state
+//!  format 3, only if a ring state has regions: as format 2 │ the regions of each state
 //! ```
 
 use std::collections::BTreeSet;
@@ -21,6 +22,7 @@ use crate::ring::layout::{Layout, decode_layout, encode_layout};
 use crate::ring::member::Member;
 use crate::ring::planner::Assignment;
 use crate::ring::prefix_move::MoveFailure;
+use crate::ring::region::Regions;
 use crate::ring::topology::main_ring::is_same_set;
 use crate::ring::topology::{
     Epoch, MEMBERS_MAX, Placement, Topology, TopologyError, decode_member, encode_member,
@@ -32,6 +34,9 @@ const FORMAT: u8 = 1;
 /// Format 1 followed by the layouts of the change.
 const FORMAT_WITH_LAYOUTS: u8 = 2;
 
+/// Format 2 followed by the regions of the change.
+const FORMAT_WITH_REGIONS: u8 = 3;
+
 /// Members and vnode assignment before or after a change.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RingState {
@@ -41,6 +46,8 @@ pub struct RingState {
     pub lists: Assignment,
     /// The recorded layout of the main ring.
     pub layout: Option<Layout>,
+    /// The regions, and the scope of each ring.
+    pub regions: Regions,
 }
 
 /// A topology change in progress.
@@ -74,7 +81,12 @@ impl RingState {
         let vnodes = (0..topology.vnodes()).map(VnodeId);
         let lists = vnodes.map(|vnode| topology.replicas(vnode).to_vec()).collect();
         let (members, layout) = (topology.members().to_vec(), topology.layout());
-        RingState { members, lists: Assignment { lists }, layout }
+        RingState {
+            members,
+            lists: Assignment { lists },
+            layout,
+            regions: topology.regions().clone(),
+        }
     }
 
     /// Whether all vnodes of the main ring have the same replica set.
@@ -107,7 +119,12 @@ impl RingState {
         if cursor.u16()? != vnodes {
             return Err(WireError::Malformed("vnodes of a change"));
         }
-        let mut side = RingState { members, lists: Assignment::default(), layout: None };
+        let mut side = RingState {
+            members,
+            lists: Assignment::default(),
+            layout: None,
+            regions: Regions::default(),
+        };
         for _ in 0..vnodes {
             let count = cursor.varint()?;
             if count == 0 || count > REPLICAS_MAX as u64 {
@@ -160,15 +177,19 @@ impl TopologyDocument {
             (None, Some(done)) => done.to.members.clone(),
             (None, None) => present.to_vec(),
         };
-        let weighted_count =
-            |members: &[Member]| members.iter().filter(|one| one.weight > 0).count();
+        let regions = change.as_ref().map_or(self.topology.regions(), |change| &change.to.regions);
         // While lists of both lengths are in use, the contract follows the longer ones and is
         // capped for the shorter.
-        let count = change.as_ref().map_or(0, |change| weighted_count(&change.from.members));
-        let contract = self.contract.capped(count.max(weighted_count(&members)));
+        let count = change
+            .as_ref()
+            .map_or(0, |change| change.from.regions.capacity(0, &change.from.members));
+        let contract = self.contract.capped(count.max(regions.capacity(0, &members)));
         let layout = change.as_ref().map_or(self.topology.layout(), |change| change.to.layout);
-        let topology =
-            self.topology.next_version(members, contract, placements)?.with_layout(layout);
+        let topology = self
+            .topology
+            .next_version(members, contract, placements)?
+            .with_layout(layout)
+            .with_regions(regions.clone());
         Ok(TopologyDocument { topology, contract: self.contract, change })
     }
 
@@ -185,9 +206,15 @@ impl TopologyDocument {
 
     /// Appends the document; equal documents have equal bytes.
     pub fn encode(&self, out: &mut impl WireWrite) {
-        let layouts = self.change.as_ref().map(|change| [change.from.layout, change.to.layout]);
-        let layouts = layouts.filter(|layouts| *layouts != [None, None]);
-        out.put_u8(if layouts.is_some() { FORMAT_WITH_LAYOUTS } else { FORMAT });
+        let states = || self.change.iter().flat_map(|change| [&change.from, &change.to]);
+        let format = if states().any(|state| !state.regions.names().is_empty()) {
+            FORMAT_WITH_REGIONS
+        } else if states().any(|state| state.layout.is_some()) {
+            FORMAT_WITH_LAYOUTS
+        } else {
+            FORMAT
+        };
+        out.put_u8(format);
         self.topology.encode(out);
         put_contract(self.contract, out);
         match &self.change {
@@ -200,7 +227,12 @@ impl TopologyDocument {
                 change.lost.iter().for_each(|node| out.put_u16(node.0));
             }
         }
-        layouts.into_iter().flatten().for_each(|layout| encode_layout(layout, out));
+        if format >= FORMAT_WITH_LAYOUTS {
+            states().for_each(|state| encode_layout(state.layout, out));
+        }
+        if format >= FORMAT_WITH_REGIONS {
+            states().for_each(|state| state.regions.encode(out));
+        }
     }
 
     /// Encodes the document.
@@ -217,7 +249,7 @@ impl TopologyDocument {
     pub fn decode(bytes: &[u8]) -> Result<TopologyDocument, WireError> {
         let mut cursor = Cursor::new(bytes);
         let format = cursor.u8()?;
-        if ![FORMAT, FORMAT_WITH_LAYOUTS].contains(&format) {
+        if ![FORMAT, FORMAT_WITH_LAYOUTS, FORMAT_WITH_REGIONS].contains(&format) {
             return Err(WireError::Malformed("format of a document"));
         }
         let topology = Topology::decode(&mut cursor)?;
@@ -233,10 +265,14 @@ impl TopologyDocument {
             }),
             _ => return Err(WireError::Malformed("change")),
         };
-        if format == FORMAT_WITH_LAYOUTS {
+        if format >= FORMAT_WITH_LAYOUTS {
             let change = change.as_mut().ok_or(WireError::Malformed("layouts without a change"))?;
             change.from.layout = decode_layout(&mut cursor)?;
             change.to.layout = decode_layout(&mut cursor)?;
+            if format >= FORMAT_WITH_REGIONS {
+                change.from.regions = Regions::decode(&mut cursor)?;
+                change.to.regions = Regions::decode(&mut cursor)?;
+            }
         }
         cursor.end()?;
         Ok(TopologyDocument { topology, contract, change })

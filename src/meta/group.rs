@@ -269,7 +269,7 @@ impl MetaGroup {
     /// Vnodes still to be fetched, each with a source and the epoch that the source must have
     /// applied.
     pub fn missing(&self) -> impl Iterator<Item = (VnodeId, NodeId, Epoch)> + '_ {
-        self.transfers.missing(&self.document)
+        self.transfers.missing()
     }
 
     /// Records that all of `from`'s copy of a vnode was fetched after `from` had applied `epoch`.
@@ -748,6 +748,9 @@ impl MetaGroup {
             MetaRequest::Create(prefix, contract, layout) => {
                 possible(self.base_document().with_keyspace(prefix, *contract, *layout))
             }
+            MetaRequest::CreateInRegions(prefix, contract, layout, options) => possible(
+                self.base_document().with_keyspace_in(prefix, *contract, Some(*layout), options),
+            ),
             MetaRequest::Drop(prefix) => possible(self.base_document().without_keyspace(prefix)),
             MetaRequest::SetPolicy(prefix, policy) => {
                 possible(self.base_document().with_policy(prefix, *policy))

@@ -19,6 +19,7 @@ use crate::ring::layout::Layout;
 
 use super::change_plan::{PlanError, TopologyOp, plan};
 use super::document::{TopologyChange, TopologyDocument};
+use super::region_change::check_residency;
 
 /// What a node knows about the layout that the document does not say.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -29,6 +30,8 @@ pub struct LayoutFacts {
     pub is_required: bool,
     /// Members known to run a release that cannot read a recorded layout.
     pub outdated: BTreeSet<NodeId>,
+    /// Members that it has declared dead.
+    pub unreachable: BTreeSet<NodeId>,
 }
 
 impl LayoutFacts {
@@ -42,6 +45,8 @@ impl LayoutFacts {
         ops: &[TopologyOp],
     ) -> Result<TopologyChange, PlanError> {
         let change = plan(document, ops)?;
+        check_residency(&document.topology, &change.to, &self.unreachable)
+            .map_err(PlanError::Regions)?;
         if document.contract.linear_fsync().is_some() && change.to.layout == Some(Layout::Spread) {
             return Err(PlanError::SpreadLinear);
         }
@@ -109,7 +114,7 @@ mod tests {
     }
 
     fn together(is_required: bool) -> LayoutFacts {
-        LayoutFacts { is_together: true, is_required, outdated: BTreeSet::new() }
+        LayoutFacts { is_together: true, is_required, ..LayoutFacts::default() }
     }
 
     fn commit(

@@ -9,6 +9,7 @@
 //!          │                       │ 5, 6 create in a spread, together keyspace ring: as 3
 //!          │                       │ 7 set a policy: prefix s, policy u8
 //!          │                       │ 8 set the users: user document s   or   9: user delta s
+//!          │                       │ 10 create in regions: prefix s, contract, layout u8, options
 //!          │ 4 response: number u64 │ 0, epoch v   or   1, reason s
 //!          │ 7 recovery: amnesia u8 │ term v │ last: term v, index v │ epoch v
 //!          │ 8 log copy: the log, as on disk      (5 and 6: obsolete, from older builds)
@@ -26,7 +27,8 @@ use crate::raft::log::{LogId, LogIndex, RaftLog, Term};
 use crate::raft::message::{Message, decode_number};
 use crate::ring::contract::Contract;
 use crate::ring::keyspaces::{decode_contract, decode_policy, encode_policy, put_contract};
-use crate::ring::layout::Layout;
+use crate::ring::layout::{Layout, decode_layout, encode_layout};
+use crate::ring::region::ScopeOptions;
 use crate::ring::topology::Epoch;
 
 use super::amnesia::RecoveryStatus;
@@ -52,6 +54,8 @@ pub enum MetaRequest {
     /// Creates a keyspace for this prefix: in a keyspace ring of this layout, or in its current
     /// ring.
     Create(Vec<u8>, Contract, Option<Layout>),
+    /// The same in a keyspace ring, with a `HOME` or `REGIONS`.
+    CreateInRegions(Vec<u8>, Contract, Layout, ScopeOptions),
     /// Drops the keyspace of this prefix.
     Drop(Vec<u8>),
     /// Sets or clears the eviction policy of the keyspace of this prefix.
@@ -107,6 +111,13 @@ impl MetaRequest {
                 out.put_bytes(prefix);
                 put_contract(*contract, out);
             }
+            MetaRequest::CreateInRegions(prefix, contract, layout, options) => {
+                out.put_u8(10);
+                out.put_bytes(prefix);
+                put_contract(*contract, out);
+                encode_layout(Some(*layout), out);
+                options.encode(out);
+            }
             MetaRequest::Drop(prefix) => {
                 out.put_u8(4);
                 out.put_bytes(prefix);
@@ -154,6 +165,12 @@ impl MetaRequest {
             7 => Ok(MetaRequest::SetPolicy(at.bytes()?.to_vec(), decode_policy(at.u8()?)?)),
             8 => Ok(MetaRequest::SetUsers(UserDocument::decode(at.bytes()?)?)),
             9 => Ok(MetaRequest::ChangeUsers(UserDelta::decode(at.bytes()?)?)),
+            10 => Ok(MetaRequest::CreateInRegions(
+                at.bytes()?.to_vec(),
+                decode_contract(at)?,
+                decode_layout(at)?.ok_or(WireError::Malformed("layout"))?,
+                ScopeOptions::decode(at)?,
+            )),
             _ => Err(WireError::Malformed("metadata request")),
         }
     }

@@ -27,6 +27,8 @@
 //! are alive: as many as a further replica would have to fetch from. If the missing ones never
 //! return, the vnode goes back to the old replicas.
 //!
+//! Where N counts for each region, these rules hold for the replicas of each region that changes.
+//!
 //! An aligned main ring whose vnodes all go to the same nodes moves in lockstep: all its placements
 //! take each step in the same version. One node then coordinates it at every stage, and a
 //! transaction over several vnodes that meets the quorums of one placement meets those of all.
@@ -115,14 +117,6 @@ pub fn read_fence(contract: Contract, replicas: usize) -> usize {
     }
 }
 
-/// The nodes that must fetch a vnode before reads switch to its new replicas: those that are new to
-/// it. If the list shrinks, all remaining replicas must fetch, to make up for the leaving ones.
-pub fn must_fill(placement: &Placement) -> impl Iterator<Item = NodeId> + '_ {
-    let is_shorter = placement.pending.len() < placement.replicas.len();
-    let fills = move |node: &NodeId| is_shorter || !placement.replicas.contains(node);
-    placement.pending.iter().copied().filter(fills)
-}
-
 impl MigrationPlanner<'_> {
     fn is_enabled(&self, rule: MigrationRule) -> bool {
         self.disabled_rule != Some(rule)
@@ -154,9 +148,23 @@ impl MigrationPlanner<'_> {
             let report = self.reports.get(node);
             report.is_some_and(|report| !report.is_unreachable && report.epoch >= placement.epoch)
         };
-        let needed = self.document.sources(vnode, placement.pending.len());
-        let living = placement.pending.iter().filter(is_alive).count();
-        living >= needed.min(Self::count_not_lost(change, &placement.pending))
+        let has_enough = |Placement { pending, .. }: &Placement| {
+            let needed = self.document.sources(vnode, pending.len());
+            pending.iter().filter(is_alive).count()
+                >= needed.min(Self::count_not_lost(change, pending))
+        };
+        let mut parts = self.document.topology.split_placement(vnode, placement);
+        parts.retain(|part| !part.pending.is_empty());
+        // A region whose replicas stay is not awaited, but some region must be alive.
+        parts.iter().filter(|part| part.changes_replicas()).all(has_enough)
+            && (parts.is_empty() || parts.iter().any(has_enough))
+    }
+
+    /// The placement of each quorum group whose replicas change.
+    fn moving_parts(&self, vnode: VnodeId, placement: &Placement) -> Vec<Placement> {
+        let mut parts = self.document.topology.split_placement(vnode, placement);
+        parts.retain(Placement::changes_replicas);
+        parts
     }
 
     /// Whether too many new replicas are lost and more of the old ones remain.
@@ -166,20 +174,25 @@ impl MigrationPlanner<'_> {
         vnode: VnodeId,
         placement: &Placement,
     ) -> bool {
-        let [old, new] = [&placement.replicas, &placement.pending]
-            .map(|list| Self::count_not_lost(change, list));
-        new < self.document.sources(vnode, placement.pending.len()) && new < old
+        self.moving_parts(vnode, placement).iter().any(|Placement { replicas, pending, .. }| {
+            let [old, new] = [replicas, pending].map(|list| Self::count_not_lost(change, list));
+            !pending.is_empty() && new < self.document.sources(vnode, pending.len()) && new < old
+        })
     }
 
-    fn is_fenced(&self, change: &TopologyChange, placement: &Placement, needed: usize) -> bool {
+    /// Whether no read from the old replicas can complete any more.
+    fn is_fenced(&self, change: &TopologyChange, vnode: VnodeId, placement: &Placement) -> bool {
         let knows = |node: &&NodeId| self.has_applied(change, **node, placement.epoch);
-        placement.replicas.iter().filter(knows).count() >= needed
+        self.moving_parts(vnode, placement).iter().all(|Placement { replicas, .. }| {
+            replicas.iter().filter(knows).count()
+                >= self.document.read_fence(vnode, replicas.len()).min(replicas.len())
+        })
     }
 
     fn is_filled(&self, vnode: VnodeId, placement: &Placement) -> bool {
         let transfer = (vnode, placement.epoch);
-        must_fill(placement).all(|node| {
-            self.reports.get(&node).is_some_and(|report| report.filled.contains(&transfer))
+        self.document.topology.fills(vnode).iter().all(|fill| {
+            self.reports.get(&fill.node).is_some_and(|report| report.filled.contains(&transfer))
         })
     }
 
@@ -202,7 +215,7 @@ impl MigrationPlanner<'_> {
             stage: MigrationStage::BothReadNew,
             epoch: placement.epoch,
         };
-        let reads = self.document.read_fence(vnode, placement.replicas.len());
+
         match placement.stage {
             MigrationStage::Stable => None,
             // The change was aborted or redirected. If no old replica is left, use whatever the new
@@ -229,7 +242,7 @@ impl MigrationPlanner<'_> {
                 Some(reads_new(&placement.pending, &placement.replicas))
             }
             MigrationStage::BothReadNew => {
-                let is_fenced = self.is_fenced(change, placement, reads)
+                let is_fenced = self.is_fenced(change, vnode, placement)
                     || !self.is_enabled(MigrationRule::FencedReads);
                 (is_fenced && self.is_safe(change, vnode, placement))
                     .then(|| stable(&placement.pending))

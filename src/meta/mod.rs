@@ -13,6 +13,7 @@
 //! | [`document`] | the topology and the change in progress |
 //! | [`migration`] | vnode migration: computes the next version |
 //! | [`layout`] | whether the main ring stays `together` during a change |
+//! | [`region_change`] | adding, removing and renaming regions, and moving a home |
 //! | [`contract_change`] | the members' contracts, and retiring old ones |
 //! | [`prefix_move`] | creating and dropping keyspaces |
 //! | [`vnode_transfer`] | vnodes that a member must still fetch, and their sources |
@@ -35,6 +36,7 @@ pub mod message;
 pub mod migration;
 pub mod persistent_state;
 mod prefix_move;
+pub mod region_change;
 pub mod users;
 pub mod vnode_transfer;
 pub mod voters;

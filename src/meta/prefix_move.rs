@@ -11,6 +11,7 @@ use crate::ring::keyspace_ring::Ring;
 use crate::ring::keyspaces::{KeyspaceError, Keyspaces};
 use crate::ring::layout::Layout;
 use crate::ring::prefix_move::{MoveFailure, MovePhase, PrefixMove};
+use crate::ring::region::ScopeOptions;
 use crate::ring::topology::Topology;
 
 use super::contract_change::PrefixCheck;
@@ -29,6 +30,17 @@ impl TopologyDocument {
         contract: Contract,
         layout: Option<Layout>,
     ) -> Result<TopologyDocument, KeyspaceError> {
+        self.with_keyspace_in(prefix, contract, layout, &ScopeOptions::default())
+    }
+
+    /// The same with a `HOME` or `REGIONS`.
+    pub(super) fn with_keyspace_in(
+        &self,
+        prefix: &[u8],
+        contract: Contract,
+        layout: Option<Layout>,
+        options: &ScopeOptions,
+    ) -> Result<TopologyDocument, KeyspaceError> {
         let before = self.idle_keyspaces()?;
         let Some(layout) = layout else {
             let with = before.with(prefix, contract, self.contract, self.epoch().0 + 1)?;
@@ -36,11 +48,20 @@ impl TopologyDocument {
                 .with_topology(self.topology.next_with_contracts(self.topology.contract(), with)));
         };
         before.check_new(prefix)?;
+        let scope =
+            self.topology.scope_for(prefix, contract, options).map_err(KeyspaceError::Regions)?;
         let ring = self
             .topology
-            .keyspace_ring_for(contract.n(), layout)
+            .keyspace_ring_for(contract.n(), layout, scope.as_ref())
             .ok_or(KeyspaceError::NoVnodesLeft)?;
-        self.start_move(prefix, Some(contract), Some(ring))
+        let regions = scope.into_iter().fold(self.topology.regions().clone(), |regions, scope| {
+            regions.with_scope(ring.vnodes().start, scope)
+        });
+        self.with_topology(self.topology.clone().with_regions(regions)).start_move(
+            prefix,
+            Some(contract),
+            Some(ring),
+        )
     }
 
     /// The next version, which drops a keyspace or starts the prefix move for that.

@@ -14,10 +14,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::id::{NodeId, VnodeId};
-use crate::ring::topology::{Epoch, MigrationStage};
+use crate::ring::topology::regions::Fill;
+use crate::ring::topology::{Epoch, Placement};
 
 use super::document::TopologyDocument;
-use super::migration::must_fill;
 
 /// Progress of one incoming vnode.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -25,7 +25,43 @@ struct FetchProgress {
     /// Epoch of the placement that requested the transfer.
     epoch: Epoch,
     from: BTreeSet<NodeId>,
-    needed: usize,
+    /// Groups of old replicas, and how many of each are needed.
+    sources: Vec<(Vec<NodeId>, usize)>,
+}
+
+impl FetchProgress {
+    /// The old replicas not yet fetched from, of the groups that are not complete.
+    fn missing(&self) -> impl Iterator<Item = NodeId> + '_ {
+        let is_fetched = |node: &&NodeId| self.from.contains(node);
+        let open = self
+            .sources
+            .iter()
+            .filter(move |(group, needed)| group.iter().filter(is_fetched).count() < *needed);
+        open.flat_map(|(group, _)| group).filter(move |node| !is_fetched(node)).copied()
+    }
+}
+
+/// The groups of old replicas that `fill` is fetched from: its own, or if that has no survivor, the
+/// first that has; and those of the regions that lose the vnode.
+fn sources_of(
+    document: &TopologyDocument,
+    vnode: VnodeId,
+    fill: &Fill,
+) -> Vec<(Vec<NodeId>, usize)> {
+    let lost = document.change.as_ref().map(|change| &change.lost);
+    let is_alive = |node: &&NodeId| lost.is_none_or(|lost| !lost.contains(node));
+    let alive = |part: &Placement| part.replicas.iter().filter(is_alive).count();
+    let mut parts = document.topology.split_placement(vnode, document.topology.placement(vnode));
+    parts.retain(|part| alive(part) > 0);
+    parts.sort_by_key(|part| !part.pending.contains(&fill.node));
+    let wanted = parts
+        .iter()
+        .enumerate()
+        .filter(|(at, part)| *at == 0 && fill.is_for_own_group || part.pending.is_empty());
+    let source = |(_, part): (usize, &Placement)| {
+        (part.replicas.clone(), document.sources(vnode, part.replicas.len()).min(alive(part)))
+    };
+    wanted.map(source).collect()
 }
 
 /// A member's incoming vnode transfers.
@@ -39,38 +75,26 @@ impl VnodeTransfers {
     pub fn on_document(&mut self, me: NodeId, document: &TopologyDocument) {
         let mut progress = BTreeMap::new();
         for vnode in (0..document.topology.vnodes()).map(VnodeId) {
-            let placement = document.topology.placement(vnode);
-            if placement.stage != MigrationStage::BothReadOld
-                || !must_fill(placement).any(|node| node == me)
-            {
-                continue;
-            }
-            let known =
-                self.transfers.remove(&vnode).filter(|progress| progress.epoch == placement.epoch);
-            let lost = document.change.as_ref().map(|change| &change.lost);
-            let is_alive = |node: &&NodeId| lost.is_none_or(|lost| !lost.contains(node));
-            let alive = placement.replicas.iter().filter(is_alive).count();
-            let needed = document.sources(vnode, placement.replicas.len()).min(alive);
+            let fills = document.topology.fills(vnode);
+            let Some(fill) = fills.iter().find(|fill| fill.node == me) else { continue };
+            let epoch = document.topology.placement(vnode).epoch;
+            let known = self.transfers.remove(&vnode).filter(|progress| progress.epoch == epoch);
             // A member that is itself an old replica counts its own copy.
-            let from = placement.replicas.iter().copied().filter(|node| *node == me).collect();
-            let from = known.map_or(from, |known| known.from);
-            progress.insert(vnode, FetchProgress { epoch: placement.epoch, from, needed });
+            let from = document.topology.replicas(vnode).iter().copied().filter(|node| *node == me);
+            let from = known.map_or_else(|| from.collect(), |known| known.from);
+            progress.insert(
+                vnode,
+                FetchProgress { epoch, from, sources: sources_of(document, vnode, fill) },
+            );
         }
         self.transfers = progress;
     }
 
     /// For each incomplete vnode, the old replicas not yet fetched from and the epoch that they
     /// must have applied first.
-    pub fn missing<'a>(
-        &'a self,
-        document: &'a TopologyDocument,
-    ) -> impl Iterator<Item = (VnodeId, NodeId, Epoch)> + 'a {
-        let open =
-            self.transfers.iter().filter(|(_, progress)| progress.from.len() < progress.needed);
-        open.flat_map(|(&vnode, progress)| {
-            let replicas = document.topology.replicas(vnode).iter().copied();
-            let left = replicas.filter(|node| !progress.from.contains(node));
-            left.map(move |node| (vnode, node, progress.epoch))
+    pub fn missing(&self) -> impl Iterator<Item = (VnodeId, NodeId, Epoch)> + '_ {
+        self.transfers.iter().flat_map(|(&vnode, progress)| {
+            progress.missing().map(move |node| (vnode, node, progress.epoch))
         })
     }
 
@@ -86,7 +110,7 @@ impl VnodeTransfers {
     /// The completed transfers, as reported to the leader.
     pub fn filled(&self) -> BTreeSet<(VnodeId, Epoch)> {
         let complete =
-            self.transfers.iter().filter(|(_, progress)| progress.from.len() >= progress.needed);
+            self.transfers.iter().filter(|(_, progress)| progress.missing().next().is_none());
         complete.map(|(vnode, progress)| (*vnode, progress.epoch)).collect()
     }
 
@@ -104,7 +128,7 @@ mod tests {
     use crate::meta::change_plan::{TopologyOp, plan};
     use crate::ring::contract::Contract;
     use crate::ring::member::Member;
-    use crate::ring::topology::{Placement, Topology};
+    use crate::ring::topology::{MigrationStage, Topology};
 
     /// A read with R=2 may have returned a value that only n2 held, so n1 must fetch it before it
     /// serves reads alone.
@@ -124,7 +148,7 @@ mod tests {
         let moves = first.next_version(Some(change), vec![placement]).unwrap();
         let mut filling = VnodeTransfers::default();
         filling.on_document(NodeId(1), &moves);
-        let missing: Vec<_> = filling.missing(&moves).collect();
+        let missing: Vec<_> = filling.missing().collect();
         assert_eq!(missing, [(VnodeId(0), NodeId(2), moves.epoch())]);
         assert!(filling.filled().is_empty());
         filling.on_fetched(VnodeId(0), NodeId(2), moves.epoch());

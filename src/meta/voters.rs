@@ -1,4 +1,4 @@
-//! Voter selection for the metadata group: up to five members, spread over zones.
+//! Voter selection for the metadata group: up to five members, spread over regions and zones.
 //!
 //! Invariant: a voter keeps its vote while it is a member, unless a zone without a voter could get
 //! one. Moving a vote is a Raft configuration change, and each of those needs a majority.
@@ -7,7 +7,7 @@
 //! majority, the group cannot even take the change back. So [`VoterPlanner`] proposes only sets
 //! that can vote at once.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use crate::base::id::NodeId;
 use crate::base::time::MonotonicMs;
@@ -24,21 +24,25 @@ pub fn select_voters(members: &[Member], before: &BTreeSet<NodeId>) -> BTreeSet<
         count @ 0..=2 => count,
         count => (count - 1 + count % 2).min(VOTERS_MAX),
     };
-    // A leaving member has weight 0 and should not vote.
+    // A leaving member has weight 0 and should not vote, unlike a region that exists only to vote.
+    let is_spare = |member: &Member| {
+        member.weight == 0
+            && members.iter().any(|other| other.region == member.region && other.weight > 0)
+    };
     let mut left: Vec<&Member> = members.iter().collect();
     left.sort_by_key(|member| (member.weight == 0, !before.contains(&member.node), member.node));
-    let mut per_zone = BTreeMap::<&str, usize>::new();
-    let mut chosen = BTreeSet::new();
+    let mut chosen: Vec<&Member> = Vec::new();
     while chosen.len() < count {
-        let of_zone = |member: &Member| per_zone.get(&*member.zone).copied().unwrap_or_default();
+        let crowding = |member: &Member| {
+            let in_region = chosen.iter().filter(|voter| voter.region == member.region);
+            (in_region.clone().count(), in_region.filter(|voter| voter.zone == member.zone).count())
+        };
         let index = (0..left.len())
-            .min_by_key(|&index| (left[index].weight == 0, of_zone(left[index]), index));
+            .min_by_key(|&index| (is_spare(left[index]), crowding(left[index]), index));
         let Some(index) = index else { break };
-        let member = left.remove(index);
-        *per_zone.entry(&member.zone).or_default() += 1;
-        chosen.insert(member.node);
+        chosen.push(left.remove(index));
     }
-    chosen
+    chosen.iter().map(|member| member.node).collect()
 }
 
 /// What the leader knows of the members when it chooses voters.
@@ -126,6 +130,15 @@ mod tests {
     fn chosen(members: &[Member], before: &[u16]) -> Vec<u16> {
         let before = before.iter().copied().map(NodeId).collect();
         select_voters(members, &before).into_iter().map(|node| node.0).collect()
+    }
+
+    #[test]
+    fn no_region_has_a_majority_if_a_third_one_only_votes() {
+        let mut all = members(&["z"; 7]);
+        let regions = ["eu", "eu", "eu", "us", "us", "us", "witness"];
+        all.iter_mut().zip(regions).for_each(|(member, region)| member.region = region.into());
+        all[6].weight = 0;
+        assert_eq!(chosen(&all, &[1, 2, 3]), [1, 2, 4, 5, 7]);
     }
 
     #[test]

@@ -37,6 +37,7 @@ mod gossip_hello;
 pub(crate) mod linear;
 mod peer_handler;
 pub(crate) mod pubsub;
+pub mod region_status;
 pub(crate) mod repair;
 pub(crate) mod replication;
 pub mod request;
@@ -163,7 +164,7 @@ impl Node {
         let meta = topology::meta_driver::MetaDriver::new(
             options.contract,
             options.remove_lost_after_ms,
-            options.zone,
+            (options.region, options.zone),
         );
         Arc::new(Node {
             meta,

@@ -498,6 +498,12 @@ impl Node {
                     self.repair.on_stream_caught_up(peer);
                 }
             }
+            Message::FallenBehind => {
+                reader.waiting.lock().cancel_caught_up();
+                self.repair.update_pending_sync(|pending, _| {
+                    pending.on_fallen_behind(self.cluster.routes.node(peer))
+                });
+            }
             Message::GapRepaired { after } => {
                 self.replication.on_settled(peer, after);
                 self.repair.check_caught_up(peer);
@@ -601,6 +607,10 @@ impl Node {
     fn on_status(self: &Arc<Node>, batch: &mut Batch, peer: MemberIndex, status: &StatusMessage) {
         self.cluster.routes.set_hints_full(peer, status.is_full);
         self.cluster.set_log_failing(peer, status.is_log_failing);
+        let node = self.cluster.routes.node(peer);
+        self.repair.update_pending_sync_for(0..0, |pending, _| {
+            pending.on_status(node, status.is_eligible)
+        });
         if status.step_back {
             self.cluster.on_step_back_request(peer);
         }

@@ -52,7 +52,11 @@ impl Node {
     /// This node's report about itself.
     pub(super) fn own_report(&self) -> GossipReport {
         let own = self.cluster.own_report(self.cluster.is_quorum_eligible(&self.engine));
-        GossipReport { fullness: Some(self.engine.usage()), ..own }
+        GossipReport {
+            fullness: Some(self.engine.usage()),
+            region_lag_ms: self.own_region_lag_ms(),
+            ..own
+        }
     }
 
     /// The consistency level in effect for the default keyspace.

@@ -73,6 +73,7 @@ mod kind {
     pub(super) const ENTRY_SENT: u8 = 31;
     pub(super) const PUT_WITH_AUTHORS: u8 = 32;
     pub(super) const AUTHOR_PROGRESS: u8 = 33;
+    pub(super) const FALLEN_BEHIND: u8 = 34;
 }
 
 /// How the receiver of a forwarded request routes it.
@@ -410,6 +411,8 @@ pub enum Message<'a> {
         /// The stream sequence number of the last change so far.
         upto: u64,
     },
+    /// Other messages overtake the sender's changes until the next `CaughtUp`.
+    FallenBehind,
     /// The sender has completed anti-entropy with the receiver, which had reported a gap.
     GapRepaired {
         /// The sequence number from the `Resume` that reported it.
@@ -591,6 +594,7 @@ impl<'a> Message<'a> {
             Message::Status { body } => MessageHeader::new(kind::STATUS).finish(body, out),
             Message::Gossip { body } => MessageHeader::new(kind::GOSSIP).finish(body, out),
             Message::Goodbye => MessageHeader::new(kind::GOODBYE).finish(&[], out),
+            Message::FallenBehind => MessageHeader::new(kind::FALLEN_BEHIND).finish(&[], out),
             Message::Resume { after, gap } => {
                 let mut header = header_with_u64(kind::RESUME, after);
                 header.put_u8(u8::from(gap));
@@ -696,6 +700,7 @@ impl<'a> Message<'a> {
             kind::STATUS => Message::Status { body: cursor.rest() },
             kind::GOSSIP => Message::Gossip { body: cursor.rest() },
             kind::GOODBYE => cursor.end().map(|()| Message::Goodbye)?,
+            kind::FALLEN_BEHIND => cursor.end().map(|()| Message::FallenBehind)?,
             kind::RESUME => Message::Resume { after: cursor.u64()?, gap: read_final_bool(cursor)? },
             kind::CAUGHT_UP => Message::CaughtUp { upto: read_final_u64(cursor)? },
             kind::GAP_REPAIRED => Message::GapRepaired { after: read_final_u64(cursor)? },

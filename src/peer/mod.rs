@@ -39,6 +39,7 @@ pub mod protection;
 pub mod queue_depth;
 pub mod rate_limiter;
 pub mod reader;
+mod send_window;
 pub mod socket;
 pub mod state;
 pub mod stream;

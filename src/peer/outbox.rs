@@ -341,6 +341,9 @@ impl Outbox {
             *oversize = frames.len().max(*oversize);
         }
         runs.appended += 1;
+        if change_count > 0 {
+            stream.check_window();
+        }
         if stream.is_live() {
             return Ok(match frames {
                 OutboxFrames::Owned(frames) => stream.append_owned(frames),

@@ -27,6 +27,9 @@
 //! interleaved with other frames, and a placeholder takes its position in the stream. Resent
 //! changes are always sent whole.
 //!
+//! **A stream to another region falls behind** when its [window](super::send_window) is full: it
+//! goes back to resuming on the same link.
+//!
 //! Invariant: every change is acknowledged by the peer, or retained, or the stream has a *gap*. A
 //! gap persists across links and peer restarts, until the peer reports that it has run anti-entropy
 //! with this node since learning of it. Changes dropped from a backlog are thus never lost
@@ -44,6 +47,7 @@ use crate::value::record::is_slow_to_merge;
 
 use super::frame::FrameIter;
 use super::message::{Message, decode_rep, is_rep};
+use super::send_window::SendWindow;
 
 /// Chunk size: large enough to amortize its allocation, small enough that the current chunk stays
 /// in the CPU cache.
@@ -174,6 +178,10 @@ pub struct ReplicationStream {
     resent: u64,
     /// Samples of (last sequence number, time) for measuring lag; a few hundred at most.
     time_samples: VecDeque<(u64, MonotonicMs)>,
+    /// The time of the oldest change that the peer may lack, even if a gap has skipped it.
+    behind_since: MonotonicMs,
+    /// Only for a peer in another region.
+    window: Option<SendWindow>,
 }
 
 impl ReplicationStream {
@@ -206,6 +214,8 @@ impl ReplicationStream {
             in_flight_bytes: 0,
             resent: 0,
             time_samples: VecDeque::new(),
+            behind_since: MonotonicMs(0),
+            window: None,
         }
     }
 
@@ -281,6 +291,49 @@ impl ReplicationStream {
         self.appended += change_count;
         self.enforce_size_limit();
         self.appended
+    }
+
+    /// Sets whether the changes in flight are limited to what the link can deliver soon.
+    pub fn set_windowed(&mut self, is_windowed: bool, now: MonotonicMs) {
+        self.window = is_windowed.then(|| self.window.unwrap_or(SendWindow::new(now)));
+    }
+
+    fn window_bytes(&self) -> usize {
+        self.window.map_or(RESUME_WINDOW_BYTES, |window| window.bytes())
+    }
+
+    /// Call before appending changes. If the window is full, they will queue behind it, and later
+    /// frames of other kinds will overtake them.
+    #[inline]
+    pub fn check_window(&mut self) {
+        if self
+            .window
+            .is_some_and(|window| self.unacked_bytes() + self.in_flight_bytes > window.bytes())
+            && self.is_live()
+        {
+            self.fall_behind();
+        }
+    }
+
+    #[cold]
+    fn fall_behind(&mut self) {
+        self.close_open();
+        self.ready_bytes = 0;
+        for piece in mem::take(&mut self.ready) {
+            let frames = self.frames_of(&piece);
+            self.control_frames.extend_from_slice(&frames);
+            self.retain_piece(piece);
+        }
+        Message::FallenBehind.encode(&mut self.control_frames);
+        let counted = self.in_flight.back().map_or(0, |&(last, _)| last);
+        for piece in self.retained.iter().filter(|piece| piece.last > counted) {
+            self.in_flight.push_back((piece.last, piece.bytes.len()));
+            self.in_flight_bytes += piece.bytes.len();
+        }
+        let piece = self.pieces_released + self.retained.len() as u64;
+        let next = ResendCursor { piece, offset: 0, before: self.appended };
+        self.phase = StreamPhase::Resuming { next, peer_seq: self.appended };
+        self.catch_up_seq = u64::MAX;
     }
 
     /// Sends large changes in parts for the rest of this link.
@@ -521,6 +574,7 @@ impl ReplicationStream {
         let passes = self.acked < self.skipped && self.skipped <= upto;
         let skipped = if passes { self.skipped } else { 0 };
         self.acked = self.acked.max(upto.min(self.appended));
+        let before = (self.retained_bytes, self.in_flight_bytes);
         while self.retained.front().is_some_and(|first| first.last <= self.acked) {
             self.release_first();
         }
@@ -532,6 +586,9 @@ impl ReplicationStream {
         {
             self.in_flight.pop_front();
             self.in_flight_bytes -= bytes;
+        }
+        if let Some(window) = &mut self.window {
+            window.on_acked((before.0 - self.retained_bytes).max(before.1 - self.in_flight_bytes));
         }
         if let StreamPhase::Resuming { next, .. } = &mut self.phase
             && next.piece < self.pieces_released
@@ -555,6 +612,14 @@ impl ReplicationStream {
     /// Drops a backlog whose oldest change is too old, and samples the time.
     pub fn tick(&mut self, now: MonotonicMs) {
         let oldest = self.time_samples.front().map_or(now, |&(_, at)| at);
+        if self.gap.is_none() {
+            self.behind_since = oldest;
+        }
+        let is_resuming = matches!(self.phase, StreamPhase::Resuming { .. });
+        let backlog = if is_resuming { self.unacked_bytes().max(self.in_flight_bytes) } else { 0 };
+        if self.window.as_mut().is_some_and(|window| window.on_tick(now, backlog)) {
+            self.drop_backlog();
+        }
         if self.phase == StreamPhase::Disconnected
             && self.gap.is_none()
             && now.since(oldest) > self.limits.age_ms_max
@@ -581,6 +646,12 @@ impl ReplicationStream {
         }
     }
 
+    /// The age of the oldest change that the peer may lack, as of the last tick. Unlike the lag, it
+    /// keeps growing until a gap is repaired.
+    pub fn staleness_ms(&self, now: MonotonicMs) -> u64 {
+        if self.has_gap() { now.since(self.behind_since) } else { self.lag(now).ms }
+    }
+
     /// Takes what to send now. The resent part costs at most `allowance`, but one change always
     /// fits. Whatever was taken before counts as sent.
     pub fn take(&mut self, allowance: usize, out: &mut SendBuffers) {
@@ -590,16 +661,17 @@ impl ReplicationStream {
             self.close_open();
             self.ready_bytes = 0;
             for piece in mem::take(&mut self.ready) {
-                out.push(if piece.is_large {
-                    self.begin_parts(&piece)
-                } else {
-                    piece.bytes.clone()
-                });
+                out.push(self.frames_of(&piece));
                 self.retain_piece(piece);
             }
-            out.extend(self.next_part());
         }
+        out.extend(self.next_part());
         self.sending = out.iter().map(Bytes::len).sum();
+    }
+
+    /// What is sent for a piece that goes out for the first time.
+    fn frames_of(&mut self, piece: &StreamPiece) -> Bytes {
+        if piece.is_large { self.begin_parts(piece) } else { piece.bytes.clone() }
     }
 
     /// Returns the placeholder for a large change, and queues its record to be sent in parts.
@@ -637,7 +709,7 @@ impl ReplicationStream {
     /// Whether a larger allowance would release more data at once.
     pub fn waits_for_allowance(&self) -> bool {
         matches!(self.phase, StreamPhase::Resuming { .. })
-            && self.in_flight_bytes < RESUME_WINDOW_BYTES
+            && self.in_flight_bytes < self.window_bytes()
     }
 
     fn resend(&mut self, allowance: usize, out: &mut SendBuffers) {
@@ -645,7 +717,7 @@ impl ReplicationStream {
             out.push(self.control_frames.split().freeze());
         }
         let StreamPhase::Resuming { mut next, peer_seq } = self.phase else { return };
-        let window_left = RESUME_WINDOW_BYTES.saturating_sub(self.in_flight_bytes);
+        let window_left = self.window_bytes().saturating_sub(self.in_flight_bytes);
         let limit = CHUNK_SIZE.min(window_left);
         let (mut resend, mut spent) = (BytesMut::new(), 0);
         while resend.len() < limit && spent < allowance && self.ensure_piece(next.piece) {

@@ -211,6 +211,11 @@ impl Contract {
         Contract { n, r, w, ..self }
     }
 
+    /// Whether each region gets its own N replicas. A single replica has no quorum to share.
+    pub(crate) fn counts_per_region(self) -> bool {
+        self.level() == ConsistencyLevel::Eventual || self.n == 1 && self.linear.is_none()
+    }
+
     /// Whether R and W overlap and are no more than a majority each.
     pub(crate) fn is_majority(self) -> bool {
         self.level() != ConsistencyLevel::Eventual && self.r.max(self.w) <= majority(self.n)

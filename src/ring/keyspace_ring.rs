@@ -41,6 +41,11 @@ pub struct KeyspaceRing {
 /// A keyspace ring, or `None` for the main ring.
 pub type Ring = Option<KeyspaceRing>;
 
+/// The first vnode of a ring, which identifies it.
+pub fn first_vnode(ring: Ring) -> u16 {
+    ring.map_or(0, |ring| ring.first)
+}
+
 impl KeyspaceRing {
     /// The next ring of a cluster with `main` vnodes in the main ring and `all` in total. `None` if
     /// no vnodes are left.
@@ -88,9 +93,14 @@ impl KeyspaceRing {
         Contract::new(n, n - n / 2, n / 2 + 1).expect("N is checked")
     }
 
-    /// The ring's first placement. `taken` holds the lists of the other `together` rings, whose
-    /// coordinators already have load.
-    pub(super) fn initial_plan(self, members: &[Member], taken: &Assignment) -> Assignment {
+    /// The first placement of `n` of the ring's replicas. `taken` holds the lists of the other
+    /// `together` rings, whose coordinators already have load.
+    pub(super) fn initial_plan(
+        self,
+        members: &[Member],
+        n: usize,
+        taken: &Assignment,
+    ) -> Assignment {
         let mut least_loaded: Vec<&Member> = members.iter().filter(|one| one.weight > 0).collect();
         let by = |count: fn(&Assignment, NodeId) -> usize, a: &Member, b: &Member| -> Ordering {
             let with = |one: &Member| count(taken, one.node) as u64 + 1;
@@ -98,9 +108,9 @@ impl KeyspaceRing {
         };
         least_loaded
             .sort_by(|a, b| by(Assignment::coordinated, a, b).then(by(Assignment::load, a, b)));
-        let lists = vec![least_loaded.iter().take(self.n()).map(|one| one.node).collect()];
+        let lists = vec![least_loaded.iter().take(n).map(|one| one.node).collect()];
         let preferred = (self.layout() == Layout::Together).then_some(Assignment { lists });
-        plan(members, self.count, self.n(), preferred.as_ref())
+        plan(members, self.count, n, preferred.as_ref())
     }
 }
 

@@ -24,6 +24,7 @@ use crate::base::wire::{Cursor, WireError, WireWrite};
 use super::contract::Contract;
 use super::keyspace_ring::{KeyspaceRing, Ring, decode_ring};
 use super::prefix_move::PrefixMove;
+use super::region::RegionError;
 
 /// Maximum number of keyspaces besides the default one. Every topology version carries them all to
 /// every node.
@@ -73,6 +74,8 @@ pub enum KeyspaceError {
     NoVnodesLeft,
     /// Earlier changes have not settled yet.
     Unsettled,
+    /// Its `HOME` or `REGIONS` cannot work.
+    Regions(RegionError),
 }
 
 impl fmt::Display for KeyspaceError {
@@ -84,14 +87,15 @@ impl fmt::Display for KeyspaceError {
             KeyspaceError::PrefixTooLong(size) => {
                 write!(f, "a prefix has at most {PREFIX_SIZE_MAX} bytes, not {size}")
             }
+            KeyspaceError::Regions(why) => why.fmt(f),
             KeyspaceError::TooMany => write!(f, "a cluster has at most {KEYSPACES_MAX} keyspaces"),
             KeyspaceError::AlreadyExists(contract) => {
                 write!(f, "the keyspace already exists with {contract}: drop it first")
             }
             KeyspaceError::NotFound => f.write_str("there is no keyspace with this prefix"),
             KeyspaceError::NoVnodesLeft => f.write_str(
-                "no vnodes are left for another N or LAYOUT: use the N of an existing or dropped \
-                 spread keyspace",
+                "no vnodes are left for another N or LAYOUT: use the N (and HOME and REGIONS) of \
+                 an existing or dropped spread keyspace",
             ),
             KeyspaceError::Unsettled => f.write_str(
                 "TRYAGAIN earlier keyspace changes are not settled yet, nothing was done",

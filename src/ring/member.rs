@@ -8,6 +8,9 @@ use crate::base::id::NodeId;
 /// The zone of a member that has none configured.
 pub(crate) const DEFAULT_ZONE: &str = "default";
 
+/// The region of a member that has none configured.
+pub(crate) const DEFAULT_REGION: &str = "default";
+
 /// A host and a port.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Address {
@@ -93,6 +96,8 @@ pub struct Member {
     pub peer_port: u16,
     /// Its failure domain, such as a rack or a data centre. Replicas are spread over zones.
     pub zone: String,
+    /// Its region. Zones lie within regions.
+    pub region: String,
     /// Its capacity relative to the others. With 0 it is assigned no vnodes, as when it is leaving.
     pub weight: u32,
 }
@@ -107,6 +112,7 @@ impl Member {
             client_port,
             peer_port: 0,
             zone: DEFAULT_ZONE.to_owned(),
+            region: DEFAULT_REGION.to_owned(),
             weight: 1,
         }
     }

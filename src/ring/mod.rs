@@ -18,6 +18,7 @@ pub mod member;
 mod min_cost_flow;
 pub mod planner;
 pub(crate) mod prefix_move;
+pub mod region;
 pub(crate) mod slot;
 mod token_ring;
 pub mod topology;

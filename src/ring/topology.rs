@@ -8,10 +8,12 @@
 //! Encoding (little-endian, `v` = varint, `s` = varint length and UTF-8):
 //!
 //! ```text
+//!  6, regions     │ only if there are [regions](super::region)
 //!  5, policies s  │ only if a keyspace has an eviction policy: one byte per keyspace
 //!  4, layout u8   │ only if a layout is recorded
 //!  format u8      │ cluster s │ id u64 │ epoch u64 │ n u8 r u8 w u8
 //!  members v      │ each: node u16, name s, host s, client u16, peer u16, zone s, weight u32
+//!                 │       and region s, if the weight's top bit is set
 //!  vnodes u16     │ each: stage u8, epoch v, replicas v × node u16, pending v × node u16
 //!  keyspaces      │ formats 2 and 3; 2 is written if there are keyspaces
 //!  keyspace rings │ format 3 only, written if there are such rings or a prefix move
@@ -19,6 +21,7 @@
 
 pub(crate) mod groups;
 pub(crate) mod main_ring;
+pub(crate) mod regions;
 mod rings;
 
 use std::cmp::Reverse;
@@ -33,9 +36,10 @@ use super::contract::Contract;
 use super::keyspace_ring::KeyspaceRing;
 use super::keyspaces::{Keyspaces, decode_contract, put_contract};
 use super::layout::{Layout, decode_layout, encode_layout};
-use super::member::{Endpoints, Member};
+use super::member::{DEFAULT_REGION, Endpoints, Member};
 use super::planner::{Assignment, plan};
 use super::prefix_move::PrefixMove;
+use super::region::{Home, RegionError, Regions};
 use super::slot::{is_vnode_count, vnode_of};
 use super::token_ring::affinity;
 
@@ -60,6 +64,12 @@ const FORMAT_WITH_LAYOUT: u8 = 4;
 
 /// The keyspaces' eviction policies, followed by a document in one of the other formats.
 const FORMAT_WITH_POLICIES: u8 = 5;
+
+/// The regions, followed by a document in one of the other formats.
+const FORMAT_WITH_REGIONS: u8 = 6;
+
+/// The bit of an encoded weight which says that the member's region follows.
+const REGION_FOLLOWS: u32 = 1 << 31;
 
 /// The placement of a vnode that exists only in a later version.
 static NO_PLACEMENT: Placement = Placement {
@@ -115,6 +125,7 @@ pub struct Topology {
     keyspace_rings: Vec<KeyspaceRing>,
     prefix_move: Option<PrefixMove>,
     layout: Option<Layout>,
+    regions: Regions,
 }
 
 /// Why a topology is invalid. Nothing was changed.
@@ -131,6 +142,8 @@ pub enum TopologyError {
     /// The table has the wrong length, or this vnode's list is empty or has a non-member or a
     /// duplicate.
     BadPlacement(VnodeId),
+    /// The regions cannot work.
+    Regions(RegionError),
 }
 
 impl fmt::Display for TopologyError {
@@ -147,6 +160,7 @@ impl fmt::Display for TopologyError {
                 f,
                 "{count} members: must be from 1 to {MEMBERS_MAX}, one of them with a weight above 0"
             ),
+            TopologyError::Regions(why) => why.fmt(f),
             TopologyError::DuplicateNode(node) => write!(f, "two members are called {node}"),
             TopologyError::TextTooLong(text) => {
                 write!(f, "{text:?} is longer than {TEXT_SIZE_MAX} bytes")
@@ -173,16 +187,30 @@ impl Topology {
     /// The contract is capped by the number of members with a weight above 0.
     pub fn from_members(
         cluster: &str,
-        mut members: Vec<Member>,
+        members: Vec<Member>,
         vnodes: u16,
         contract: Contract,
     ) -> Result<Topology, TopologyError> {
+        Topology::with_home(cluster, members, vnodes, contract, None)
+    }
+
+    /// The same with a home for the default keyspace, instead of the first member's region.
+    pub(crate) fn with_home(
+        cluster: &str,
+        mut members: Vec<Member>,
+        vnodes: u16,
+        contract: Contract,
+        home: Option<Home>,
+    ) -> Result<Topology, TopologyError> {
         members.sort_by_key(|member| member.node);
         check(cluster, &members, vnodes)?;
-        let weighted = members.iter().filter(|member| member.weight > 0).count();
-        let contract = contract.capped(weighted);
+        let regions =
+            Regions::of_founders(&members, home, (contract.n(), contract.counts_per_region()))
+                .map_err(TopologyError::Regions)?;
+        let contract = contract.capped(regions.capacity(0, &members));
         let epoch = Epoch(1);
-        let Assignment { lists } = plan(&members, vnodes, contract.n(), None);
+        let Assignment { lists } =
+            regions.plan(0, &members, contract.n(), |members, n| plan(members, vnodes, n, None));
         let stable = |replicas| Placement { replicas, epoch, ..Placement::default() };
         Ok(Topology {
             cluster: cluster.to_owned(),
@@ -195,6 +223,7 @@ impl Topology {
             keyspace_rings: Vec::new(),
             prefix_move: None,
             layout: None,
+            regions,
         })
     }
 
@@ -226,21 +255,18 @@ impl Topology {
                 placement.epoch = epoch;
             }
         }
-        let (cluster, keyspaces) = (self.cluster.clone(), self.keyspaces.clone());
-        let (id, keyspace_rings, prefix_move) =
-            (self.id, self.keyspace_rings.clone(), self.prefix_move.clone());
-        let layout = self.layout;
         Ok(Topology {
-            cluster,
-            id,
+            cluster: self.cluster.clone(),
+            id: self.id,
             epoch,
             contract,
             members,
             table,
-            keyspaces,
-            keyspace_rings,
-            prefix_move,
-            layout,
+            keyspaces: self.keyspaces.clone(),
+            keyspace_rings: self.keyspace_rings.clone(),
+            prefix_move: self.prefix_move.clone(),
+            layout: self.layout,
+            regions: self.regions.clone(),
         })
     }
 
@@ -377,18 +403,30 @@ impl Topology {
         for member in &self.members {
             placement.extend_from_slice(&member.node.0.to_le_bytes());
         }
+        self.put_regions_of_members(&mut placement);
         HashSeed(0).hash_key(&placement)
+    }
+
+    /// Appends the members' regions and the default keyspace's home, if they affect any request.
+    pub(crate) fn put_regions_of_members(&self, out: &mut impl WireWrite) {
+        if let Some(main) =
+            self.scope_of(None).filter(|main| self.spans_regions() || main.home == Home::Any)
+        {
+            self.members.iter().for_each(|member| out.put_bytes(member.region.as_bytes()));
+            main.home.encode(out);
+        }
     }
 
     /// The fallback replicas of `vnode` for a sloppy quorum (Dynamo §4.6), in order: every other
     /// member with a weight above 0. Each vnode has its own order, so that a failed node's load
     /// spreads over many. Zones with fewer of the vnode's replicas come first.
     pub(crate) fn fallbacks(&self, vnode: VnodeId) -> Vec<NodeId> {
-        let replicas = self.replicas(vnode);
+        let (replicas, scope) = (self.replicas(vnode), self.scope_at(vnode));
         let mut left: Vec<&Member> = self
             .members
             .iter()
             .filter(|one| one.weight > 0 && !replicas.contains(&one.node))
+            .filter(|one| scope.is_none_or(|scope| scope.allows(&one.region)))
             .collect();
         left.sort_by_key(|member| (affinity(vnode, member.node), member.node));
         let held = replicas.iter().filter_map(|&node| self.member(node));
@@ -420,6 +458,10 @@ impl Topology {
 
     /// Appends the document; equal documents have equal bytes.
     pub fn encode(&self, out: &mut impl WireWrite) {
+        if !self.regions.names().is_empty() {
+            out.put_u8(FORMAT_WITH_REGIONS);
+            self.regions.encode(out);
+        }
         if let Some(policies) = self.keyspaces.encoded_policies() {
             out.put_u8(FORMAT_WITH_POLICIES);
             out.put_bytes(&policies);
@@ -452,7 +494,11 @@ impl Topology {
 
     /// Decodes a topology and validates this module's invariants.
     pub fn decode(cursor: &mut Cursor<'_>) -> Result<Topology, WireError> {
-        let (policies, format) = match cursor.u8()? {
+        let (regions, format) = match cursor.u8()? {
+            FORMAT_WITH_REGIONS => (Regions::decode(cursor)?, cursor.u8()?),
+            format => (Regions::default(), format),
+        };
+        let (policies, format) = match format {
             FORMAT_WITH_POLICIES => (Some(cursor.bytes()?), cursor.u8()?),
             format => (None, format),
         };
@@ -502,6 +548,7 @@ impl Topology {
             keyspace_rings,
             prefix_move,
             layout,
+            regions,
         };
         if format == FORMAT_WITH_RINGS {
             topology.decode_rings(cursor)?;
@@ -524,7 +571,7 @@ fn check(cluster: &str, members: &[Member], vnodes: u16) -> Result<(), TopologyE
     if let Some(two) = members.windows(2).find(|two| two[0].node == two[1].node) {
         return Err(TopologyError::DuplicateNode(two[0].node));
     }
-    let texts = members.iter().flat_map(|one| [&*one.name, &*one.host, &*one.zone]);
+    let texts = members.iter().flat_map(|one| [&*one.name, &*one.host, &*one.zone, &*one.region]);
     match texts.chain([cluster]).find(|text| text.len() > TEXT_SIZE_MAX) {
         Some(text) => Err(TopologyError::TextTooLong(text.to_owned())),
         None => Ok(()),
@@ -568,7 +615,13 @@ pub(crate) fn encode_member(member: &Member, out: &mut impl WireWrite) {
     out.put_u16(member.client_port);
     out.put_u16(member.peer_port);
     out.put_bytes(member.zone.as_bytes());
-    out.put_u32(member.weight);
+    match &*member.region {
+        DEFAULT_REGION => out.put_u32(member.weight),
+        region => {
+            out.put_u32(member.weight | REGION_FOLLOWS);
+            out.put_bytes(region.as_bytes());
+        }
+    }
 }
 
 /// Decodes a member.
@@ -576,14 +629,22 @@ pub(crate) fn encode_member(member: &Member, out: &mut impl WireWrite) {
 /// # Errors
 /// The input is malformed.
 pub(crate) fn decode_member(cursor: &mut Cursor<'_>) -> Result<Member, WireError> {
+    let (node, name, host) = (NodeId(cursor.u16()?), decode_text(cursor)?, decode_text(cursor)?);
+    let (client_port, peer_port) = (cursor.u16()?, cursor.u16()?);
+    let (zone, weight) = (decode_text(cursor)?, cursor.u32()?);
+    let region = match weight & REGION_FOLLOWS {
+        0 => DEFAULT_REGION.to_owned(),
+        _ => decode_text(cursor)?,
+    };
     Ok(Member {
-        node: NodeId(cursor.u16()?),
-        name: decode_text(cursor)?,
-        host: decode_text(cursor)?,
-        client_port: cursor.u16()?,
-        peer_port: cursor.u16()?,
-        zone: decode_text(cursor)?,
-        weight: cursor.u32()?,
+        node,
+        name,
+        host,
+        client_port,
+        peer_port,
+        zone,
+        region,
+        weight: weight & !REGION_FOLLOWS,
     })
 }
 

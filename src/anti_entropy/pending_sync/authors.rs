@@ -12,27 +12,29 @@ use super::{PeerSync, PendingSync, StreamState, SyncSeq};
 impl PendingSync {
     /// What this node may report of `vnode`, whose writes up to `sent` are in the streams.
     pub fn own_progress(&self, vnode: VnodeId, sent: Hlc) -> OwnProgress {
-        let others = self.other_replicas.get(&vnode).into_iter().flatten().copied();
+        let is_in_step = |peer: &NodeId| self.is_in_step(vnode, *peer);
         OwnProgress {
             vnode,
             sent: if self.has_own_writes(vnode) { sent } else { Hlc::ZERO },
-            in_step: others.filter(|&peer| self.is_in_step(vnode, peer)).collect(),
+            in_step: self.local_replicas(vnode).filter(is_in_step).collect(),
+            remote_in_step: self.remote_replicas(vnode).filter(is_in_step).collect(),
             others_needed: self.others_in_write_quorum(vnode),
         }
     }
 
     /// Whether the linked peers suffice for this node's own watermark to rise in any vnode.
     pub fn can_raise_own_watermark(&self) -> bool {
-        let is_linked = |peer: &&NodeId| self.peers.get(peer).is_some_and(PeerSync::is_linked);
-        self.other_replicas.iter().any(|(&vnode, others)| {
+        let is_linked = |peer: &NodeId| self.peers.get(peer).is_some_and(PeerSync::is_linked);
+        self.other_replicas.keys().any(|&vnode| {
             self.has_own_writes(vnode)
-                && others.iter().filter(is_linked).count() >= self.others_in_write_quorum(vnode)
+                && self.local_replicas(vnode).filter(is_linked).count()
+                    >= self.others_in_write_quorum(vnode)
         })
     }
 
     /// How many replicas besides this one must have a write, so that every new copy includes it.
     fn others_in_write_quorum(&self, vnode: VnodeId) -> usize {
-        let replicas = self.other_replicas.get(&vnode).map_or(0, |others| others.len()) + 1;
+        let replicas = self.local_replicas(vnode).count() + 1;
         replicas.saturating_sub(self.quorums.for_vnode(vnode).covering_count(replicas))
     }
 

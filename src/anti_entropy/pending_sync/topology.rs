@@ -60,6 +60,7 @@ impl PendingSync {
         self.set_joining(joining);
         let before = std::mem::replace(&mut self.other_replicas, other_replicas);
         let non_serving_before = std::mem::replace(&mut self.non_serving, non_serving);
+        self.recovery.set_remote(quorums.remote.clone());
         self.quorums = quorums;
         for (peer, state) in &mut self.peers {
             state.retain_vnodes(|vnode| {
@@ -67,7 +68,11 @@ impl PendingSync {
             });
         }
         for (&vnode, old) in &before {
-            self.on_replicas_changed(vnode, old, !non_serving_before.contains(&vnode));
+            let was_replica = !non_serving_before.contains(&vnode);
+            self.on_replicas_changed(vnode, old, was_replica);
+            if !self.non_serving.contains(&vnode) {
+                self.schedule_new_remote(vnode, if was_replica { old } else { &[] });
+            }
         }
         for vnode in std::mem::take(&mut self.absorbed_hints) {
             if self.non_serving.contains(&vnode) {
@@ -165,11 +170,16 @@ impl PendingSync {
     /// missed.
     pub(super) fn is_copied(&self, vnode: VnodeId) -> bool {
         let Some(joining) = self.joining.get(&vnode) else { return true };
-        let others = self.other_replicas.get(&vnode).map_or(0, |others| others.len());
+        let (others, is_copied) =
+            (self.local_replicas(vnode).count(), |peer| joining.copied_from.contains(&peer));
         // This node's own copy counts if it already serves the vnode.
         let own = usize::from(!self.non_serving.contains(&vnode));
-        joining.copied_from.len() + own
-            >= self.quorums.for_vnode(vnode).covering_count(others + own)
+        if others + own == 0 && self.remote_replicas(vnode).next().is_some() {
+            return self.is_copied_from_a_region(vnode, is_copied);
+        }
+        let copied =
+            joining.copied_from.iter().filter(|&&peer| !self.quorums.remote.contains(vnode, peer));
+        copied.count() + own >= self.quorums.for_vnode(vnode).covering_count(others + own)
     }
 
     /// Whether `vnode` still has to be copied from `peer`.

@@ -17,6 +17,7 @@ use Flag::{Admin, Loading, Noscript, Readonly, Stale};
 
 const PREFIX: Arg = Arg::string("prefix");
 const POLICY: Arg = Arg::string("policy").token("POLICY");
+const HOME: Arg = Arg::string("region").token("HOME");
 
 const fn keyspace_spec(
     name: &'static str,
@@ -45,9 +46,10 @@ pub const SPEC: Spec = Spec::new("kv.keyspace", -2, ExecKind::Session(SessionCom
             "kv.keyspace|alter",
             5,
             &[Readonly, Admin, Noscript, Stale],
-            "Sets a keyspace's eviction policy; `inherit` follows the enclosing keyspace",
+            "Sets a keyspace's home region or eviction policy; `inherit` follows the enclosing \
+             keyspace's policy",
         )
-        .args(&[PREFIX, POLICY]),
+        .args(&[PREFIX, Arg::oneof("setting", &[POLICY, HOME])]),
         keyspace_spec(
             "kv.keyspace|create",
             -3,
@@ -83,6 +85,8 @@ pub const SPEC: Spec = Spec::new("kv.keyspace", -2, ExecKind::Session(SessionCom
             .token("FSYNC")
             .optional(),
             POLICY.optional(),
+            HOME.optional(),
+            Arg::string("regions").token("REGIONS").optional(),
         ]),
         keyspace_spec(
             "kv.keyspace|drop",
@@ -188,7 +192,7 @@ pub fn parse_contract(
     current: Contract,
 ) -> Result<(Contract, Option<Layout>), KeyspaceOptionError> {
     let (mut level, mut n, mut r, mut w, mut layout) = (None, current.n(), None, None, None);
-    let (mut fsync, mut has_policy) = (None, false);
+    let (mut fsync, mut has_other) = (None, false);
     for option in options.chunks(2) {
         let [name, value] = *option else { return Err(KeyspaceOptionError::Syntax) };
         match name {
@@ -207,7 +211,9 @@ pub fn parse_contract(
                 fsync = Some(FsyncPolicy::Everysec)
             }
             _ if is_keyword(name, "fsync") => return Err(KeyspaceOptionError::InvalidFsync),
-            _ if is_keyword(name, "policy") => has_policy = true,
+            _ if ["policy", "home", "regions"].iter().any(|other| is_keyword(name, other)) => {
+                has_other = true
+            }
             _ if is_keyword(name, "layout") => {
                 let named = std::str::from_utf8(value).ok().and_then(Layout::from_name);
                 layout = Some(named.ok_or(KeyspaceOptionError::UnknownLayout)?);
@@ -235,7 +241,7 @@ pub fn parse_contract(
         if n != current.n() {
             // A single replica is never stale.
             level = Some(if n == 1 { ConsistencyLevel::Quorum } else { current.level() });
-        } else if layout.is_some() || has_policy {
+        } else if layout.is_some() || has_other {
             return Ok((current, layout));
         }
     }

@@ -349,14 +349,16 @@ pub const SPECS: &[Spec] = &[
         3,
         SessionCommand::Connection(Connection::Wait),
         &[Blocking],
-        "Reports at once how many other replicas have this connection's writes: W - 1",
+        "Reports how many other replicas have this connection's writes: W - 1 at once, more only \
+         with regions",
     )
     .tips(&["request_policy:all_shards", "response_policy:agg_min"])
     .docs(
         CommandGroup::Generic,
         "3.0.0",
         CONSTANT,
-        "Reports at once how many other replicas have this connection's writes: W - 1",
+        "Reports how many other replicas have this connection's writes: W - 1 at once, more only \
+         with regions",
     )
     .args(&[Arg::integer("numreplicas"), Arg::integer("timeout")]),
     connection_spec(

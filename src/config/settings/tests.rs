@@ -474,14 +474,14 @@ fn also_settings_give_second_contract_and_secret() {
 fn a_child_reads_the_same_settings() {
     #[rustfmt::skip]
     let flags = [
-        "--members", "1=[::1]:7000@9000;zone=a;weight=2,5=h:6379", "--node-id", "1", "--bind", "::1 -10.0.0.1",
+        "--members", "1=[::1]:7000@9000;region=eu;zone=a;weight=2,5=h:6379;region=us", "--node-id", "1", "--bind", "::1 -10.0.0.1",
         "--unixsocket", "/s", "--unixsocketperm", "770", "--sentinel-port", "7", "--sentinel-password", "q",
         "--aclfile", "/u", "--acl-users", "user a", "--audit-log", "/a",
         "--admin-port", "6", "--admin-bind", "::1", "--admin-hosts", "a.example,*",
         "--tls-port", "8", "--tls-cert-file", "a", "--tls-key-file", "b", "--tls-ca-cert-file", "c", "--tls-ca-cert-dir", "d",
         "--tls-client-cert-file", "e", "--tls-client-key-file", "f", "--tls-protocols", "TLSv1.3", "--tls-auth-clients", "optional",
         "--peer-port", "9001", "--announce-host", "me", "--announce-client", "you:7", "--announce-peer", "[::1]", "--data-dir", "/d", "--threads", "3",
-        "--cluster", "c", "--join", "h:7", "--zone", "b", "--secret", "s", "--vnodes", "64", "--n", "5", "--r", "3", "--w", "3",
+        "--cluster", "c", "--join", "h:7", "--region", "eu", "--home", "us", "--zone", "b", "--secret", "s", "--vnodes", "64", "--n", "5", "--r", "3", "--w", "3",
         "--layout", "spread", "--level", "quorum", "--secret-also", "t", "--r-also", "2", "--w-also", "4",
         "--maxmemory", "100mb", "--appendfsync", "always", "--segment-size", "2mb", "--lanes", "7",
         "--accept-damage", "yes", "--request-timeout-ms", "9", "--exchange-interval", "4", "--exchange-rate", "2mb", "--hints-max", "9mb", "--remove-lost-after", "9", "--requirepass", "p", "--maxclients", "8", "--timeout", "7",

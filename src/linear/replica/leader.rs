@@ -30,6 +30,10 @@ const ENTRY_SIZE_MAX: usize = 256 << 10;
 /// A learner is promoted only if it lags by at most this many entries.
 const PROMOTION_LAG_MAX: u64 = 256;
 
+/// A leader outside the home region hands over no sooner than this after its election or its last
+/// attempt. Its predecessor may be shutting down, and each attempt holds up the commands.
+const RETURN_HOME_AFTER_MS: u64 = 3_000;
+
 /// Whether the leader runs commands.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Service {
@@ -62,6 +66,7 @@ pub(super) struct Leadership<T> {
     /// For each amnesiac follower, its nonce and the entry that admits it.
     pub(super) admissions: BTreeMap<NodeId, (NonZeroU64, LogIndex)>,
     next_plan_at: MonotonicMs,
+    return_home_at: MonotonicMs,
 }
 
 impl<T> Leadership<T> {
@@ -119,6 +124,7 @@ impl<T> Replica<T> {
             committed_at: now,
             admissions: BTreeMap::new(),
             next_plan_at: now,
+            return_home_at: MonotonicMs(now.0 + RETURN_HOME_AFTER_MS),
         });
         (self.announced, self.next_status_at) = (None, now);
     }
@@ -378,6 +384,22 @@ impl<T> Replica<T> {
             }
         } else if learners.is_empty() && !self.planned.contains(&me) {
             self.transfer_leadership(now);
+        } else if learners.is_empty() {
+            self.return_home(now);
+        }
+    }
+
+    /// Hands leadership to a voter in the home region, if this member is outside it.
+    fn return_home(&mut self, now: MonotonicMs) {
+        let is_preferred =
+            |node| self.preferred_leaders.contains(&node) && !self.is_reported_full(node, now);
+        if !self.preferred_leaders.contains(&self.options.me)
+            && self.successor(now).is_some_and(is_preferred)
+            && let Some(leadership) =
+                self.leadership.as_mut().filter(|own| own.return_home_at <= now)
+        {
+            leadership.return_home_at = MonotonicMs(now.0 + RETURN_HOME_AFTER_MS);
+            self.transfer_leadership(now);
         }
     }
 
@@ -386,7 +408,12 @@ impl<T> Replica<T> {
         let is_fit = |node| self.raft.members().is_voter(node) && self.is_ready(node, now);
         let fit = self.raft.followers().filter(|(node, _)| is_fit(*node));
         let best = fit.max_by_key(|(node, follower)| {
-            (!self.is_reported_full(*node, now), self.planned.contains(node), follower.matched)
+            let fitness = [
+                !self.is_reported_full(*node, now),
+                self.planned.contains(node),
+                self.preferred_leaders.contains(node),
+            ];
+            (fitness, follower.matched)
         });
         best.map(|(node, _)| node)
     }

@@ -190,6 +190,8 @@ pub struct Replica<T> {
     /// All members of the cluster, and those that should be replicas.
     members: BTreeSet<NodeId>,
     planned: BTreeSet<NodeId>,
+    /// The replicas in the home region, if there is one.
+    preferred_leaders: BTreeSet<NodeId>,
     /// The latest status of each member, and when it arrived.
     statuses: BTreeMap<NodeId, (ReplicaStatus, MonotonicMs)>,
     /// The member whose status says that it leads, and when it was last known to be alive.
@@ -232,6 +234,7 @@ impl<T> Replica<T> {
             last_own: LogId::default(),
             members: BTreeSet::new(),
             planned: BTreeSet::new(),
+            preferred_leaders: BTreeSet::new(),
             statuses: BTreeMap::new(),
             announced: None,
             heard_at: BTreeMap::new(),
@@ -367,6 +370,11 @@ impl<T> Replica<T> {
         self.heard_at.retain(|node, _| members.contains(node));
         self.disk_full_at.retain(|node, _| members.contains(node));
         (self.members, self.planned) = (members, planned);
+    }
+
+    /// Sets the replicas to which any other leader hands over.
+    pub fn set_preferred_leaders(&mut self, preferred: BTreeSet<NodeId>) {
+        self.preferred_leaders = preferred;
     }
 
     /// A link to `node` has come up. Messages may have been lost, and so may its data.

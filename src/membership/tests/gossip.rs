@@ -372,6 +372,21 @@ fn partition_is_detected_on_both_sides_and_heals() {
 }
 
 #[test]
+fn member_of_another_region_is_confirmed_only_by_its_neighbours() {
+    let mut sim = Simulation::new(7, 8);
+    for at in 0..7 {
+        sim.nodes[at].gossip.set_regions(|other| u8::from((other < node(5)) != (at < 5)));
+    }
+    sim.run(5_000);
+    sim.cut_both(&[0, 1, 2, 3, 4], &[6]);
+    sim.run(10_000);
+    assert_eq!(sim.state(0, 6), Suspect);
+    sim.cut_both(&[5], &[6]);
+    sim.run(10_000);
+    assert_eq!(sim.state(0, 6), Confirmed);
+}
+
+#[test]
 fn one_broken_path_is_suspicion_and_never_confirmed() {
     let mut sim = Simulation::new(5, 8);
     sim.run(5_000);

@@ -334,11 +334,8 @@ impl Simulation {
     fn pull(&mut self) {
         let at = self.any();
         let node = &self.nodes[&at];
-        let Some(document) = self.versions.get(&node.epoch).filter(|_| !node.is_dead) else {
-            return;
-        };
-        let missing: Vec<_> = node.transfers.missing(document).collect();
-        if missing.is_empty() {
+        let missing: Vec<_> = node.transfers.missing().collect();
+        if node.is_dead || missing.is_empty() {
             return;
         }
         let (vnode, from, epoch) = missing[self.rng.next_index(missing.len())];

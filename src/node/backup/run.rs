@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::id::{NodeId, VnodeId};
+use crate::base::id::{MemberIndex, NodeId, VnodeId};
 use crate::base::time::UnixMs;
 use crate::base::wire::Cursor;
 use crate::coordinator::reachability::Reachability;
@@ -133,7 +133,7 @@ impl Node {
         let (routes, mut plan) = (&self.cluster.routes, BTreeMap::<_, Vec<_>>::new());
         let version = routes.version();
         for vnode in self.cluster.used_vnodes() {
-            let replicas = routes.replicas(vnode);
+            let replicas = routes.all_replicas(vnode);
             let is_absent = |peer: &&_| !routes.reachability(**peer).is_quorum_eligible();
             let absent = replicas.iter().filter(is_absent).map(|&peer| routes.node(peer));
             let mut absent: Vec<NodeId> = absent.collect();
@@ -143,8 +143,13 @@ impl Node {
                 return Err(format!("TRYAGAIN some keys cannot be read without {missing}"));
             };
             plan.entry(source).or_default().push(vnode);
-            let copies = usize::from(self.cluster.strictest_at(vnode).w_min()).min(replicas.len());
-            if absent.len() < copies || self.executor.groups.contains(vnode) {
+            let copies = usize::from(self.cluster.strictest_at(vnode).w_min());
+            let may_hide_writes = |group: &[MemberIndex]| {
+                group.iter().filter(is_absent).count() >= copies.min(group.len())
+            };
+            if !routes.quorum_groups(vnode).any(may_hide_writes)
+                || self.executor.groups.contains(vnode)
+            {
                 continue;
             }
             let text = format!("the last writes of some keys may be only on {}", list(&absent));

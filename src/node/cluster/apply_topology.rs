@@ -116,7 +116,7 @@ impl Cluster {
             } else {
                 &placement.replicas
             };
-            replicas.contains(&self.id)
+            topology.quorum_groups(*vnode, replicas).concat().contains(&self.id)
         };
         let vnodes = (0..topology.vnodes()).map(VnodeId).filter(serves);
         vnodes.filter(|&vnode| !self.routes.receives_writes(vnode, me)).collect()
@@ -172,8 +172,7 @@ impl Cluster {
         }
         self.routes.apply_topology(&topology);
         self.active_contracts.apply_topology(&topology);
-        let nodes: Vec<NodeId> = topology.members().iter().map(|member| member.node).collect();
-        self.members.set(&nodes, self.monotonic_now());
+        self.members.set(&self.routes, self.monotonic_now());
         {
             // A member's new address may have been discovered while the topology was persisted.
             let mut own = self.topology.write();

@@ -39,6 +39,8 @@ pub(in crate::node) enum Capability {
     LinearFileBatches = 16,
     /// Requests for its part of a backup.
     Backups = 17,
+    /// Regions in the topology.
+    Regions = 18,
 }
 
 /// A set of up to 64 capabilities. Bits that this release does not know have no effect.
@@ -65,6 +67,7 @@ impl Capabilities {
         Capability::Reports,
         Capability::AuthorWatermarks,
         Capability::Backups,
+        Capability::Regions,
     ]);
 
     /// What is assumed of a peer until its first handshake.

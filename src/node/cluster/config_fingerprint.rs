@@ -64,6 +64,7 @@ impl ConfigFingerprint {
             zones.put_bytes(member.zone.as_bytes());
             zones.put_u32(member.weight);
         }
+        topology.put_regions_of_members(&mut zones);
         ConfigFingerprint {
             vnodes: topology.main_vnodes(),
             members_hash: HashSeed(0).hash_key(&members),
@@ -145,7 +146,8 @@ impl ConfigFingerprint {
         }
         if self.zones_hash != theirs.zones_hash {
             return Some(format!(
-                "{me} and {peer} were started with other zones or weights in --members"
+                "{me} and {peer} were started with other zones or weights in --members, or other \
+                 regions or --home"
             ));
         }
         if let Some(how) = self.vnode_count_mismatch(me, theirs, peer) {

@@ -194,9 +194,12 @@ impl Cluster {
     /// Starts a handover when this node becomes quorum-eligible, or cancels it when it stops being
     /// so.
     pub(super) fn begin_handover(&self, is_eligible: bool) {
+        let includes_remote =
+            is_eligible && self.topology().spans_regions() && self.may_displace_a_region();
         let may_coordinate = |peer: &MemberIndex| {
             let steps_back = &self.handover.supports_handover[usize::from(*peer)];
             steps_back.load(Ordering::Acquire)
+                && (includes_remote || !self.routes.is_remote(*peer))
                 && self.routes.reachability(*peer).is_quorum_eligible()
         };
         let mut own = self.handover.own.lock();
@@ -214,9 +217,13 @@ impl Cluster {
 
     /// The peers that may still accept writes from `lost` after this node has declared it dead.
     pub(super) fn followers_of(&self, lost: MemberIndex) -> impl Iterator<Item = MemberIndex> + '_ {
+        let includes_remote = self.topology().spans_regions() && self.has_remote_quorums();
         let may_follow = move |peer: &MemberIndex| {
             let supports_handover = &self.handover.supports_handover[usize::from(*peer)];
-            *peer != lost && supports_handover.load(Ordering::Acquire) && self.has_link(*peer)
+            *peer != lost
+                && (includes_remote || !self.routes.is_remote(*peer))
+                && supports_handover.load(Ordering::Acquire)
+                && self.has_link(*peer)
         };
         self.peers().filter(may_follow)
     }
@@ -230,13 +237,28 @@ impl Cluster {
     /// Handles a reconnected `peer` that replaced this node as coordinator in the meantime.
     pub(in crate::node) fn on_replaced(&self, peer: MemberIndex, engine: &Engine) {
         // If each declared the other dead, neither has priority.
-        if self.routes.reachability(peer).is_quorum_eligible() && self.is_quorum_eligible(engine) {
+        if self.routes.reachability(peer).is_quorum_eligible()
+            && self.is_quorum_eligible(engine)
+            && (!self.routes.is_remote(peer) || self.may_displace_a_region())
+        {
             let mut own = self.handover.own.lock();
             own.add_peer(peer, self.monotonic_now());
             self.handover.is_on_standby.store(true, Ordering::Release);
             drop(own);
             self.update_local_state(engine);
         }
+    }
+
+    /// This node's region has gained a node, perhaps the one that completes its write quorum.
+    /// Another region may have coordinated until now. Returns whether the peers must be asked to
+    /// step back.
+    pub(in crate::node) fn reclaim_for_region(&self, engine: &Engine) -> bool {
+        let must_reclaim = self.is_quorum_eligible(engine) && self.may_displace_a_region();
+        if must_reclaim {
+            self.begin_handover(true);
+            self.update_local_state(engine);
+        }
+        must_reclaim
     }
 
     /// Records a gossip tick. After a long gap this node was paused and may have been replaced, so

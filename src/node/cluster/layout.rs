@@ -11,6 +11,7 @@ use tokio::sync::Notify;
 use tracing::{info, warn};
 
 use crate::base::id::{NodeId, VnodeId};
+use crate::coordinator::reachability::Reachability;
 use crate::meta::layout::LayoutFacts;
 use crate::ring::layout::{Layout, SPREAD_COMMAND, SPREAD_RESTRICTS};
 use crate::ring::topology::Topology;
@@ -88,6 +89,11 @@ impl Cluster {
             is_together: self.routes.is_together() && self.wanted_layout() == Layout::Together,
             is_required: self.is_together_required(),
             outdated: outdated.clone(),
+            unreachable: self
+                .peers()
+                .filter(|&peer| self.routes.reachability(peer) == Reachability::Down)
+                .map(|peer| self.routes.node(peer))
+                .collect(),
         }
     }
 

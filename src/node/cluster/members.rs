@@ -24,6 +24,7 @@ use crate::base::id::{MemberIndex, NodeId};
 use crate::base::time::{MonotonicMs, UnixMs};
 use crate::coordinator::handover::Failover;
 use crate::coordinator::reachability::Reachability;
+use crate::coordinator::routing_table::RoutingTable;
 use crate::membership::gossip::{Effect, Gossip, GossipView, MemberState, Options};
 use crate::membership::heartbeat::GossipReport;
 use crate::membership::peer_state::{PeerStateMachine, PeerStatus, RECONNECT_TIMEOUT_MS};
@@ -107,11 +108,12 @@ impl MemberEntry {
 }
 
 impl MemberTable {
-    pub(in crate::node) fn new(me: NodeId, members: &[NodeId], started: UnixMs) -> MemberTable {
+    pub(in crate::node) fn new(routes: &RoutingTable, started: UnixMs) -> MemberTable {
+        let me = routes.node(routes.me());
         let seed = started.0 ^ u64::from(me.0) << 48;
         let gossip =
-            Gossip::new(Options::default(), me, started.0, members, MonotonicMs::default(), seed);
-        MemberTable {
+            Gossip::new(Options::default(), me, started.0, &[], MonotonicMs::default(), seed);
+        let table = MemberTable {
             started_at: Instant::now(),
             gossip: Mutex::new(gossip),
             entries: std::array::from_fn(|_| Mutex::new(MemberEntry::new())),
@@ -119,7 +121,9 @@ impl MemberTable {
             contacted: std::array::from_fn(|_| AtomicBool::new(false)),
             linked: std::array::from_fn(|_| AtomicBool::new(false)),
             log_failing: std::array::from_fn(|_| AtomicBool::new(false)),
-        }
+        };
+        table.set(routes, MonotonicMs::default());
+        table
     }
 
     /// Clears the state of a `peer` that is no longer a member.
@@ -131,8 +135,11 @@ impl MemberTable {
     }
 
     /// Replaces the member list.
-    pub(super) fn set(&self, members: &[NodeId], now: MonotonicMs) {
-        self.gossip.lock().set_members(members, now);
+    pub(super) fn set(&self, routes: &RoutingTable, now: MonotonicMs) {
+        let members: Vec<NodeId> = routes.all_members().map(|peer| routes.node(peer)).collect();
+        let mut gossip = self.gossip.lock();
+        gossip.set_members(&members, now);
+        gossip.set_regions(|node| routes.index(node).map_or(0, |peer| routes.region(peer)));
     }
 }
 
@@ -204,6 +211,7 @@ impl Cluster {
             commands_per_s,
             epoch: self.topology().epoch().0,
             fullness: None,
+            region_lag_ms: None,
         }
     }
 

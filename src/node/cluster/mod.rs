@@ -15,6 +15,7 @@ pub(super) mod handover;
 pub(super) mod handshake;
 mod layout;
 pub mod members;
+mod regions;
 pub(super) mod unsettled;
 
 use std::collections::BTreeSet;
@@ -117,7 +118,7 @@ impl Cluster {
             config_check: ConfigCheck::new(nodes.len()),
             advertised: AdvertisedAddresses::new(id, client_address),
             address_changes: AddressChanges::new(moved.clone()),
-            members: MemberTable::new(id, &nodes, clock::now()),
+            members: MemberTable::new(&routes, clock::now()),
             handover: HandoverState::new(),
             fences: EpochFences::new(topology.epoch()),
             unsettled: UnsettledVnodes::new(&routes, &topology, &active_contracts.contracts, apart),

@@ -6,14 +6,15 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::anti_entropy::ownership::{Ownership, VnodeQuorums};
+use crate::anti_entropy::ownership::{Ownership, RemoteReplicas, VnodeQuorums};
 use crate::anti_entropy::pending_sync::{Effect, PendingSync};
 use crate::anti_entropy::recovery::{ABSENCE_TIMEOUT_MS, Recovery};
 use crate::base::id::{NodeId, VnodeId};
 use crate::coordinator::contract_table::ContractTable;
+use crate::coordinator::replica_set::Coordination;
 use crate::coordinator::routing_table::RoutingTable;
 use crate::ring::slot::vnode_capacity;
-use crate::ring::topology::{MigrationStage, Placement, Topology};
+use crate::ring::topology::{MigrationStage, Topology};
 use crate::runtime::lock::Mutex;
 
 use super::Cluster;
@@ -25,15 +26,6 @@ pub(in crate::node) struct UnsettledVnodes {
     vnodes: Box<[AtomicBool]>,
 }
 
-/// Whether `node` must receive the vnode's data. If the number of replicas shrinks, those that stay
-/// must also sync, to make up for the departing ones.
-fn must_receive(placement: &Placement, node: NodeId) -> bool {
-    let is_shorter = placement.pending.len() < placement.replicas.len();
-    placement.stage == MigrationStage::BothReadOld
-        && placement.pending.contains(&node)
-        && (is_shorter || !placement.replicas.contains(&node))
-}
-
 /// Computes which vnodes this node stores, and with which peers.
 pub(super) fn compute_ownership(
     routes: &RoutingTable,
@@ -42,8 +34,8 @@ pub(super) fn compute_ownership(
 ) -> Ownership {
     let (me, node) = (routes.me(), routes.node(routes.me()));
     let joins = |vnode: VnodeId| {
-        let placement = topology.placement(vnode);
-        must_receive(placement, node).then_some((vnode, placement.epoch.0))
+        let must_fill = topology.fills(vnode).iter().any(|fill| fill.node == node);
+        must_fill.then_some((vnode, topology.placement(vnode).epoch.0))
     };
     let moves = |vnode: VnodeId| {
         let placement = topology.placement(vnode);
@@ -51,7 +43,7 @@ pub(super) fn compute_ownership(
     };
     let vnodes = || (0..routes.vnodes()).map(VnodeId);
     let others = |vnode| {
-        let others = routes.replicas(vnode).iter().filter(|&&peer| peer != me);
+        let others = routes.all_replicas(vnode).iter().filter(|&&peer| peer != me);
         (vnode, others.map(|&peer| routes.node(peer)).collect())
     };
     let held = vnodes().filter(|&vnode| routes.receives_writes(vnode, me));
@@ -64,6 +56,18 @@ pub(super) fn compute_ownership(
         });
     let keyspace_rings =
         keyspace_rings.map(|(vnode, quorum)| (vnode, quorum.recovery_quorums())).collect();
+    let per_region = held
+        .clone()
+        .map(|vnode| (vnode, routes.coordination(vnode)))
+        .filter(|(_, how)| *how != Coordination::Global);
+    let remote = RemoteReplicas {
+        peers: routes
+            .all_members()
+            .filter(|&peer| routes.is_remote(peer))
+            .map(|peer| (routes.node(peer), routes.region(peer)))
+            .collect(),
+        vnodes: per_region.map(|(vnode, how)| (vnode, how == Coordination::Everywhere)).collect(),
+    };
     Ownership {
         created: BTreeSet::new(),
         joining: vnodes().filter_map(joins).collect(),
@@ -75,7 +79,11 @@ pub(super) fn compute_ownership(
             .map(|peer| routes.node(peer))
             .collect(),
         other_replicas: held.map(others).collect(),
-        quorums: VnodeQuorums { main: contracts.strictest().recovery_quorums(), keyspace_rings },
+        quorums: VnodeQuorums {
+            main: contracts.strictest().recovery_quorums(),
+            keyspace_rings,
+            remote,
+        },
         absence_timeout_ms: (!is_strict).then_some(ABSENCE_TIMEOUT_MS),
     }
 }

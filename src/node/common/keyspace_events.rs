@@ -118,6 +118,13 @@ impl KeyspaceEvents {
         }
     }
 
+    /// Records a change that has no local writer, and whose events were emitted elsewhere.
+    pub(in crate::node) fn on_merged(&mut self, key: &[u8]) {
+        if self.is_tracked {
+            self.changed.push(Invalidation::Key(key.into(), None, None));
+        }
+    }
+
     /// Records that one database or all were flushed.
     pub(in crate::node) fn on_flushed(&mut self) {
         if self.is_tracked {

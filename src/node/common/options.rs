@@ -53,6 +53,8 @@ pub struct Options {
     pub moved_members: AddressChangeMap,
     /// This node's zone; `None` keeps the one that the cluster has recorded.
     pub zone: Option<String>,
+    /// This node's region. It names that of a cluster which has none yet.
+    pub region: Option<String>,
     /// Milliseconds after which a lost member is removed; 0: only by an operator.
     pub remove_lost_after_ms: u64,
 }

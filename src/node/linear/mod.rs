@@ -142,8 +142,12 @@ impl LinearService {
         let Some(change) = &document.change else { return false };
         self.views().iter().any(|view| {
             let planned = change.to.lists.lists.get(view.spec.home().index());
-            !view.is_settled
-                || planned.is_some_and(|planned| view.voters != planned.iter().copied().collect())
+            // A group whose regions are all lost has no voters to wait for.
+            let is_lost = document.topology.planned_replicas(&view.spec).is_empty();
+            !is_lost
+                && (!view.is_settled
+                    || planned
+                        .is_some_and(|planned| view.voters != planned.iter().copied().collect()))
         })
     }
 

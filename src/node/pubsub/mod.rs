@@ -165,7 +165,10 @@ impl PubSub {
     /// publisher can rely on its reply even if this node dies.
     pub async fn wait_until_sent(&self, batch: &mut Batch) {
         for peer in std::mem::take(&mut batch.publish_peers) {
-            if let Some(link) = self.replication.outbox(peer) {
+            // The link to another region may be far behind.
+            if let Some(link) =
+                self.replication.outbox(peer).filter(|_| !self.cluster.routes.is_async(peer))
+            {
                 link.wait_until_sent().await;
             }
         }

@@ -61,13 +61,15 @@ impl RepairService {
     /// A node with an empty data directory cannot tell a new cluster from one whose disks were
     /// replaced, and neither can peers that are as empty. At level `quorum` it therefore recovers
     /// like a node that lost everything, before it answers that a key does not exist.
+    /// So it does with regions: all of its neighbours may have been wiped together.
     ///
     /// # Errors
     /// The data directory cannot be written. The node must not serve.
     pub(in crate::node) fn recover_if_new(&self) -> std::io::Result<()> {
         // An incomplete directory, such as a joining node's, is recovered anyway.
         let is_new = self.has_never_met_peer() && self.engine.node_state.is_complete();
-        if !is_new || self.cluster.ownership().absence_timeout_ms.is_some() {
+        let is_strict = self.cluster.ownership().absence_timeout_ms.is_none();
+        if !is_new || !is_strict && !self.cluster.topology().spans_regions() {
             return Ok(());
         }
         // Meeting a peer ends `has_never_met_peer`, so the next process must learn it from the
@@ -79,7 +81,8 @@ impl RepairService {
         self.cluster.update_local_state(&self.engine);
         let (level, when) = match self.cluster.is_default_linear() {
             true => ("linear", "when the group has a leader; a new cluster needs all members up"),
-            false => ("quorum", "after a sync with the replicas"),
+            false if is_strict => ("quorum", "after a sync with the replicas"),
+            false => ("eventual", "after a sync with another region"),
         };
         info!("new data directory at level {level}; serving starts {when}");
         Ok(())

@@ -4,13 +4,14 @@
 //! Reports are sent in a healthy cluster too, because a dead author cannot report any more. Timers
 //! decide only when author watermarks are used, never what they cover.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tracing::{error, warn};
 
 use crate::anti_entropy::author_progress::ProgressReport;
 use crate::anti_entropy::pending_sync::PendingSync;
-use crate::base::id::{Actor, MemberIndex, VnodeId};
+use crate::base::id::{Actor, MemberIndex, NodeId, VnodeId};
 use crate::base::time::{Hlc, UnixMs};
 use crate::causality::watermark::Watermark;
 use crate::node::cluster::capabilities::Capability;
@@ -25,13 +26,16 @@ use super::RepairService;
 /// the common watermark.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Other regions get one report in so many: a whole one has 26 bytes for each vnode.
+const REMOTE_REPORT_EVERY: u64 = 20;
+
 /// A common watermark that is this far behind is held up, although no member is known to be dead.
 const STALL_MS: u64 = 6_500;
 
 impl RepairService {
     pub(super) async fn progress_report_loop(&self) {
         let grace_periods = &self.executor.grace_periods;
-        let (mut pending, mut is_support_recorded) = (None, false);
+        let (mut pending, mut is_support_recorded, mut reports) = (None, false, 0u64);
         loop {
             sleep(REPORT_INTERVAL).await;
             if self.engine.is_loading() || self.purges_immediately() {
@@ -42,7 +46,8 @@ impl RepairService {
             if let Some((actor, clocks, _)) =
                 pending.take_if(|(_, _, token)| grace_periods.has_elapsed(token))
             {
-                self.report_progress(actor, clocks);
+                reports += 1;
+                self.report_progress(actor, clocks, reports.is_multiple_of(REMOTE_REPORT_EVERY));
             }
             if pending.is_none() {
                 let clock_of = |vnode| (vnode, self.engine.store.hlc(vnode));
@@ -54,15 +59,25 @@ impl RepairService {
     }
 
     /// Reports `clocks`, up to which all writes of `actor` are in the streams by now.
-    fn report_progress(&self, actor: Actor, clocks: Vec<(VnodeId, Hlc)>) {
+    fn report_progress(&self, actor: Actor, clocks: Vec<(VnodeId, Hlc)>, is_for_all_regions: bool) {
         // Locked first: a new link must start with a whole report.
         let mut progress = self.gc.progress.lock();
-        let own: Vec<_> = self.cluster.unsettled.read(|pending| {
+        let mut own: Vec<_> = self.cluster.unsettled.read(|pending| {
             clocks.into_iter().map(|(vnode, sent)| pending.own_progress(vnode, sent)).collect()
         });
         if actor != self.engine.actor() || self.engine.is_ignoring_changes() {
             return;
         }
+        // A region that is behind could not accept the report, and needs its link for the data.
+        let can_accept = |node: NodeId| {
+            is_for_all_regions
+                && self
+                    .cluster
+                    .routes
+                    .index(node)
+                    .is_some_and(|peer| self.replication.has_caught_up(peer))
+        };
+        own.iter_mut().for_each(|own| own.remote_in_step.retain(|node| can_accept(*node)));
         for (node, report) in progress.on_own_progress(actor, own) {
             if let Some(peer) = self.cluster.routes.index(node)
                 && let Some(link) = self.replication.outbox(peer)
@@ -88,12 +103,22 @@ impl RepairService {
     fn confirm_progress(&self) {
         // Locked first: a report that arrives after the check may follow an unmerged write.
         let mut progress = self.gc.progress.lock();
-        if self.has_merged_all() {
-            let confirm = |pending: &PendingSync| {
-                progress.confirm(|vnode, peer| pending.is_in_step(vnode, peer));
-            };
-            self.cluster.unsettled.read(confirm);
+        if self.engine.is_ignoring_changes() {
+            return;
         }
+        let (remote, local): (Vec<_>, Vec<_>) =
+            self.cluster.peers().partition(|&peer| self.cluster.routes.is_async(peer));
+        if self.replication.has_large_records_pending(local.iter().copied()) {
+            return;
+        }
+        let is_merged =
+            |peer: &MemberIndex| !self.replication.has_large_records_pending([*peer].into_iter());
+        let merged = remote.into_iter().filter(is_merged).chain(local);
+        let merged: BTreeSet<NodeId> = merged.map(|peer| self.cluster.routes.node(peer)).collect();
+        self.cluster.unsettled.read(|pending| {
+            progress
+                .confirm(|vnode, peer| merged.contains(&peer) && pending.is_in_step(vnode, peer));
+        });
     }
 
     /// Whether every member understands author watermarks. One of an earlier release would keep the

@@ -172,7 +172,7 @@ impl RepairService {
         }
         for vnode in asked {
             let Some(peer) = self.cluster.routes.route(vnode).coordinator else {
-                let replicas = self.cluster.routes.replicas(vnode).iter();
+                let replicas = self.cluster.routes.all_replicas(vnode).iter();
                 uncoordinated
                     .unreachable
                     .extend(replicas.map(|&peer| self.cluster.routes.node(peer)));
@@ -315,7 +315,8 @@ impl RepairService {
         let mut result = DivergenceResult::default();
         let mut dry_runs = Vec::new();
         // A vnode with one replica agrees with itself.
-        let is_only_replica = |vnode: &&VnodeId| self.cluster.routes.replicas(**vnode).len() == 1;
+        let is_only_replica =
+            |vnode: &&VnodeId| self.cluster.routes.all_replicas(**vnode).len() == 1;
         result.compared.extend(vnodes.iter().filter(is_only_replica));
         for (vnode, peer) in self.replica_pairs(vnodes) {
             if self.replication.is_linked(peer) {
@@ -374,7 +375,7 @@ impl RepairService {
     fn replica_pairs(&self, vnodes: &[VnodeId]) -> impl Iterator<Item = (VnodeId, MemberIndex)> {
         let me = self.cluster.routes.me();
         vnodes.iter().flat_map(move |&vnode| {
-            let replicas = self.cluster.routes.replicas(vnode).iter();
+            let replicas = self.cluster.routes.all_replicas(vnode).iter();
             replicas.filter(move |&&peer| peer != me).map(move |&peer| (vnode, peer))
         })
     }

@@ -26,7 +26,7 @@ impl RepairService {
     /// Logs damaged vnodes, and stops serving those that no other replica can restore.
     pub(in crate::node) fn record_damage(&self, losses: &DataLoss) {
         for &vnode in losses.damaged.range(..VnodeId(self.cluster.routes.vnodes())) {
-            let is_only_replica = self.cluster.routes.replicas(vnode).len() == 1;
+            let is_only_replica = self.cluster.routes.all_replicas(vnode).len() == 1;
             if !is_only_replica {
                 warn!(vnode = vnode.0, "records are lost: restoring the vnode from its replicas");
             } else if self.accept_damage {

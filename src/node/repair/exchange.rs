@@ -251,7 +251,13 @@ impl RepairService {
         let (me, other) = (self.cluster.id(), self.cluster.routes.node(peer));
         let shared: Vec<VnodeId> = self.cluster.shared_vnodes(peer).collect();
         self.exchanges.locks.lock().retain(other, &shared);
-        let ours = shared.into_iter().filter(|&vnode| is_initiator(me, other, vnode)).collect();
+        self.exchanges.locks.lock().set_remote(other, self.cluster.routes.is_remote(peer));
+        let ours = shared
+            .into_iter()
+            .filter(|&vnode| {
+                is_initiator(me, other, vnode) && self.cluster.is_periodic_partner(vnode, peer)
+            })
+            .collect();
         self.exchanges.schedule.lock().on_link_up(other, ours, self.exchanges.now());
         self.exchanges.mailbox(peer).wake();
     }
@@ -624,13 +630,17 @@ impl RepairService {
         if scope == ExchangeScope::DryRun {
             return true;
         }
-        if self.replication.has_large_records_pending() {
+        let node = self.cluster.routes.node(session.peer);
+        if self.cluster.unsettled.read(|pending| pending.fills_locally_first(vnode, node)) {
+            return false;
+        }
+        if self.replication.waits_for_large_records(session.peer) {
             // The peer would resend the large record that is still in transit, delaying all replies
             // behind it.
             return false;
         }
         let settles = self.cluster.unsettled.read(|pending| pending.responder_seq(vnode, scope));
-        let (node, now) = (self.cluster.routes.node(session.peer), self.exchanges.now());
+        let now = self.exchanges.now();
         let is_accepted =
             self.exchanges.locks.lock().try_acquire_for_peer(vnode, node, number, settles, now);
         if is_accepted {

@@ -201,8 +201,9 @@ impl RepairService {
     }
 
     /// Whether all writes that peers have sent are in the store.
-    pub(super) fn has_merged_all(&self) -> bool {
-        !self.engine.is_ignoring_changes() && !self.replication.has_large_records_pending()
+    fn has_merged_all(&self) -> bool {
+        !self.engine.is_ignoring_changes()
+            && !self.replication.has_large_records_pending(self.cluster.peers())
     }
 
     /// If a candidate is due, stops writing at or below it, and promises that once all earlier

@@ -27,9 +27,17 @@ impl RepairService {
         peer: MemberIndex,
         update: impl FnOnce(&mut PeerStateMachine, MonotonicMs),
     ) {
+        let live_neighbours = self.cluster.live_neighbours(peer);
         let changed = self.cluster.update_peer_state(peer, update);
+        if self.cluster.live_neighbours(peer) > live_neighbours
+            && self.cluster.reclaim_for_region(&self.engine)
+        {
+            self.replication.broadcast_status(&self.engine);
+        }
         let is_up = |peer| self.cluster.routes.reachability(peer) == Reachability::Up;
-        self.engine.store.set_has_all_members(self.cluster.peers().all(is_up));
+        // Another region may be writing too, like the other side of a partition.
+        let is_in_touch = |peer| is_up(peer) && !self.cluster.routes.is_async(peer);
+        self.engine.store.set_has_all_members(self.cluster.peers().all(is_in_touch));
         if self.cluster.take_step_back_request(peer) {
             self.executor.step_back(peer);
         }

@@ -92,7 +92,10 @@ impl RepairService {
             let (reachability, others) = (routes.reachabilities(vnode), routes.fallbacks(vnode));
             pick_fallbacks(&reachability, others, false, needs, plan.strict).is_ok()
         };
-        route.coordinator.is_some() && (route.eligible >= needs || has_fallbacks())
+        let is_left_to = |peer| !routes.replicas(vnode).contains(&peer);
+        route
+            .coordinator
+            .is_some_and(|peer| is_left_to(peer) || route.eligible >= needs || has_fallbacks())
     }
 
     /// Describes the missing replicas if some vnode meets no keyspace's contract. A node that can

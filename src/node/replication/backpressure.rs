@@ -72,11 +72,12 @@ impl Replication {
         self.lagging_replica(vnode, || LARGE).is_some()
     }
 
-    /// Whether any quorum-eligible peer has at least `bytes` unacknowledged.
+    /// Whether any peer in this node's quorums has at least `bytes` unacknowledged.
     pub(in crate::node) fn is_any_lagging(&self, bytes: usize) -> bool {
         let mut eligible = self
             .cluster
             .peers()
+            .filter(|&peer| !self.cluster.routes.is_async(peer))
             .filter(|&peer| self.cluster.routes.reachability(peer).is_quorum_eligible());
         eligible.any(|peer| self.queue_depth(peer).unacked() >= bytes)
     }

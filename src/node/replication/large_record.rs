@@ -91,9 +91,20 @@ impl Replication {
         }
     }
 
-    /// Whether any peer's large record is still being received or merged.
-    pub(in crate::node) fn has_large_records_pending(&self) -> bool {
-        let is_any = |peer| self.peers[usize::from(peer)].incoming.lock().has_pending();
-        self.cluster.peers().any(is_any)
+    /// Whether a large record of one of `peers` is still being received or merged.
+    pub(in crate::node) fn has_large_records_pending(
+        &self,
+        mut peers: impl Iterator<Item = MemberIndex>,
+    ) -> bool {
+        peers.any(|peer| self.peers[usize::from(peer)].incoming.lock().has_pending())
+    }
+
+    /// The same for `peer` and this node's region. A record from another may take arbitrarily long.
+    pub(in crate::node) fn waits_for_large_records(&self, peer: MemberIndex) -> bool {
+        let peers = self
+            .cluster
+            .peers()
+            .filter(|&other| other == peer || !self.cluster.routes.is_async(other));
+        self.has_large_records_pending(peers)
     }
 }

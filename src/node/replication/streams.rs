@@ -161,7 +161,7 @@ impl Replication {
     pub(in crate::node) fn can_exchange(&self, peer: MemberIndex) -> bool {
         let node = self.cluster.routes.node(peer);
         self.outbox(peer).is_some_and(|link| link.is_caught_up())
-            && !self.has_large_records_pending()
+            && !self.waits_for_large_records(peer)
             && self.cluster.unsettled.read(|pending| pending.can_exchange(node))
     }
 
@@ -191,6 +191,7 @@ impl Replication {
         for peer in self.cluster.peers() {
             let state = &self.peers[usize::from(peer)];
             let poll = |stream: &mut ReplicationStream| {
+                stream.set_windowed(self.cluster.routes.is_async(peer), now);
                 stream.tick(now);
                 (stream.lag(now).bytes, stream.backlogs_dropped())
             };
@@ -233,6 +234,25 @@ impl Replication {
             }
         };
         self.cluster.peers().filter(has_gap).count()
+    }
+
+    /// The round-trip time to a peer in another region; 0 for any other.
+    pub(in crate::node) fn round_trip_ms(&self, peer: MemberIndex) -> u64 {
+        let links = self.running().filter(|_| self.cluster.routes.is_remote(peer));
+        let counters = links.and_then(|links| links.counters(self.cluster.routes.node(peer)));
+        counters.map_or(0, |counters| counters.round_trip_us.read() / 1_000)
+    }
+
+    /// The age of this node's oldest write that `peer` may lack.
+    pub(in crate::node) fn staleness_ms(&self, peer: MemberIndex) -> u64 {
+        let (state, now) = (&self.peers[usize::from(peer)], self.cluster.monotonic_now());
+        match &state.stream.lock().parked {
+            Some(parked) => parked.staleness_ms(now),
+            None => state
+                .outbox()
+                .and_then(|link| link.with_stream(|stream| stream.staleness_ms(now)))
+                .unwrap_or(0),
+        }
     }
 
     /// The replication lag of `peer` for the writes that this node coordinated.

@@ -126,7 +126,9 @@ impl QuorumCoordinator {
                      log), nothing was done",
                 );
             }
-            AdmissionError::NoReplica => self.metrics.clusterdown.bump(),
+            AdmissionError::NoReplica | AdmissionError::HomeUnreachable => {
+                self.metrics.clusterdown.bump()
+            }
             AdmissionError::CoordinatorReconnecting
             | AdmissionError::CoordinatorChanging
             | AdmissionError::PrefixMoving => self.metrics.tryagain.bump(),

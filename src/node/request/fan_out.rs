@@ -175,7 +175,7 @@ impl Router {
         {
             return Some(me);
         }
-        let others = routes.replicas(vnode).iter().copied().filter(|&peer| peer != me);
+        let others = routes.all_replicas(vnode).iter().copied().filter(|&peer| peer != me);
         coordinator
             .into_iter()
             .chain(others)

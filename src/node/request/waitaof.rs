@@ -1,4 +1,5 @@
-//! WAITAOF: counts the disks that hold everything written so far.
+//! WAITAOF: counts the disks that hold everything written so far. WAIT asks only the first
+//! question, if it must count replicas in other regions.
 //!
 //! ```text
 //!  n1: "which peers have all you sent?" ─► every node waits for acks ─► n2, n3
@@ -82,12 +83,13 @@ fn decode_nodes(text: &str, ranked: &[MemberIndex]) -> Option<MemberSet> {
 }
 
 impl Executor {
-    /// Waits until `wanted` disks hold all earlier writes, or until `until`, and returns the count.
-    /// `is_cancelled` reports that the client has stopped waiting. With `includes_keyspace_rings`,
-    /// keyspace rings count too; they may have fewer replicas.
-    pub async fn wait_for_durable_copies(
+    /// Waits until `wanted` replicas, or with `must_sync` disks, hold all earlier writes, or until
+    /// `until`, and returns the count. `is_cancelled` reports that the client has stopped waiting.
+    /// With `includes_keyspace_rings`, keyspace rings count too; they may have fewer replicas.
+    pub async fn wait_for_copies(
         &self,
         wanted: usize,
+        must_sync: bool,
         includes_keyspace_rings: bool,
         until: Option<Instant>,
         is_cancelled: impl Fn() -> bool,
@@ -95,7 +97,7 @@ impl Executor {
         let mut disks = 0;
         loop {
             // `until` may cut the last count short; an earlier, higher count is still valid.
-            disks = disks.max(self.count_durable_copies(includes_keyspace_rings, until).await);
+            disks = disks.max(self.count_copies(must_sync, includes_keyspace_rings, until).await);
             let is_late = until.is_some_and(|until| Instant::now() + RETRY_PAUSE >= until);
             if disks >= wanted || is_cancelled() {
                 return disks;
@@ -128,9 +130,10 @@ impl Executor {
         groups.iter().map(|group| disks(&group.spec)).min().unwrap_or(usize::MAX)
     }
 
-    /// The minimum number of durable copies over all vnodes outside the groups.
-    async fn count_durable_copies(
+    /// The minimum number of copies over all vnodes outside the groups.
+    async fn count_copies(
         &self,
+        must_sync: bool,
         includes_keyspace_rings: bool,
         until: Option<Instant>,
     ) -> usize {
@@ -152,8 +155,10 @@ impl Executor {
                 None => return 0,
             }
         }
-        let synced = self.query_all(DurabilityQuery::Synced, until).await;
-        holding.retain(|&one| synced.iter().any(|(_, nodes)| nodes.contains(one)));
+        if must_sync {
+            let synced = self.query_all(DurabilityQuery::Synced, until).await;
+            holding.retain(|&one| synced.iter().any(|(_, nodes)| nodes.contains(one)));
+        }
         let disks = |vnode| holding.iter().filter(|&&node| routes.is_serving(vnode, node)).count();
         self.cluster.used_vnodes().filter(counts).map(disks).min().unwrap_or_default()
     }

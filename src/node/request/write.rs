@@ -8,6 +8,8 @@ use crate::base::time::UnixMs;
 use crate::command::spec::Spec;
 use crate::command::spec::event::{KeyEvents, KeyMutation};
 use crate::command::spec::fast_path::FastPath;
+use crate::command::spec::flags::Flag;
+use crate::coordinator::replica_set::Coordination;
 use crate::node::common::batch::{Batch, CommandRecords};
 use crate::node::common::blocked_clients::BlockedClients;
 use crate::node::common::expired_events::ExpiredEvents;
@@ -22,6 +24,9 @@ use crate::value::entry::Entry;
 
 use super::invoke::Invocation;
 
+const NEEDS_HOME_ERROR: &str = "ERR blocking pops and XREADGROUP need a keyspace whose HOME is one \
+    region: with HOME any, each region would deliver the same element";
+
 /// What write commands need while their vnodes are locked.
 pub(super) struct WriteContext<'b> {
     blocked: &'b BlockedClients,
@@ -29,6 +34,8 @@ pub(super) struct WriteContext<'b> {
     actor: Actor,
     is_replica: bool,
     has_peers: bool,
+    /// Whether other regions coordinate these vnodes too.
+    is_home_any: bool,
     pub(super) records: &'b mut CommandRecords,
     pub(super) events: &'b mut KeyspaceEvents,
 }
@@ -64,6 +71,9 @@ impl WriteContext<'_> {
         (now, random): (UnixMs, &mut fastrand::Rng),
         out: &mut Reply,
     ) -> Result<(), ColdKeys> {
+        if self.reject_without_home(spec, out) {
+            return Ok(());
+        }
         let (mark, mut call) = (out.bytes.len(), Invocation::new(spec, args, now, random.u64(..)));
         call.run(keys, out);
         let needs_load = |(key, change, _): &&KeyMutation<'_>| keys.needs_load(key, change);
@@ -85,6 +95,18 @@ impl WriteContext<'_> {
             replace_reply(out, mark, error);
         }
         Ok(())
+    }
+
+    /// Rejects a command by which workers take jobs, if each region would hand out the same ones.
+    #[inline]
+    pub(super) fn reject_without_home(&self, spec: &Spec, out: &mut Reply) -> bool {
+        let is_rejected = unlikely!(self.is_home_any)
+            && spec.flags.has(Flag::Blocking)
+            && spec.flags.has(Flag::Write);
+        if is_rejected {
+            out.error(NEEDS_HOME_ERROR);
+        }
+        is_rejected
     }
 
     /// Applies the changes of one command as one WAL append and one record for the replicas.
@@ -257,9 +279,17 @@ impl LocalExecutor {
             actor: self.engine.actor(),
             is_replica: routes.members() == 1 || self.is_replica_of(vnodes),
             has_peers: routes.members() > 1,
+            is_home_any: routes.members() > 1 && self.is_home_any(vnodes),
             records,
             events,
         }
+    }
+
+    #[inline(never)]
+    fn is_home_any(&self, vnodes: &[VnodeId]) -> bool {
+        vnodes.first().is_some_and(|&vnode| {
+            self.cluster.routes.coordination(vnode) == Coordination::Everywhere
+        })
     }
 
     #[inline(never)]

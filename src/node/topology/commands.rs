@@ -26,13 +26,16 @@ use crate::base::id::NodeId;
 use crate::command::spec::ExecKind;
 use crate::command::spec::handler::AdminCommand;
 use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::config::members::{parse_member, zone};
+use crate::config::members::{home, parse_member, region, zone};
 use crate::meta::change_plan::{PlanError, TopologyOp};
 use crate::meta::message::{MetaRequest, MetaResponse};
+use crate::meta::region_change::RegionOp;
+use crate::node::cluster::capabilities::Capability;
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::{Protocol, Reply};
 use crate::ring::layout::Layout;
-use crate::ring::member::Member;
+use crate::ring::member::{DEFAULT_REGION, Member};
+use crate::ring::region::Home;
 use crate::ring::topology::{Epoch, Topology};
 use crate::runtime::task::spawn;
 use crate::runtime::time::{Instant, sleep};
@@ -54,14 +57,23 @@ const ALIVE_WINDOW_MS: u64 = 3_000;
 /// The reply to a `KV.JOIN` with an unknown option, in every release.
 pub(crate) const JOIN_USAGE: &str = "ERR expected a member and its proof";
 
-const USAGE: &str = "ERR usage: ADD n4=HOST:PORT, REMOVE n2, REPLACE n2 n4=HOST:PORT, WEIGHT n2 3, ZONE n2 a or \
-     LAYOUT SPREAD; changes can be combined";
+const USAGE: &str = "ERR usage: ADD n4=HOST:PORT, REMOVE n2, REPLACE n2 n4=HOST:PORT, WEIGHT n2 3, ZONE n2 a, \
+     LAYOUT SPREAD, REGION ADD|REMOVE us, REGION RENAME default eu or HOME eu|any; changes can be \
+     combined";
 
 /// Parses a member name: `n2` or `2`.
 pub(in crate::node) fn parse_node_id(arg: &[u8]) -> Result<NodeId, String> {
     let text = String::from_utf8_lossy(arg);
     let number = text.strip_prefix(['n', 'N']).unwrap_or(&text);
     number.parse().map(NodeId).map_err(|_| format!("ERR {text:?} is not a node id such as n2"))
+}
+
+pub(super) fn parse_region(arg: &[u8]) -> Result<String, String> {
+    region(&String::from_utf8_lossy(arg)).map_err(|why| format!("ERR {why}"))
+}
+
+pub(super) fn parse_home(arg: &[u8]) -> Result<Home, String> {
+    home(&String::from_utf8_lossy(arg)).map_err(|why| format!("ERR {why}"))
 }
 
 fn parse_topology_ops(mut args: &[&[u8]]) -> Result<Vec<TopologyOp>, String> {
@@ -99,6 +111,24 @@ fn parse_topology_ops(mut args: &[&[u8]]) -> Result<Vec<TopologyOp>, String> {
             [arg, name, rest @ ..] if is_keyword(arg, "layout") => {
                 let layout = Layout::from_name(&String::from_utf8_lossy(name));
                 (TopologyOp::Layout(layout.ok_or("ERR a layout is together or spread")?), rest)
+            }
+            [arg, what, old, new, rest @ ..]
+                if is_keyword(arg, "region") && is_keyword(what, "rename") =>
+            {
+                (TopologyOp::Region(RegionOp::Rename(parse_region(old)?, parse_region(new)?)), rest)
+            }
+            [arg, what, name, rest @ ..]
+                if is_keyword(arg, "region") && is_keyword(what, "add") =>
+            {
+                (TopologyOp::Region(RegionOp::Add(parse_region(name)?)), rest)
+            }
+            [arg, what, name, rest @ ..]
+                if is_keyword(arg, "region") && is_keyword(what, "remove") =>
+            {
+                (TopologyOp::Region(RegionOp::Remove(parse_region(name)?)), rest)
+            }
+            [arg, name, rest @ ..] if is_keyword(arg, "home") => {
+                (TopologyOp::Region(RegionOp::Home(Vec::new(), parse_home(name)?)), rest)
             }
             [node, rest @ ..] if matches!(ops.last(), Some(TopologyOp::Remove(_))) => {
                 (TopologyOp::Remove(parse_node_id(node).map_err(|_| USAGE)?), rest)
@@ -233,6 +263,16 @@ impl Node {
         {
             return Err(why.to_string());
         }
+        if let MetaRequest::Commit(ops) = &proposal
+            && ops.iter().any(|op| matches!(op, TopologyOp::Region(_)))
+            && self.cluster.topology().regions().names().is_empty()
+            && let Some(node) = self.replication.member_without(Capability::Regions)
+        {
+            return Err(format!(
+                "TRYAGAIN regions need all members upgraded, and {node} runs an older release or has \
+                 not been reached yet, nothing was done"
+            ));
+        }
         self.propose(proposal).await
     }
 
@@ -341,6 +381,12 @@ impl Node {
             let mut reply = Reply::new(protocol);
             let since = match known {
                 _ if node.cluster.config_check.is_removed() => Err(REMOVED_ERROR.to_owned()),
+                Some(known) if ![DEFAULT_REGION, &known.region].contains(&&*member.region) => {
+                    Err(format!(
+                        "the cluster has {} in region {}, not in {}",
+                        known.node, known.region, member.region
+                    ))
+                }
                 // A retry after a lost reply, or a member added by an operator, possibly with a
                 // weight.
                 Some(known) if known.endpoints() == member.endpoints() => Ok(epoch),

@@ -2,7 +2,7 @@
 //! be admitted, because a member whose links are rejected stalls the change that adds it.
 //!
 //! ```text
-//!  cluster name: bytes │ vnodes u16 │ contracts u8 │ { N u8 · R u8 · W u8 } …
+//!  cluster name: bytes │ vnodes u16 │ contracts u8 │ { N u8 · R u8 · W u8 } … │ the home, if there are regions
 //! ```
 
 use crate::base::wire::{Cursor, WireError, WireWrite};
@@ -10,6 +10,7 @@ use crate::config::error::SetupError;
 use crate::config::settings::Settings;
 use crate::node::cluster::config_fingerprint::flags_of;
 use crate::ring::contract::Contract;
+use crate::ring::region::Home;
 use crate::ring::topology::{Topology, decode_text};
 
 /// The reply to `KV.JOIN member proof SETTINGS`.
@@ -20,12 +21,14 @@ pub(crate) struct JoinSettings {
     /// The joining node needs one of these. There are two while R or W changes, and none if they
     /// are unknown.
     contracts: Vec<Contract>,
+    home: Option<Home>,
 }
 
 impl JoinSettings {
     pub(crate) fn new(topology: &Topology, contracts: Vec<Contract>) -> JoinSettings {
         let cluster = topology.cluster().to_owned();
-        JoinSettings { cluster, vnodes: topology.main_vnodes(), contracts }
+        let home = topology.scope_of(None).map(|scope| scope.home.clone());
+        JoinSettings { cluster, vnodes: topology.main_vnodes(), contracts, home }
     }
 
     pub(super) fn to_bytes(&self) -> Vec<u8> {
@@ -34,6 +37,7 @@ impl JoinSettings {
         out.put_u16(self.vnodes);
         out.put_u8(self.contracts.len() as u8);
         self.contracts.iter().for_each(|contract| out.put(&contract.to_bytes()));
+        self.home.iter().for_each(|home| home.encode(&mut out));
         out
     }
 
@@ -43,7 +47,9 @@ impl JoinSettings {
             Contract::from_bytes([at.u8()?, at.u8()?, at.u8()?])
                 .ok_or(WireError::Malformed("contract"))
         });
-        Ok(JoinSettings { cluster, vnodes, contracts: contracts.collect::<Result<_, _>>()? })
+        let contracts = contracts.collect::<Result<_, _>>()?;
+        let home = (!at.is_empty()).then(|| Home::decode(at)).transpose()?;
+        Ok(JoinSettings { cluster, vnodes, contracts, home })
     }
 
     /// Checks the settings of a joining node. The error names the flags that it needs.
@@ -60,6 +66,11 @@ impl JoinSettings {
             && !offered.any(|contract| self.contracts.contains(&contract.capped(active.n())))
         {
             needed.push(format!("--n {} {}", active.n(), flags_of(&[active])));
+        }
+        if let Some(home) =
+            self.home.as_ref().filter(|home| own.home.as_ref().is_some_and(|own| own != *home))
+        {
+            needed.push(format!("--home {}", home.name()));
         }
         if needed.is_empty() {
             return Ok(());

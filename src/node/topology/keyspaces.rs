@@ -5,22 +5,26 @@
 //!       new contract active, old one retired ◄─ all replicas compared ◄─┘
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::anti_entropy::pending_sync::PendingSync;
 use crate::base::eviction_policy::EvictionPolicy;
-use crate::command::kv::keyspace::{KeyspaceOptionError, parse_contract, parse_policy};
+use crate::command::kv::keyspace::{parse_contract, parse_policy};
 use crate::command::spec::parse::is_keyword;
 use crate::coordinator::quorum::Quorum;
+use crate::meta::change_plan::TopologyOp;
 use crate::meta::contract_change::ContractReport;
 use crate::meta::message::MetaRequest;
+use crate::meta::region_change::RegionOp;
+use crate::node::topology::commands::{parse_home, parse_region};
 use crate::resp::reply::Reply;
 use crate::ring::contract::{ConsistencyLevel, Contract};
 use crate::ring::keyspace_ring::{KeyspaceRing, Ring};
 use crate::ring::keyspaces::Keyspace;
 use crate::ring::layout::Layout;
 use crate::ring::prefix_move::MoveFailure;
+use crate::ring::region::{RegionError, RingScope, ScopeOptions};
 use crate::runtime::task::spawn;
 
 use super::commands::with_error_code;
@@ -41,6 +45,8 @@ pub struct KeyspaceInfo {
     pub layout: Layout,
     /// Its own eviction policy, if it has one.
     pub policy: Option<EvictionPolicy>,
+    /// Its home and regions; `None` in a cluster without regions.
+    pub scope: Option<RingScope>,
     /// `holds`; `settling` while an earlier contract also applies; `ending`; or `shifting` while
     /// its keys move to another N or layout.
     pub state: &'static str,
@@ -51,6 +57,20 @@ impl KeyspaceInfo {
     pub fn level(&self) -> ConsistencyLevel {
         if self.is_linear { ConsistencyLevel::Linear } else { self.quorum.level() }
     }
+}
+
+/// Parses `HOME` and `REGIONS` among the options after the prefix.
+fn parse_scope(options: &[&[u8]]) -> Result<ScopeOptions, String> {
+    let value = |name| {
+        options.chunks_exact(2).rfind(|option| is_keyword(option[0], name)).map(|option| option[1])
+    };
+    let names = value("regions").into_iter().flat_map(|list| list.split(|&byte| byte == b','));
+    let only: BTreeSet<String> =
+        names.map(|name| parse_region(name.trim_ascii())).collect::<Result<_, _>>()?;
+    Ok(ScopeOptions {
+        home: value("home").map(parse_home).transpose()?,
+        only: only.into_iter().collect(),
+    })
 }
 
 impl Node {
@@ -87,6 +107,7 @@ impl Node {
             is_linear: topology.is_linear(keyspaces.ring_of(prefix)),
             layout: self.layout_of(keyspaces.ring_of(prefix)),
             policy: keyspaces.of(prefix).and_then(|one| one.policy),
+            scope: topology.scope_of(keyspaces.ring_of(prefix)).cloned(),
             state,
         };
         states.into_iter().map(info).collect()
@@ -104,6 +125,17 @@ impl Node {
             let enclosing = topology.keyspaces().ring_of(&one.prefix[..one.prefix.len() - 1]);
             if let Some(ring) = one.ring.filter(|_| one.ring != enclosing) {
                 options += &format!(" N {} LAYOUT {}", contract.n(), ring.layout().name());
+            }
+            if let Some((scope, outer)) =
+                topology.scope_of(one.ring).zip(topology.scope_of(enclosing))
+            {
+                options.extend(
+                    (scope.home != outer.home).then(|| format!(" HOME {}", scope.home.name())),
+                );
+                options.extend(
+                    (scope.only != outer.only)
+                        .then(|| format!(" REGIONS {}", scope.only.join(","))),
+                );
             }
             options.extend(one.policy.map(|policy| format!(" POLICY {}", policy.name())));
             Some(
@@ -141,11 +173,26 @@ impl Node {
                 return DONE;
             }
             [_, what, prefix] if is_keyword(what, "drop") => MetaRequest::Drop(prefix.to_vec()),
-            [_, what, prefix, option, _] if is_keyword(what, "alter") => {
-                if !is_keyword(option, "policy") {
-                    return reply_error(out, "ERR only the POLICY of a keyspace can be altered");
+            [_, what, prefix, option, value] if is_keyword(what, "alter") => {
+                match parse_home(value) {
+                    _ if is_keyword(option, "policy") => {
+                        MetaRequest::SetPolicy(prefix.to_vec(), policy)
+                    }
+                    _ if !is_keyword(option, "home") => {
+                        return reply_error(
+                            out,
+                            "ERR only the POLICY of a keyspace can be altered, or its HOME",
+                        );
+                    }
+                    Ok(_) if self.cluster.topology().regions().names().is_empty() => {
+                        return reply_error(out, "ERR this cluster has no regions");
+                    }
+                    Ok(home) => MetaRequest::Commit(vec![TopologyOp::Region(RegionOp::Home(
+                        prefix.to_vec(),
+                        home,
+                    ))]),
+                    Err(why) => return reply_error(out, why),
                 }
-                MetaRequest::SetPolicy(prefix.to_vec(), policy)
             }
             [_, _, prefix, options @ ..] => {
                 let Some(view) = self.topology_view() else {
@@ -156,7 +203,7 @@ impl Node {
                 };
                 match self.create_keyspace_request(prefix, options, view.document.contract) {
                     Ok(proposal) => proposal,
-                    Err(why) => return reply_error(out, format!("ERR {why}")),
+                    Err(why) => return reply_error(out, why),
                 }
             }
             _ => return reply_error(out, "ERR syntax error"),
@@ -165,7 +212,8 @@ impl Node {
         let prefix = request.args[2].to_vec();
         spawn(async move {
             let mut reply = Reply::new(protocol);
-            let is_created = matches!(proposal, MetaRequest::Create(..));
+            let is_created =
+                matches!(proposal, MetaRequest::Create(..) | MetaRequest::CreateInRegions(..));
             match node.change_keyspace(&prefix, proposal).await {
                 Ok(()) if is_created && policy.is_some() => {
                     let set_policy = MetaRequest::SetPolicy(prefix.clone(), policy);
@@ -192,13 +240,31 @@ impl Node {
         prefix: &[u8],
         options: &[&[u8]],
         default: Contract,
-    ) -> Result<MetaRequest, KeyspaceOptionError> {
+    ) -> Result<MetaRequest, String> {
         let topology = self.cluster.topology();
         let enclosing =
             topology.keyspaces().all().iter().filter(|one| prefix.starts_with(&one.prefix));
         let enclosing = enclosing.rev().find_map(|one| one.contract).unwrap_or(default);
-        let (contract, layout) = parse_contract(options, enclosing)?;
-        let ring = topology.keyspaces().ring_of(prefix);
+        let (contract, layout) =
+            parse_contract(options, enclosing).map_err(|why| format!("ERR {why}"))?;
+        let (ring, requested) = (topology.keyspaces().ring_of(prefix), parse_scope(options)?);
+        let scope =
+            topology.scope_for(prefix, contract, &requested).map_err(|why| format!("ERR {why}"))?;
+        let is_quorum =
+            |option: &[&[u8]]| is_keyword(option[0], "level") && is_keyword(option[1], "quorum");
+        if contract.n() == 1
+            && topology.spans_regions()
+            && options.chunks_exact(2).any(is_quorum)
+            && scope.as_ref().is_some_and(|scope| scope.only.len() != 1)
+        {
+            return Err(format!("ERR {}", RegionError::SingleReplica));
+        }
+        // While there is only one region, it makes no difference how N is counted.
+        let has_same_scope = scope.as_ref() == topology.scope_of(ring)
+            || requested == ScopeOptions::default()
+                && !topology.spans_regions()
+                && scope.as_ref().map(|scope| &scope.home)
+                    == topology.scope_of(ring).map(|scope| &scope.home);
         // A group has one keyspace.
         let keeps_ring = contract.n() == enclosing.n()
             && contract.linear_fsync().or(enclosing.linear_fsync()).is_none()
@@ -208,17 +274,24 @@ impl Node {
                 Some(Layout::Together) if ring.is_none() => false,
                 Some(layout) => layout == self.layout_of(ring),
             };
-        Ok(MetaRequest::Create(
-            prefix.to_vec(),
-            contract,
-            (!keeps_ring).then(|| layout.unwrap_or_default()),
-        ))
+        // Another home is no reason for a program's transactions to stop working.
+        let layout = layout
+            .unwrap_or_else(|| if keeps_ring { self.layout_of(ring) } else { Layout::default() });
+        Ok(match (keeps_ring && has_same_scope, requested == ScopeOptions::default()) {
+            (true, _) => MetaRequest::Create(prefix.to_vec(), contract, None),
+            (false, true) => MetaRequest::Create(prefix.to_vec(), contract, Some(layout)),
+            (false, false) => {
+                MetaRequest::CreateInRegions(prefix.to_vec(), contract, layout, requested)
+            }
+        })
     }
 
     /// Creates, alters or drops a keyspace. On success the change is in effect on this node.
     async fn change_keyspace(&self, prefix: &[u8], proposal: MetaRequest) -> Result<(), String> {
         let contract = match proposal {
-            MetaRequest::Create(_, contract, _) => Some(contract),
+            MetaRequest::Create(_, contract, _) | MetaRequest::CreateInRegions(_, contract, ..) => {
+                Some(contract)
+            }
             _ => None,
         };
         if contract.is_some_and(|contract| contract.linear_fsync().is_some())
@@ -236,10 +309,10 @@ impl Node {
     }
 
     fn list_keyspaces(&self, out: &mut Reply) {
-        let all = self.keyspaces();
+        let (all, regions) = (self.keyspaces(), self.cluster.topology().regions().names().to_vec());
         out.array(all.len());
         for one in all {
-            out.map(7 + usize::from(one.policy.is_some()));
+            out.map(7 + usize::from(one.policy.is_some()) + 2 * usize::from(one.scope.is_some()));
             out.bulk(b"prefix");
             out.bulk(&one.prefix);
             out.bulk(b"level");
@@ -256,6 +329,12 @@ impl Node {
             if let Some(policy) = one.policy {
                 out.bulk(b"policy");
                 out.bulk(policy.name().as_bytes());
+            }
+            if let Some(RingScope { home, only, .. }) = &one.scope {
+                out.bulk(b"home");
+                out.bulk(home.name().as_bytes());
+                out.bulk(b"regions");
+                out.bulk(if only.is_empty() { &regions } else { only }.join(",").as_bytes());
             }
         }
     }

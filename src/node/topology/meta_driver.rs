@@ -27,9 +27,12 @@ use crate::meta::document::TopologyDocument;
 use crate::meta::group::{MetaGroup, Ready};
 use crate::meta::message::{MetaMessage, MetaRequest, MetaResponse};
 use crate::meta::persistent_state::PersistentState;
+use crate::meta::region_change::RegionOp;
+use crate::node::cluster::capabilities::Capability;
 use crate::peer::message::Message;
 use crate::raft::state_machine::RaftTiming;
 use crate::ring::contract::Contract;
+use crate::ring::member::DEFAULT_REGION;
 use crate::ring::topology::{Epoch, MEMBERS_MAX};
 use crate::runtime::lock::Mutex;
 use crate::runtime::task::{spawn, spawn_blocking};
@@ -103,7 +106,8 @@ pub(in crate::node) struct MetaDriver {
     contract: Contract,
     /// Milliseconds after which a lost member is removed; 0: never.
     remove_lost_after_ms: u64,
-    /// This node's zone, if configured.
+    /// This node's region and zone, if configured.
+    region: Option<String>,
     zone: Option<String>,
     /// Whether each peer supports metadata group messages, by member index.
     supports_meta: [AtomicBool; MEMBERS_MAX],
@@ -114,7 +118,7 @@ impl MetaDriver {
     pub(in crate::node) fn new(
         contract: Contract,
         remove_lost_after_ms: u64,
-        zone: Option<String>,
+        (region, zone): (Option<String>, Option<String>),
     ) -> MetaDriver {
         let (events, receiver) = mpsc::channel(EVENTS_MAX);
         let supports_meta = std::array::from_fn(|_| AtomicBool::new(false));
@@ -124,6 +128,7 @@ impl MetaDriver {
             receiver,
             contract,
             remove_lost_after_ms,
+            region,
             zone,
             supports_meta,
             view: Mutex::default(),
@@ -494,7 +499,10 @@ impl Node {
         if unreachable.is_due(now) {
             group.on_declared_dead(self.engine.node_state.absent_peers().declared_dead);
             let sources: BTreeSet<NodeId> = group.missing().map(|(_, from, _)| from).collect();
-            if let Some(op) = self.zone_change_op(group.document()) {
+            if let Some(op) = self
+                .zone_change_op(group.document())
+                .or_else(|| self.region_name_op(group.document()))
+            {
                 group.submit(NO_WAITER_ID, MetaRequest::Commit(vec![op]), now, out);
             }
             // The exchange task for these peers may have gone idle since it last checked.
@@ -519,6 +527,15 @@ impl Node {
         let own = document.topology.member(self.cluster.id())?;
         let has_changed = own.zone != *zone && document.change.is_none();
         has_changed.then(|| TopologyOp::Zone(own.node, zone.clone()))
+    }
+
+    /// Returns the operation that names the region of a cluster without regions after this node's.
+    fn region_name_op(&self, document: &TopologyDocument) -> Option<TopologyOp> {
+        let name = self.meta.region.clone().filter(|name| name != DEFAULT_REGION)?;
+        let can_name = document.topology.regions().names().is_empty()
+            && document.change.is_none()
+            && self.replication.member_without(Capability::Regions).is_none();
+        can_name.then(|| TopologyOp::Region(RegionOp::Rename(DEFAULT_REGION.to_owned(), name)))
     }
 
     /// If automatic removal is enabled and this node is the leader, returns the operation that

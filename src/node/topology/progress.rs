@@ -13,6 +13,7 @@ use crate::meta::document::{RingState, TopologyChange};
 use crate::meta::layout::LayoutFacts;
 use crate::ring::layout::{Layout, SPREAD_COMMAND, SPREAD_RESTRICTS};
 use crate::ring::member::{DEFAULT_ZONE, Member};
+use crate::ring::region::Regions;
 use crate::ring::topology::main_ring::sort_by_priority;
 use crate::ring::topology::{MigrationStage, Topology};
 
@@ -87,12 +88,19 @@ pub(in crate::node) fn describe_change(change: &TopologyChange, sizes: &[u64]) -
             format_nodes(sources.clone())
         ));
     }
+    lines.extend(describe_regions(&change.to.regions));
     let all = sent.values().map(|(bytes, _)| bytes).sum();
     lines.push(format!("about {} are sent in total", format_bytes(all)));
     let [before, after] = [&change.from, &change.to].map(max_load_ratio);
     lines
         .push(format!("highest load: {before:.2} times the fair share now, {after:.2} afterwards"));
     lines
+}
+
+/// Names the regions and the default keyspace's home, if there are any.
+fn describe_regions(regions: &Regions) -> Option<String> {
+    let home = regions.scope(0)?.home.name();
+    Some(format!("regions {}, home {home}", regions.names().join(" ")))
 }
 
 /// Counts a member's vnodes of the main ring, and apart from them what keyspaces add.
@@ -286,8 +294,13 @@ impl Node {
                 DEFAULT_ZONE => String::new(),
                 zone => format!(", in zone {zone}"),
             };
-            lines.push(format!("{} {at} holds {held}{leaves}{zone}", member.node));
+            let region = match topology.regions().names() {
+                [] => String::new(),
+                _ => format!(", in region {}", member.region),
+            };
+            lines.push(format!("{} {at} holds {held}{leaves}{zone}{region}", member.node));
         }
+        lines.extend(describe_regions(topology.regions()));
         lines.extend(progress.map(|progress| progress.line()));
         let shares = view.document.change.as_ref().map(TopologyChange::shares).unwrap_or_default();
         for (node, share) in shares {

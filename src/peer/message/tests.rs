@@ -53,6 +53,7 @@ impl OwnedTestMessage {
             kind::PONG => Message::Pong { sent_at_us: id },
             kind::GOSSIP => Message::Gossip { body: bytes },
             kind::GOODBYE => Message::Goodbye,
+            kind::FALLEN_BEHIND => Message::FallenBehind,
             kind::RESUME => Message::Resume { after: id, gap: a & 1 == 1 },
             kind::CAUGHT_UP => Message::CaughtUp { upto: id },
             kind::GAP_REPAIRED => Message::GapRepaired { after: id },

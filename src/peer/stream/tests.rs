@@ -107,6 +107,7 @@ impl StreamSim {
     }
 
     fn append_run(&mut self, run: &[u8], changes: u64) {
+        self.stream.check_window();
         let before = self.stream.appended();
         let upto = if self.stream.is_live() {
             self.stream.append_buffer(run.len()).extend_from_slice(run);
@@ -177,6 +178,7 @@ impl StreamSim {
                     }
                     self.is_caught_up = false;
                 }
+                Message::FallenBehind => self.is_caught_up = false,
                 Message::CaughtUp { upto } => {
                     assert_eq!(upto, batch.stream_seq());
                     self.is_caught_up = true;
@@ -451,6 +453,23 @@ fn position_beyond_stream_end_causes_gap() {
 }
 
 #[test]
+fn windowed_stream_falls_behind_and_drops_what_its_link_cannot_deliver() {
+    let mut sim = new_sim();
+    sim.stream.set_windowed(true, sim.now);
+    sim.establish_first_link();
+    for _ in 0..300 {
+        sim.append_long(20_000);
+        sim.send(usize::MAX);
+    }
+    assert!(!sim.stream.is_live() && !sim.stream.has_gap());
+    assert!(sim.wire.len() < 600_000, "{} bytes are in flight", sim.wire.len());
+    (0..4).for_each(|_| sim.take_step(SimAction::Wait(500)));
+    assert!(sim.stream.has_gap() && sim.stream.staleness_ms(sim.now) >= 1_500);
+    sim.drain();
+    sim.assert_complete();
+}
+
+#[test]
 fn resend_is_limited_by_window() {
     let mut sim = new_sim();
     sim.establish_first_link();
@@ -609,6 +628,21 @@ proptest! {
         }
         sim.cut();
         sim.link_up();
+        sim.drain();
+        sim.assert_complete();
+    }
+
+    #[test]
+    fn windowed_stream_loses_no_change_unnoticed(
+        steps in proptest::collection::vec(step(), 0..150),
+    ) {
+        let mut sim = new_sim();
+        sim.stream.set_windowed(true, sim.now);
+        for step in steps {
+            let repeats = if matches!(step, SimAction::AppendLong(_)) { 6 } else { 1 };
+            (0..repeats).for_each(|_| sim.take_step(step));
+        }
+        sim.take_step(SimAction::LinkUp);
         sim.drain();
         sim.assert_complete();
     }

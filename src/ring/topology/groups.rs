@@ -9,6 +9,7 @@ use std::ops::Range;
 use crate::base::fsync::FsyncPolicy;
 use crate::base::id::{NodeId, VnodeId};
 use crate::ring::keyspace_ring::Ring;
+use crate::ring::region::Regions;
 
 use super::{Placement, Topology};
 
@@ -61,7 +62,16 @@ impl Topology {
     /// The members that should be the replicas of a group.
     pub(crate) fn planned_replicas(&self, group: &GroupSpec) -> BTreeSet<NodeId> {
         let Placement { replicas, pending, .. } = self.placement(group.home());
-        if pending.is_empty() { replicas } else { pending }.iter().copied().collect()
+        let planned = if pending.is_empty() { replicas } else { pending };
+        self.quorum_groups(group.home(), planned).into_iter().flatten().collect()
+    }
+
+    /// Those of them that are in the group's home region. One of these should lead.
+    pub(crate) fn preferred_leaders(&self, group: &GroupSpec) -> BTreeSet<NodeId> {
+        let home = self.scope_at(group.home()).and_then(|scope| scope.home.region());
+        let mut preferred = self.planned_replicas(group);
+        preferred.retain(|&node| Some(self.region_of(node)) == home);
+        preferred
     }
 
     /// The same rings and keyspaces with `node` as the only member. A group's leader runs commands
@@ -72,6 +82,6 @@ impl Topology {
         members.iter_mut().for_each(|member| member.weight = 1);
         let placement = Placement { replicas: vec![node], ..Placement::default() };
         let (contract, table) = (self.contract.capped(1), vec![placement; self.table.len()]);
-        Topology { members, contract, table, ..self.clone() }
+        Topology { members, contract, table, regions: Regions::default(), ..self.clone() }
     }
 }

@@ -57,11 +57,15 @@ impl Topology {
     /// N nodes nothing needs recording, and the topology stays readable by earlier releases.
     #[must_use]
     pub fn with_initial_together(mut self) -> Topology {
-        let (by_weight, n) = (self.members_by_weight(), self.contract.n());
-        if by_weight.len() <= n {
+        if !self.common_order().is_empty() {
             return self;
         }
-        let planned = plan_together(&self.members, self.main_vnodes(), n, &by_weight[..n]);
+        let planned = self.regions.plan(0, &self.members, self.contract.n(), |members, n| {
+            let mut heaviest = self.members_by_weight();
+            heaviest.retain(|node| members.iter().any(|member| member.node == *node));
+            heaviest.truncate(n);
+            plan_together(members, self.main_vnodes(), n, &heaviest)
+        });
         self.table
             .iter_mut()
             .zip(planned.lists)

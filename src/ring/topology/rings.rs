@@ -5,11 +5,12 @@ use std::ops::Range;
 use crate::base::id::VnodeId;
 use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::ring::contract::Contract;
-use crate::ring::keyspace_ring::{KeyspaceRing, Ring, decode_ring, put_ring};
+use crate::ring::keyspace_ring::{KeyspaceRing, Ring, decode_ring, first_vnode, put_ring};
 use crate::ring::layout::Layout;
 use crate::ring::member::Member;
 use crate::ring::planner::{Assignment, plan};
 use crate::ring::prefix_move::{MovePhase, PrefixMove, decode_prefix_move, put_prefix_move};
+use crate::ring::region::RingScope;
 
 use super::main_ring::plan_together;
 use super::{Epoch, Placement, Topology, decode_placement, encode_placement};
@@ -41,11 +42,11 @@ impl Topology {
     /// ones count.
     pub fn replica_count_in(&self, ring: Ring) -> usize {
         let Some(keyspace_ring) = ring else { return self.contract.n() };
-        let weighted_count = self.members.iter().filter(|member| member.weight > 0).count();
-        let placements = keyspace_ring.vnodes().map(|vnode| self.placement(VnodeId(vnode)));
-        let lengths =
-            placements.flat_map(|placement| [placement.replicas.len(), placement.pending.len()]);
-        lengths.fold(weighted_count, usize::max).min(keyspace_ring.n())
+        let capacity = self.regions.capacity(first_vnode(ring), &self.members).max(1);
+        let vnodes = keyspace_ring.vnodes().map(VnodeId);
+        let parts = vnodes.flat_map(|vnode| self.split_placement(vnode, self.placement(vnode)));
+        let lengths = parts.flat_map(|part| [part.replicas.len(), part.pending.len()]);
+        lengths.fold(capacity, usize::max).min(keyspace_ring.n())
     }
 
     /// Every contract in force in a ring; there is at least one.
@@ -62,23 +63,29 @@ impl Topology {
     /// Plans every ring on `members`, the main one with `n` copies, moving as little as possible
     /// from `previous`.
     pub fn planned(&self, members: &[Member], n: usize, previous: &Assignment) -> Assignment {
-        let rings = [None].into_iter().chain(self.keyspace_rings.iter().copied().map(Some));
-        let lists = rings.flat_map(|ring| {
+        let lists = self.rings().flat_map(|ring| {
             let Range { start, end } = self.vnodes_in(ring);
-            let lists = previous.lists[start.into()..end.into()].to_vec();
-            if ring.is_none() && self.layout == Some(Layout::Together) {
-                return plan_together(members, end, n, &lists[0]).lists;
-            }
-            let n = ring.map_or(n, KeyspaceRing::n);
-            plan(members, end - start, n, Some(&Assignment { lists })).lists
+            let previous = Assignment { lists: previous.lists[start.into()..end.into()].to_vec() };
+            let is_together = ring.is_none() && self.layout == Some(Layout::Together);
+            let plan_region = |members: &[Member], n| match is_together {
+                true => plan_together(members, end, n, &previous.lists[0]),
+                false => plan(members, end - start, n, Some(&previous)),
+            };
+            self.regions.plan(start, members, ring.map_or(n, KeyspaceRing::n), plan_region).lists
         });
         Assignment { lists: lists.collect() }
     }
 
     /// The ring for a new keyspace. Spread rings are shared. `None` if no vnodes are left.
-    pub fn keyspace_ring_for(&self, n: usize, layout: Layout) -> Option<KeyspaceRing> {
+    pub fn keyspace_ring_for(
+        &self,
+        n: usize,
+        layout: Layout,
+        scope: Option<&RingScope>,
+    ) -> Option<KeyspaceRing> {
         let fits = |keyspace_ring: &KeyspaceRing| {
             (keyspace_ring.n(), keyspace_ring.layout()) == (n, layout)
+                && self.scope_of(Some(*keyspace_ring)) == scope
                 && (layout == Layout::Spread || !self.keyspaces.uses(*keyspace_ring))
         };
         self.keyspace_rings.iter().copied().find(fits).or_else(|| self.next_ring(n, layout))
@@ -114,9 +121,12 @@ impl Topology {
             let main = (self.layout == Some(Layout::Together)).then_some(0);
             let firsts = together.map(|keyspace_ring| keyspace_ring.vnodes().start).chain(main);
             let lists = firsts.map(|first| self.replicas(VnodeId(first)).to_vec());
-            let lists = keyspace_ring
-                .initial_plan(&self.members, &Assignment { lists: lists.collect() })
-                .lists;
+            let taken = Assignment { lists: lists.collect() };
+            let plan_region =
+                |members: &[Member], n| keyspace_ring.initial_plan(members, n, &taken);
+            let first = keyspace_ring.vnodes().start;
+            let lists =
+                self.regions.plan(first, &self.members, keyspace_ring.n(), plan_region).lists;
             let stable = |replicas| Placement { replicas, epoch, ..Placement::default() };
             next.table.extend(lists.into_iter().map(stable));
             next.keyspace_rings.push(keyspace_ring);

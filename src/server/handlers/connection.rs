@@ -131,24 +131,28 @@ fn select<'a>(
     Ok(())
 }
 
-/// Runs WAIT, which never blocks. Every acknowledged write of this connection is on at least the
-/// smallest W that any was sent with, so on W−1 replicas besides its coordinator; any other write
-/// got an error before this reply. Waiting longer could only report copies that were not
-/// guaranteed.
+/// Runs WAIT. Every acknowledged write of this connection is on at least the smallest W that any
+/// was sent with, so on W−1 replicas besides its coordinator; any other write got an error before
+/// this reply. It blocks only to count the replicas of other regions, which no W includes.
 fn wait<'a>(
     server: &Server,
-    session: &Session,
+    session: &mut Session,
     args: &[&'a [u8]],
     out: &mut Reply,
 ) -> Result<(), CommandError<'a>> {
-    parse_i64(args[1])?;
+    let wanted = usize::try_from(parse_i64(args[1])?).unwrap_or(0);
+    let cluster = &server.node.cluster;
+    let guaranteed = usize::from(session.min_w.unwrap_or(cluster.quorum().w)).saturating_sub(1);
     match parse_timeout(args[2]) {
         Err(why) => out.error(why),
-        Ok(_) => {
-            let quorum = server.node.cluster.quorum();
-            let least = session.min_w.unwrap_or(quorum.w);
-            out.integer(i64::from(least) - 1);
+        Ok(_)
+            if wanted > guaranteed
+                && cluster.has_remote_replicas()
+                && !session.may_have_written_linear(server) =>
+        {
+            persistence::wait_for_regions(server, session, wanted, guaranteed, args[2])
         }
+        Ok(_) => out.integer(guaranteed as i64),
     }
     Ok(())
 }

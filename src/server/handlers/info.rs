@@ -20,6 +20,7 @@ use crate::node::common::clock;
 use crate::node::common::publish_batch::ChannelKind;
 use crate::node::engine::LoadingStats;
 use crate::node::engine::jobs::JobStats;
+use crate::node::region_status::RegionStatus;
 use crate::node::request::txn::script::REDIS_VERSION;
 use crate::peer::protection::Protection;
 use crate::peer::state::LinkState;
@@ -526,9 +527,21 @@ fn write_replication(server: &Server, text: &mut InfoWriter) {
     text.field("master_repl_offset", replication_offset(&server.node.cluster.topology()));
     text.field("second_repl_offset", -1);
     text.field("connected_members", peers_up(server));
-    for status in server.node.member_statuses() {
-        let (name, fields) = kv_status::info_line(&status);
+    let (statuses, topology) = (server.node.member_statuses(), server.node.cluster.topology());
+    for status in &statuses {
+        let (name, fields) = kv_status::info_line(status);
         text.field(&name, fields);
+    }
+    if let Some(main) = topology.scope_of(None) {
+        text.field("region", topology.region_of(server.node.cluster.id()));
+        text.field("home", main.home.name());
+    }
+    for RegionStatus { name, members, reachable, lag_ms } in server.node.region_statuses(&statuses)
+    {
+        text.field(
+            &format!("region_{name}"),
+            format!("members={members},reachable={reachable},lag_ms={lag_ms}"),
+        );
     }
 }
 

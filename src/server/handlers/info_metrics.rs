@@ -185,6 +185,11 @@ fn add_members(node: &Node, set: &mut MetricSet) {
     let own = statuses.iter().find(|status| status.is_me);
     let is_skewed = own.is_some_and(|own| own.is_clock_skewed);
     set.gauge("clock_skewed", "1 if this node's clock is far from the members' median.", is_skewed);
+    let help = "Age of the region's oldest write that no other region has.";
+    let family = set.family("region_lag_seconds", Gauge, help);
+    for region in node.region_statuses(&statuses) {
+        family.add(&[("region", &region.name)], Duration::from_millis(region.lag_ms));
+    }
     let mut add = |name, help, value: fn(&MemberStatus) -> f64| {
         let family = set.family(name, Gauge, help);
         for status in statuses.iter().filter(|status| !status.is_me) {

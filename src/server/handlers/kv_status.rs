@@ -25,7 +25,9 @@ pub(in crate::server) fn run(server: &Server, out: &mut Reply) {
     let (waits_for, declared_dead) =
         (server.node.repair.unready_reason(), server.node.repair.given_up());
     let groups = server.node.linear.views();
-    let rows = server.node.member_statuses().into_iter().filter_map(|status| {
+    let statuses = server.node.member_statuses();
+    let regions = server.node.region_statuses(&statuses);
+    let rows = statuses.into_iter().filter_map(|status| {
         let member = topology.member(status.node)?;
         let since = |at: crate::base::time::UnixMs| now.0.saturating_sub(at.0);
         let known = || Address { host: member.host.clone(), port: member.client_port };
@@ -41,6 +43,10 @@ pub(in crate::server) fn run(server: &Server, out: &mut Reply) {
                 remembers.map_or(RespValue::Null, |what| RespValue::bulk(what.to_string()));
             fields.push((RespValue::bulk("remembers"), remembers));
             fields.push((RespValue::bulk("given-up"), flag(declared_dead.contains(&status.node))));
+            if let Some(region) = regions.iter().find(|region| region.name == member.region) {
+                fields.push((RespValue::bulk("region"), RespValue::bulk(region.name.clone())));
+                fields.push((RespValue::bulk("region-lag-ms"), integer(region.lag_ms)));
+            }
             if status.is_me && !groups.is_empty() {
                 let groups = RespValue::array(groups.iter().map(group_map));
                 fields.push((RespValue::bulk("linear-groups"), groups));

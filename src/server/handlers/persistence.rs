@@ -77,8 +77,7 @@ pub(in crate::server) fn waitaof<'a>(
     }
     let (local, replicas) = (parse_i64(args[1])? as usize, parse_i64(args[2])? as usize);
     let wanted = if replicas > 0 { replicas.saturating_add(1) } else { local };
-    let timeout_ms = parse_strict_integer(args[3]).filter(|&ms| ms > 0).map(|ms| ms as u64);
-    let until = timeout_ms.and_then(|ms| Instant::now().checked_add(Duration::from_millis(ms)));
+    let until = deadline_of(args[3]);
     let in_keyspace_ring = session.wrote_keyspace_ring;
     let counts_groups = session.may_have_written_linear(server);
     let (deferred, node) = (DeferredReply::new(&session.replies), server.node.clone());
@@ -92,7 +91,7 @@ pub(in crate::server) fn waitaof<'a>(
         };
         let disks = node
             .executor
-            .wait_for_durable_copies(wanted.min(most), in_keyspace_ring, until, is_disconnected)
+            .wait_for_copies(wanted.min(most), true, in_keyspace_ring, until, is_disconnected)
             .await
             .min(most) as i64;
         deferred.complete(|reply| {
@@ -103,6 +102,35 @@ pub(in crate::server) fn waitaof<'a>(
     });
     session.track_pending(Submitted::Pending, ExpectedReply::Write);
     Ok(())
+}
+
+/// Replies to a WAIT for more than the `guaranteed` other replicas, which those of other regions
+/// can supply.
+pub(super) fn wait_for_regions(
+    server: &Server,
+    session: &mut Session,
+    wanted: usize,
+    guaranteed: usize,
+    timeout: &[u8],
+) {
+    let (until, in_keyspace_ring) = (deadline_of(timeout), session.wrote_keyspace_ring);
+    let (deferred, node) = (DeferredReply::new(&session.replies), server.node.clone());
+    spawn(async move {
+        let is_disconnected = || Arc::strong_count(&deferred.replies) == 1;
+        let wanted = wanted.saturating_add(1);
+        let copies = node
+            .executor
+            .wait_for_copies(wanted, false, in_keyspace_ring, until, is_disconnected)
+            .await;
+        deferred.complete(|reply| reply.integer(copies.saturating_sub(1).max(guaranteed) as i64));
+    });
+    session.track_pending(Submitted::Pending, ExpectedReply::Write);
+}
+
+/// The end of a valid timeout in milliseconds; `None` for 0.
+fn deadline_of(timeout: &[u8]) -> Option<Instant> {
+    let timeout_ms = parse_strict_integer(timeout).filter(|&ms| ms > 0)?;
+    Instant::now().checked_add(Duration::from_millis(timeout_ms as u64))
 }
 
 fn snapshot_dir(server: &Server) -> PathBuf {

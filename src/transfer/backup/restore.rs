@@ -215,7 +215,9 @@ impl<'a> Restore<'a> {
             }
             let mut args: Vec<&[u8]> = vec![b"KV.KEYSPACE", b"CREATE"];
             args.extend(words.iter().map(Vec::as_slice));
-            self.target.call_until_answered(&args).map_err(|why| about(name, why))?;
+            let advice =
+                |why| about(format!("{name} (create it first to give it other settings)"), why);
+            self.target.call_until_answered(&args).map_err(advice)?;
         }
         Ok(())
     }

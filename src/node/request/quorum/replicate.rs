@@ -3,7 +3,8 @@
 use smallvec::SmallVec;
 
 use crate::base::id::{MemberIndex, VnodeId};
-use crate::coordinator::routing_table::{ReplicaSet, WriteRecipient};
+use crate::coordinator::replica_set::ReplicaSet;
+use crate::coordinator::routing_table::WriteRecipient;
 use crate::coordinator::sloppy_quorum::{Fallback, QuorumPlan};
 use crate::node::common::batch::{AckWait, AckWaiter, Batch, PendingWrite, ReplyTo, TakeReplyTo};
 use crate::node::common::reply_queue::ReplyBytes;

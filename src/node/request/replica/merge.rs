@@ -5,7 +5,9 @@ use std::io;
 use tracing::error;
 
 use crate::base::id::{MemberIndex, VnodeId};
+use crate::base::time::MonotonicMs;
 use crate::causality::watermark::Watermark;
+use crate::coordinator::replica_set::Coordination;
 use crate::node::common::ColdKeys;
 use crate::node::common::batch::Batch;
 use crate::runtime::task::block_in_place;
@@ -73,7 +75,10 @@ impl ReplicaReceiver {
         let merged = self.merge_encoded(batch, vnode, bytes, None);
         if merged.lacks_base {
             let position = self.replication.begin_large_record(peer, number);
-            waiting.lock().add(position, vnode, bytes, self.cluster.monotonic_now());
+            // Its base may be on its way from a third region.
+            let since =
+                MonotonicMs(self.cluster.monotonic_now().0 + self.replication.round_trip_ms(peer));
+            waiting.lock().add(position, vnode, bytes, since);
         } else if !merged.is_stored && self.accepts_changes_for(vnode) {
             self.replication.begin_large_record(peer, number);
             self.replication.close_link(peer);
@@ -220,11 +225,28 @@ impl ReplicaReceiver {
         if self.local.blocked.any() {
             self.local.blocked.signal_changed_keys(batch, records.iter().map(|one| one.key));
         }
+        if batch.events.is_enabled() && matches!(merged, Ok(MergeOutcome::Changed)) {
+            self.invalidate_again(batch, records);
+        }
         if let Err(why) = &merged {
             error!(vnode = records[0].vnode.0, %why, "cannot merge a replicated write: its key cannot be read from disk");
         }
         records.iter().for_each(|one| self.engine.require_commit(batch, one.vnode));
         merged.unwrap_or(MergeOutcome::Cold)
+    }
+
+    /// Invalidates keys that another region has written and this node serves. The writer's own
+    /// invalidation may have come first, so that a client has cached the old value again.
+    #[cold]
+    fn invalidate_again(&self, batch: &mut Batch, records: &[IncomingRecord<'_>]) {
+        let routes = &self.cluster.routes;
+        for &IncomingRecord { vnode, key, .. } in records {
+            if routes.coordination(vnode) == Coordination::Everywhere
+                && routes.route(vnode).coordinator == Some(routes.me())
+            {
+                batch.events.on_merged(key);
+            }
+        }
     }
 
     /// Merges the large one of these records off-lock, and returns the result with its index.

@@ -110,6 +110,11 @@ impl WaitingRecords {
         last.is_some()
     }
 
+    /// Handles the start of another backlog, which voids the end of the last one.
+    pub(in crate::node) fn cancel_caught_up(&mut self) {
+        self.caught_up_after = None;
+    }
+
     /// Whether the records that delayed the end of the backlog have all been merged. True once.
     pub(in crate::node) fn take_caught_up(&mut self) -> bool {
         let first = self.records.iter().map(|record| record.position).min();

@@ -718,6 +718,9 @@ impl TxnExecutor<'_, '_> {
     /// Runs a command's handler. Unlike outside a transaction, what it lacks is locked or loaded
     /// here, because the locks cannot be released.
     fn run_handler(&mut self, spec: &Spec, args: &[&[u8]], out: &mut Reply) {
+        if self.write.reject_without_home(spec, out) {
+            return;
+        }
         let (random, mark) = (self.random.u64(..), out.bytes.len());
         let records_misses =
             self.write.events.classes.contains(EventClass::Miss) && !spec.flags.has(Flag::Write);

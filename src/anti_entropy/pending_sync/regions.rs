@@ -1,0 +1,95 @@
+//! What a node waits for where N counts for each region.
+//!
+//! Exchanges with the replicas of other regions become pending like any others, and tombstone GC
+//! waits for them. Requests do not: a remote replica never makes a vnode unsettled. Missing data is
+//! fetched within the region if it can be.
+
+use std::collections::BTreeMap;
+
+use crate::base::id::{NodeId, VnodeId};
+
+use super::{PendingSync, schedule_sync};
+
+impl PendingSync {
+    /// The other replicas of `vnode` that are in this node's quorums.
+    pub(super) fn local_replicas(&self, vnode: VnodeId) -> impl Iterator<Item = NodeId> + '_ {
+        let others = self.other_replicas.get(&vnode).into_iter().flatten().copied();
+        others.filter(move |&peer| !self.quorums.remote.contains(vnode, peer))
+    }
+
+    /// The rest of them.
+    pub(super) fn remote_replicas(&self, vnode: VnodeId) -> impl Iterator<Item = NodeId> + '_ {
+        let others = self.other_replicas.get(&vnode).into_iter().flatten().copied();
+        others.filter(move |&peer| self.quorums.remote.contains(vnode, peer))
+    }
+
+    /// `peer` has said whether it is quorum-eligible.
+    pub fn on_status(&mut self, peer: NodeId, is_eligible: bool) {
+        self.peers
+            .entry(peer)
+            .and_modify(|state| _ = state.was_eligible.get_or_insert(is_eligible));
+    }
+
+    /// Whether `peer` is linked, and had all of its data when that link came up.
+    fn is_source(&self, peer: NodeId) -> bool {
+        self.peers
+            .get(&peer)
+            .is_some_and(|state| state.is_linked() && state.was_eligible == Some(true))
+    }
+
+    /// This node was away. The local streams lack what other regions have sent meanwhile, and their
+    /// own may be far behind, so it compares with its neighbours.
+    pub(super) fn schedule_within_region(&mut self) {
+        for vnode in self.other_replicas.keys().copied().collect::<Vec<_>>() {
+            if self.remote_replicas(vnode).next().is_some() {
+                for peer in self.local_replicas(vnode).collect::<Vec<_>>() {
+                    schedule_sync(&mut self.peers, vnode, peer, &mut self.seq);
+                }
+            }
+        }
+    }
+
+    /// Whether a returning node must catch up with other regions before it serves `vnode`: they may
+    /// have coordinated it in place of this one, which has no replica that kept up.
+    pub(super) fn waits_for_other_regions(&self, vnode: VnodeId) -> bool {
+        self.quorums.remote.vnodes.get(&vnode) == Some(&false)
+            && !self.local_replicas(vnode).any(|peer| self.is_source(peer))
+            && self.remote_replicas(vnode).any(|peer| self.waits_for(vnode, peer))
+    }
+
+    /// Whether an exchange of `vnode` with the remote `peer` should wait, because a local replica
+    /// is about to supply the same data.
+    pub fn fills_locally_first(&self, vnode: VnodeId, peer: NodeId) -> bool {
+        let supplies = |local: NodeId| {
+            self.is_source(local)
+                && (self.recovery.sources(vnode).any(|source| source == local)
+                    || self.needs_copy_from(vnode, local) && !self.is_copied(vnode))
+        };
+        self.quorums.remote.contains(vnode, peer) && self.local_replicas(vnode).any(supplies)
+    }
+
+    /// Whether a vnode was copied from enough replicas of one other region.
+    pub(super) fn is_copied_from_a_region(
+        &self,
+        vnode: VnodeId,
+        is_copied: impl Fn(NodeId) -> bool,
+    ) -> bool {
+        let mut regions = BTreeMap::<u8, (usize, usize)>::new();
+        for peer in self.remote_replicas(vnode) {
+            let (replicas, copied) = regions.entry(self.quorums.remote.peers[&peer]).or_default();
+            (*replicas, *copied) = (*replicas + 1, *copied + usize::from(is_copied(peer)));
+        }
+        let needed = |replicas| self.quorums.for_vnode(vnode).covering_count(replicas);
+        regions.into_values().any(|(replicas, copied)| copied >= needed(replicas))
+    }
+
+    /// Schedules exchanges with the remote replicas of `vnode` that are not among `known`. A copy
+    /// from the local ones lacks what was still on its way to them.
+    pub(super) fn schedule_new_remote(&mut self, vnode: VnodeId, known: &[NodeId]) {
+        for peer in
+            self.remote_replicas(vnode).filter(|peer| !known.contains(peer)).collect::<Vec<_>>()
+        {
+            schedule_sync(&mut self.peers, vnode, peer, &mut self.seq);
+        }
+    }
+}
