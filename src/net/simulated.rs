@@ -55,6 +55,10 @@ struct Network {
     cuts: BTreeMap<Edge, Cut>,
     round_trip: Duration,
     client_round_trip: Duration,
+    /// The region of each machine, if there are regions.
+    regions: BTreeMap<usize, usize>,
+    /// The round trip between regions, and the bytes per second of each such connection.
+    wan: (Duration, Option<u64>),
     /// The bytes per second that each direction of a machine's connections to other nodes carries.
     rates: BTreeMap<usize, u64>,
     /// The tasks that wait for a change of the cuts.
@@ -106,15 +110,23 @@ impl Network {
         [(from, to), (to, from)].iter().any(|edge| self.cuts.get(edge) == Some(&how))
     }
 
+    fn crosses_regions(&self, (from, to): Edge) -> bool {
+        self.regions.get(&from).zip(self.regions.get(&to)).is_some_and(|(one, other)| one != other)
+    }
+
     fn latency(&self, (from, to): Edge) -> Duration {
-        let is_local = from == CLIENTS || to == CLIENTS;
-        let round_trip = if is_local { self.client_round_trip } else { self.round_trip };
+        let round_trip = match from == CLIENTS || to == CLIENTS {
+            true => self.client_round_trip,
+            false if self.crosses_regions((from, to)) => self.wan.0,
+            false => self.round_trip,
+        };
         round_trip / 2 + Duration::from_micros(fastrand::u64(JITTER_US))
     }
 
     fn rate(&self, (from, to): Edge) -> Option<u64> {
         let rates = [from, to].into_iter().filter_map(|machine| self.rates.get(&machine).copied());
-        rates.min().filter(|_| from != CLIENTS && to != CLIENTS)
+        let wan_rate = self.wan.1.filter(|_| self.crosses_regions((from, to)));
+        rates.chain(wan_rate).min().filter(|_| from != CLIENTS && to != CLIENTS)
     }
 
     fn send(&mut self, id: u64, bytes: Bytes) {
@@ -237,6 +249,15 @@ pub fn set_client_round_trip(round_trip: Duration) {
 /// Sets the round trip between any two nodes.
 pub fn set_round_trip(round_trip: Duration) {
     NETWORK.with_borrow_mut(|network| network.round_trip = round_trip);
+}
+
+pub fn set_region(machine: usize, region: usize) {
+    NETWORK.with_borrow_mut(|network| network.regions.insert(machine, region));
+}
+
+/// Sets the round trip between regions, and perhaps limits each such connection's bytes per second.
+pub fn set_wan(round_trip: Duration, rate: Option<u64>) {
+    NETWORK.with_borrow_mut(|network| network.wan = (round_trip, rate));
 }
 
 /// Closes the sockets of a process that has ended, as the kernel would.

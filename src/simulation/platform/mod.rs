@@ -23,7 +23,7 @@ use crate::runtime::simulator::{self, Machine, ProcessId};
 use crate::storage::log::disk::Disk;
 use crate::storage::log::tests::sim_disk::SimDisk;
 
-use super::harness::nodes::{Addresses, Launch};
+use super::harness::nodes::{Addresses, Launch, WAN_ROUND_TRIP};
 
 pub(crate) type Cut = network::Cut;
 pub(crate) type Edge = network::Edge;
@@ -104,8 +104,8 @@ impl Default for Testbed {
 
 impl Testbed {
     /// A quarter of the fault test's clusters have slow links.
-    pub(crate) fn new(_: &Launch) -> Testbed {
-        if fastrand::u8(..4) == 0 {
+    pub(crate) fn new(launch: &Launch) -> Testbed {
+        if launch.regions == 0 && fastrand::u8(..4) == 0 {
             network::set_round_trip(Duration::from_millis(fastrand::u64(5..80)));
         }
         Testbed::default()
@@ -136,6 +136,11 @@ impl Testbed {
 
     pub(crate) fn set_round_trip(&self, round_trip: Duration) {
         network::set_round_trip(round_trip);
+    }
+
+    pub(crate) fn set_region(&self, id: usize, region: usize) {
+        network::set_region(id, region);
+        network::set_wan(WAN_ROUND_TRIP, None);
     }
 
     pub(crate) fn start(

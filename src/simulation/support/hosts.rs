@@ -11,6 +11,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 
 use crate::cli;
+use crate::harness::nodes::WAN_ROUND_TRIP;
 use crate::net::simulated::{self as network, address_of};
 use crate::platform::{Cut, Edge, Testbed};
 use crate::runtime::simulator::{self, Machine};
@@ -45,6 +46,11 @@ impl Hosts {
         let mut testbed = Testbed::default();
         let ports = (1..=options.nodes + options.joiners).map(|id| {
             let at = testbed.add_host(id);
+            let region = options.regions.get(id - 1);
+            testbed.set_region(
+                id,
+                options.regions.iter().position(|name| Some(name) == region).unwrap_or(0),
+            );
             Ports { port: at.clients.port(), peer_port: at.peers.port(), stale_ports: None }
         });
         let ports = ports.collect();
@@ -167,6 +173,13 @@ impl Cluster {
         self.disk(node).bytes(&self.hosts.testbed.data_dir(node).join(name))
     }
 
+    /// Whether any file of the node contains these bytes.
+    pub(crate) fn has_stored(&self, node: usize, bytes: &[u8]) -> bool {
+        let disk = self.disk(node);
+        let mut files = disk.paths().into_iter().flat_map(|path| disk.bytes(&path));
+        files.any(|file| memchr::memmem::find(&file, bytes).is_some())
+    }
+
     pub(crate) fn write_file(&self, node: usize, name: &str, bytes: &[u8]) {
         let (disk, path) = (self.disk(node), self.hosts.testbed.data_dir(node).join(name));
         disk.open_or_create(&path, FileMode::Normal).expect("a file");
@@ -210,6 +223,11 @@ impl Cluster {
     pub(crate) fn heal(&self) {
         self.hosts.testbed.log("heal");
         network::set_cuts(BTreeMap::new());
+    }
+
+    /// Limits each connection between regions to `rate` bytes per second, or lifts that.
+    pub(crate) fn throttle_wan(&self, rate: Option<u64>) {
+        network::set_wan(WAN_ROUND_TRIP, rate);
     }
 
     /// Limits each connection of `node` to other nodes to `rate` bytes per second; 0 lifts that.

@@ -3,6 +3,7 @@
 
 mod degraded;
 mod linear;
+mod regions;
 
 use std::env;
 use std::fmt;

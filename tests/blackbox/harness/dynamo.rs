@@ -14,11 +14,14 @@ use super::schedule::{Fault, Observer, Round};
 use super::{Plan, StopOnDrop, Totals, check, consumers, workload};
 
 /// How a cluster is configured.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Setup {
     pub(crate) is_quorum: bool,
     pub(crate) is_together: bool,
     pub(crate) nodes: usize,
+    pub(crate) regions: usize,
+    /// Whether every region coordinates.
+    pub(crate) is_home_any: bool,
 }
 
 impl Setup {
@@ -27,6 +30,7 @@ impl Setup {
             is_quorum: bits & 1 != 0,
             nodes: if bits & 2 != 0 { 5 } else { 3 },
             is_together: bits & 4 == 0,
+            ..Setup::default()
         })
     }
 
@@ -38,22 +42,34 @@ impl Setup {
 impl fmt::Display for Setup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let level = if self.is_quorum { "quorum" } else { "eventual" };
-        write!(f, "{level}-{}-{}", self.layout(), self.nodes)
+        let level = if self.is_home_any { "any" } else { level };
+        match self.regions {
+            0 => write!(f, "{level}-{}-{}", self.layout(), self.nodes),
+            regions => write!(f, "{level}-{}-{regions}x{}", self.layout(), self.nodes / regions),
+        }
     }
 }
 
 /// One cluster. If it fails, its logs and data directories are kept.
 pub(crate) fn run(setup: Setup, plan: &Plan, seed: u64, totals: &Totals) -> Result<(), String> {
     let r = if setup.is_quorum { 2 } else { 1 };
-    let flags = format!("--n 3 --r {r} --w 2 --layout {}", setup.layout());
-    let mut nodes =
-        Nodes::new(plan.launch(Launch { size: setup.nodes, flags, ..Launch::default() }));
+    let home = if setup.is_home_any { "--home any" } else { "" };
+    let flags = format!("--n 3 --r {r} --w 2 --layout {} {home}", setup.layout());
+    let launch = plan.launch(Launch {
+        size: setup.nodes,
+        regions: setup.regions,
+        flags,
+        ..Launch::default()
+    });
+    let mut schedule = plan.schedule(&launch, &[], seed);
+    let mut nodes = Nodes::new(launch);
     let mut rounds = || {
         nodes.start()?;
         nodes.await_convergence()?;
-        let has_streams = !nodes.request(1, "XLEN none").is_err_and(|why| why.contains("unknown"));
+        let has_streams = !setup.is_home_any
+            && !nodes.request(1, "XLEN none").is_err_and(|why| why.contains("unknown"));
         let load = BulkLoad::start(&nodes)?;
-        let mut schedule = plan.schedule(setup.nodes, &[], seed);
+
         let (start, mut ledgers) = (Instant::now(), Vec::new());
         while schedule.must_continue(&nodes) || start.elapsed() < plan.duration {
             let round = schedule.next_round(&mut nodes);

@@ -120,7 +120,7 @@ pub(crate) struct Entries {
 pub(crate) struct Ledger {
     pub(crate) setup: Setup,
     pub(crate) loses_a_disk: bool,
-    /// Not during an upgrade from a release without them.
+    /// Not during an upgrade from a release without them, and not if every region coordinates.
     pub(crate) has_streams: bool,
     round: usize,
     start: Instant,
@@ -141,7 +141,7 @@ impl Ledger {
 
     /// A ledger for keys that outlive the rounds. It expects only what every set-up promises.
     pub(crate) fn for_whole_run() -> Ledger {
-        Ledger::new(Setup { is_quorum: false, is_together: false, nodes: 0 }, 0, true, false)
+        Ledger::new(Setup::default(), 0, true, false)
     }
 
     /// Records a violation if a client's step has timed out. `None` if its connection is lost.

@@ -17,6 +17,7 @@
 //! A feature that replicates anything adds its requests to [`workload`]. [`dynamo`] runs the levels
 //! `eventual` and `quorum`, and [`linear`] holds that level to its stronger promise. [`degraded`]
 //! runs all levels at their limits and without a member, and checks that they keep serving.
+//! [`regions`] runs them in regions that are far apart.
 
 mod bulk_load;
 mod check;
@@ -29,6 +30,7 @@ mod ledger;
 pub(crate) mod linear;
 mod liveness;
 pub(crate) mod nodes;
+pub(crate) mod regions;
 pub(crate) mod schedule;
 mod workload;
 
@@ -43,7 +45,7 @@ use crate::platform::{Instant, thread};
 
 use conditions::Conditions;
 use nodes::Launch;
-use schedule::{DEGRADATION, Fault, MEMBERSHIP, NETWORK, PROCESS, Schedule};
+use schedule::{DEGRADATION, Fault, MEMBERSHIP, NETWORK, PROCESS, REGIONAL, Schedule};
 
 /// Keys with this prefix are at the level under test in every set-up.
 const PREFIX: &str = "tested:";
@@ -69,11 +71,12 @@ impl Plan {
     }
 
     /// A schedule of the faults that all levels have, and of `others`.
-    fn schedule(&self, size: usize, others: &[Fault], seed: u64) -> Schedule {
+    fn schedule(&self, launch: &Launch, others: &[Fault], seed: u64) -> Schedule {
+        let regional = if launch.regions > 0 { &REGIONAL[..] } else { &[] };
         let lasting = if self.conditions.is_some() { &DEGRADATION[..] } else { &[] };
-        let mut kinds = [&NETWORK[..], &PROCESS, &MEMBERSHIP, others, lasting].concat();
+        let mut kinds = [&NETWORK[..], &PROCESS, &MEMBERSHIP, others, lasting, regional].concat();
         kinds.extend(Vec::from_iter(self.opening.iter().filter(|fault| !kinds.contains(fault))));
-        Schedule::new(size, schedule::unskipped(&kinds), &self.opening, seed)
+        Schedule::new(launch.size, schedule::unskipped(&kinds), &self.opening, seed)
     }
 }
 

@@ -18,6 +18,9 @@ use super::{WITHIN, eventually};
 /// Few vnodes keep membership changes short.
 const VNODES: i64 = 16;
 
+/// The round trip between two regions.
+pub(crate) const WAN_ROUND_TRIP: Duration = Duration::from_millis(60);
+
 const SECRET: &str = "a-secret-of-the-fault-test";
 
 /// The addresses of one host.
@@ -32,6 +35,7 @@ pub(crate) struct Addresses {
 #[derive(Debug)]
 struct Node {
     at: Addresses,
+    region: Option<usize>,
     /// The build that it runs, if not the one under test.
     old_program: Option<PathBuf>,
 }
@@ -41,6 +45,8 @@ struct Node {
 pub(crate) struct Launch {
     /// Number of initial members.
     pub(crate) size: usize,
+    /// Number of regions that share them equally; 0 for a cluster without regions.
+    pub(crate) regions: usize,
     /// Flags of every node, separated by spaces.
     pub(crate) flags: String,
     /// The build that the initial members start on, if not the one under test.
@@ -97,12 +103,34 @@ impl Nodes {
         self.testbed.check_hosts()
     }
 
-    /// Gives a future member its id and addresses.
+    /// Gives a future member its id and addresses, and a place in the smallest region.
     pub(crate) fn reserve(&mut self) -> usize {
         self.last_id += 1;
         let at = self.testbed.add_host(self.last_id);
-        self.nodes.insert(self.last_id, Node { at, old_program: None });
+        self.nodes.insert(self.last_id, Node { at, region: None, old_program: None });
+        let smallest =
+            (0..self.launch.regions).min_by_key(|&region| self.ids_in(Some(region)).len());
+        self.set_region(self.last_id, smallest);
         self.last_id
+    }
+
+    fn set_region(&mut self, id: usize, region: Option<usize>) {
+        self.node(id).region = region;
+        region.into_iter().for_each(|region| self.testbed.set_region(id, region));
+    }
+
+    /// Puts a future member into the region of another node.
+    pub(crate) fn place_beside(&mut self, id: usize, other: usize) {
+        self.set_region(id, self.nodes[&other].region);
+    }
+
+    fn ids_in(&self, region: Option<usize>) -> Vec<usize> {
+        self.nodes.iter().filter(|(_, node)| node.region == region).map(|(&id, _)| id).collect()
+    }
+
+    /// The nodes in the region of this one. Without regions, that is all.
+    pub(crate) fn region_of(&self, id: usize) -> Vec<usize> {
+        self.ids_in(self.nodes[&id].region)
     }
 
     pub(crate) fn ids(&self) -> Vec<usize> {
@@ -115,7 +143,9 @@ impl Nodes {
 
     /// A node as `--members` and `KV.CLUSTER` name it.
     pub(crate) fn member(&self, id: usize) -> String {
-        format!("{id}={}@{}", self.nodes[&id].at.clients, self.nodes[&id].at.peers.port())
+        let Node { at, region, .. } = &self.nodes[&id];
+        let region = region.map_or(String::new(), |region| format!(";region=r{region}"));
+        format!("{id}={}@{}{region}", at.clients, at.peers.port())
     }
 
     /// A node that still runs the old build.
@@ -193,7 +223,8 @@ impl Nodes {
     /// Starts a node without waiting for it. Nodes other than the initial members join.
     pub(crate) fn launch(&mut self, id: usize) -> Result<(), String> {
         self.log(&format!("start n{id}"));
-        let Node { at, old_program } = &self.nodes[&id];
+        let Node { at, region, old_program } = &self.nodes[&id];
+        let region = region.map_or(String::new(), |region| format!("--region r{region}"));
         let others = self.nodes.iter().filter(|(other, _)| **other != id);
         let others: Vec<String> = others.map(|(_, node)| node.at.clients.to_string()).collect();
         let membership = match id <= self.launch.size {
@@ -203,7 +234,7 @@ impl Nodes {
         let (port, peer_port) = (at.clients.port(), at.peer_listener.port());
         let flags = format!(
             "--node-id {id} --port {port} --peer-port {peer_port} --vnodes {VNODES} \
-             --secret {SECRET} {membership} {}",
+             --secret {SECRET} {membership} {region} {}",
             self.launch.flags
         );
         self.testbed.start(id, &flags, old_program.as_deref())

@@ -43,8 +43,11 @@ pub(crate) enum Fault {
     Scatter,
     /// One node is cut off for longer than any request may wait.
     Outage,
+    /// One region is cut off from the others.
+    CutRegion,
     Kill,
     KillAll,
+    KillRegion,
     /// A kill that also loses what was written but not synced.
     PowerCut,
     PowerCutAll,
@@ -78,6 +81,7 @@ use Fault::*;
 pub(crate) const NETWORK: [Fault; 5] = [Isolate, Halves, OneWay, Bridge, Flap];
 pub(crate) const PROCESS: [Fault; 4] = [Kill, KillAll, Pause, Restart];
 pub(crate) const MEMBERSHIP: [Fault; 4] = [Wipe, Join, Remove, Replace];
+pub(crate) const REGIONAL: [Fault; 2] = [CutRegion, KillRegion];
 pub(crate) const POWER: [Fault; 2] = [PowerCut, PowerCutAll];
 pub(crate) const CLOCK: [Fault; 2] = [ClockJump, ClockJumpAll];
 pub(crate) const DEGRADATION: [Fault; 3] = [AwayDead, AwayCutOff, FullDisk];
@@ -95,6 +99,7 @@ impl Fault {
             Flap => "partition: flapping",
             Scatter => "partition: all apart",
             Outage => "partition: long",
+            CutRegion => "partition: one region",
             PowerCut => "power cut",
             PowerCutAll => "power cut of all nodes",
             ClockJump => "clock jump",
@@ -102,6 +107,7 @@ impl Fault {
             Transfer => "leadership transfer",
             Kill => "kill",
             KillAll => "kill of all nodes",
+            KillRegion => "kill of a region",
             Pause => "pause",
             Restart => "restart",
             Upgrade => "upgrade",
@@ -230,10 +236,11 @@ impl Schedule {
             Some(other) => other,
         };
         let mut faults = vec![main];
-        if !NETWORK.contains(&main) && self.rng.bool() {
-            faults.extend(self.draw(&NETWORK));
+        if !NETWORK.contains(&main) && main != CutRegion && self.rng.bool() {
+            faults.extend(self.draw(&[&NETWORK[..], &[CutRegion]].concat()));
         }
-        let stops_a_process = PROCESS.contains(&main) || POWER.contains(&main) || main == Wipe;
+        let stops_a_process =
+            PROCESS.contains(&main) || POWER.contains(&main) || matches!(main, Wipe | KillRegion);
         if DEGRADATION.contains(&main) {
             faults.extend(self.draw(&PROCESS).filter(|_| self.rng.bool()));
         } else if !stops_a_process && self.rounds > 1 && self.rng.bool() {
@@ -293,8 +300,8 @@ impl Round {
             let target = prefers_target.then(|| observer.target(nodes)).flatten();
             let node = target.filter(|id| running.contains(id)).unwrap_or(any);
             match fault {
-                Isolate | Halves | OneWay | Bridge | Flap | Scatter | Outage => {
-                    let edges = partition(fault, node, &nodes.ids(), &mut rng);
+                Isolate | Halves | OneWay | Bridge | Flap | Scatter | Outage | CutRegion => {
+                    let edges = partition(fault, node, nodes, &mut rng);
                     let is_reset = fault != OneWay && rng.u8(..3) == 0;
                     let how = if is_reset { Cut::Reset } else { Cut::Stall };
                     nodes.log(&format!("{how:?} {edges:?}"));
@@ -308,9 +315,10 @@ impl Round {
                     }
                     down.push(node);
                 }
-                KillAll => {
-                    kill_together(nodes, &running)?;
+                KillAll | KillRegion => {
                     down.clone_from(&running);
+                    down.retain(|id| fault == KillAll || nodes.region_of(node).contains(id));
+                    kill_together(nodes, &down)?;
                 }
                 PowerCut | PowerCutAll => {
                     down = if fault == PowerCut { vec![node] } else { running.clone() };
@@ -347,11 +355,18 @@ impl Round {
                 }
                 RequireEncryption => nodes.require_encryption()?,
                 Join => nodes.launch(self.joiner.expect("it was reserved"))?,
-                Remove => removal = Some((node, format!("REMOVE n{node}"))),
+                Remove => {
+                    // The regions keep their size.
+                    let size = |id: &usize| (nodes.region_of(*id).len(), *id == node);
+                    let node = running.iter().copied().max_by_key(size).expect("a member");
+                    removal = Some((node, format!("REMOVE n{node}")));
+                }
                 Replace => {
                     nodes.stop(node, Signal::KILL)?;
                     running.retain(|&id| id != node);
-                    let joiner = nodes.member(self.joiner.expect("it was reserved"));
+                    let joiner = self.joiner.expect("it was reserved");
+                    nodes.place_beside(joiner, node);
+                    let joiner = nodes.member(joiner);
                     removal = Some((node, format!("REPLACE n{node} n{joiner}")));
                 }
             }
@@ -439,10 +454,15 @@ fn set_clocks(nodes: &mut Nodes, ids: &[usize], offset_s: i64) {
 }
 
 /// The directions that a partition around `victim` cuts.
-fn partition(fault: Fault, victim: usize, all: &[usize], rng: &mut Rng) -> BTreeSet<Edge> {
-    if fault == Scatter {
+fn partition(fault: Fault, victim: usize, nodes: &Nodes, rng: &mut Rng) -> BTreeSet<Edge> {
+    let (all, region) = (nodes.ids(), nodes.region_of(victim));
+    if [Scatter, CutRegion].contains(&fault) {
         let edges = all.iter().flat_map(|&from| all.iter().map(move |&to| (from, to)));
-        return edges.filter(|(from, to)| from != to).collect();
+        let is_cut = |(from, to): &Edge| match fault {
+            Scatter => from != to,
+            _ => region.contains(from) != region.contains(to),
+        };
+        return edges.filter(is_cut).collect();
     }
     let mut others: Vec<usize> = all.iter().copied().filter(|&id| id != victim).collect();
     rng.shuffle(&mut others);

@@ -43,6 +43,29 @@ fn restore_piped(cluster: &Cluster, bytes: &[u8], flags: &[&str]) -> (bool, Stri
 }
 
 #[test]
+fn regions_are_imported_into_backed_up_and_restored() {
+    let start =
+        || Cluster::with(Options::new(4, 3, 1, 2).regions("eu eu us us").args("--home any"));
+    let (original, cluster, (_dir, file)) = (Redis::start(""), start(), place());
+    run_all(
+        &mut cluster.client(1),
+        "KV.KEYSPACE CREATE l REGIONS us\nKV.KEYSPACE CREATE s HOME eu",
+    );
+    fill(&mut original.client());
+    succeed(&cluster, &["import", &original.url()]);
+    run_all(&mut original.client(), "SET text changed");
+    run_all(&mut cluster.client(3), "SET text changed");
+    succeed(&cluster, &["backup", &file]);
+
+    fail(&single(), &["restore", &file], &["there is no region", "create it first"]);
+    let copy = start();
+    succeed(&copy, &["restore", &file]);
+    assert_equal(&copy, &original.url());
+    let keyspaces = run(&mut copy.client(1), "KV.KEYSPACE LIST").text();
+    assert!(keyspaces.contains("\"us\"") && keyspaces.contains("\"eu\""), "{keyspaces}");
+}
+
+#[test]
 fn everything_of_a_sharded_cluster_is_restored_into_one_node() {
     let (original, cluster) = (Redis::start(""), Cluster::start(3, 2, 1, 2));
     let ((_dir, file), mut client) = (place(), cluster.client(1));

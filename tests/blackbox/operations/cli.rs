@@ -15,7 +15,7 @@ use crate::support::hosts::{free_ports, program, tool, tool_at};
 #[test]
 fn dev_cluster_is_quiet_by_default_and_keeps_its_data_across_restarts() {
     let dir = TempDir::with_prefix("kvorum-").expect("a directory");
-    let (dev, output) = DevCluster::start(2, dir.path(), "");
+    let (dev, output) = DevCluster::start("--nodes 2", dir.path(), "");
     assert!(
         !output.iter().any(|line| line.contains("INFO") || line.contains("peer")),
         "{output:?}"
@@ -30,11 +30,38 @@ fn dev_cluster_is_quiet_by_default_and_keeps_its_data_across_restarts() {
     dev.terminate();
     let (exit, output) = tool(&["dev", "--nodes", "3", "--data-dir"], dir.path());
     assert!(!exit.success() && output.contains("start it with --nodes 2"), "{output}");
-    let (dev, output) = DevCluster::start(2, dir.path(), "info");
+    let (dev, output) = DevCluster::start("--nodes 2", dir.path(), "info");
     assert!(output.iter().any(|line| line.contains("INFO")), "{output:?}");
     let mut client = dev.client(2);
     let greeting = client.run("GET greeting").expect("an answer");
     assert_eq!(greeting, Value::bulk("hello"));
+    dev.terminate();
+}
+
+#[test]
+fn dev_cluster_has_regions_whose_state_the_tools_show() {
+    let dir = TempDir::with_prefix("kvorum-").expect("a directory");
+    for (flags, reason) in [
+        ("--regions eu,us --home mars", "no member is in that region"),
+        ("--regions eu,us --home any --level linear", "HOME any needs level eventual"),
+        ("--regions eu,any", "any"),
+    ] {
+        let words: Vec<&str> = flags.split(' ').collect();
+        let (exit, output) =
+            tool(&[&["dev"], &words[..], &["--data-dir"]].concat(), &dir.path().join("refused"));
+        assert!(!exit.success() && output.contains(reason), "{flags}: {output}");
+    }
+    let (dev, _) =
+        DevCluster::start("--nodes 2 --regions eu,us --home any", &dir.path().join("data"), "");
+    let mut client = dev.client(1);
+    assert_eq!(client.run("SET greeting hello").expect("an answer"), Value::ok());
+    assert_eq!(client.run("WAIT 3 0").expect("an answer"), Value::Integer(3));
+    assert_eq!(dev.client(4).run("GET greeting").expect("an answer"), Value::bulk("hello"));
+    assert_eq!(dev.client(4).info("replication", "region").expect("INFO"), "us");
+    let (_, output) = tool_at(&["status", "--port", &dev.ports[0].to_string()]);
+    for text in ["home any", "2 of 2", "n3 n4", "third region"] {
+        assert!(output.contains(text), "{output}");
+    }
     dev.terminate();
 }
 

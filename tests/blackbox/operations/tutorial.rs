@@ -32,7 +32,7 @@ fn is_rejection(output: &str) -> bool {
 #[test]
 fn tutorial_prints_what_the_page_shows() {
     let dir = tempfile::tempdir().unwrap();
-    let (dev, _) = DevCluster::start(3, &dir.path().join("data"), "");
+    let (dev, _) = DevCluster::start("--nodes 3", &dir.path().join("data"), "");
     let mut shell = Command::new("bash");
     shell.current_dir(&dir).env_clear().env("PATH", std::env::var_os("PATH").unwrap());
     shell.env("PROGRAM", std::path::absolute(program().get_program()).unwrap());

@@ -124,6 +124,11 @@ impl Testbed {
         self.network.set_round_trip(round_trip);
     }
 
+    /// Puts a host into a region, far from the hosts of other regions.
+    pub(crate) fn set_region(&self, id: usize, region: usize) {
+        self.network.set_region(id, region);
+    }
+
     /// Runs `kvorum server` with `flags`, which are separated by spaces.
     pub(crate) fn start(
         &mut self,

@@ -12,6 +12,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use crate::harness::nodes::WAN_ROUND_TRIP;
+
 use super::{Cut, Edge};
 
 /// Offset of the sender's id in its first packet: after the packet header (7 bytes), two format
@@ -28,11 +30,20 @@ const WINDOW_READS: usize = 256;
 struct State {
     cuts: BTreeMap<Edge, Cut>,
     round_trip: Duration,
+    regions: BTreeMap<usize, usize>,
     connections: BTreeMap<u64, (Edge, [Arc<TcpStream>; 2])>,
     next_id: u64,
 }
 
 impl State {
+    fn round_trip(&self, (from, to): Edge) -> Duration {
+        if self.regions.get(&from) == self.regions.get(&to) {
+            self.round_trip
+        } else {
+            WAN_ROUND_TRIP
+        }
+    }
+
     fn is_reset(&self, (from, to): Edge) -> bool {
         [(from, to), (to, from)].iter().any(|edge| self.cuts.get(edge) == Some(&Cut::Reset))
     }
@@ -53,6 +64,10 @@ impl Network {
     /// Slows down the connections that are opened from now on.
     pub(super) fn set_round_trip(&self, round_trip: Duration) {
         self.state().round_trip = round_trip;
+    }
+
+    pub(super) fn set_region(&self, node: usize, region: usize) {
+        self.state().regions.insert(node, region);
     }
 
     pub(super) fn set_cuts(&self, cuts: BTreeMap<Edge, Cut>) {
@@ -94,7 +109,7 @@ impl Network {
     }
 
     fn pump(&self, edge: Edge, mut source: impl Read, sink: &TcpStream) {
-        let (mut buffer, delay) = (vec![0; 16 << 10], self.state().round_trip / 2);
+        let (mut buffer, delay) = (vec![0; 16 << 10], self.state().round_trip(edge) / 2);
         let mut reads = iter::from_fn(|| {
             let len = source.read(&mut buffer).ok().filter(|&len| len > 0)?;
             Some((Instant::now() + delay, buffer[..len].to_vec()))

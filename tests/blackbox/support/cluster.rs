@@ -28,6 +28,8 @@ pub(crate) struct Options {
     /// Number of nodes that join later. They are not started, and the other nodes' flags do not
     /// list them.
     pub(crate) joiners: usize,
+    /// The region of each node and joiner; empty for a cluster without regions.
+    pub(crate) regions: Vec<&'static str>,
     pub(crate) n: usize,
     pub(crate) r: usize,
     pub(crate) w: usize,
@@ -62,6 +64,7 @@ impl Options {
         Options {
             nodes,
             joiners: 0,
+            regions: Vec::new(),
             n,
             r,
             w,
@@ -94,6 +97,11 @@ impl Options {
     /// Reserves ports for this many nodes that [join](Cluster::join) later.
     pub(crate) fn joiners(self, joiners: usize) -> Options {
         Options { joiners, ..self }
+    }
+
+    /// Sets the regions of the nodes and joiners, separated by spaces.
+    pub(crate) fn regions(self, names: &'static str) -> Options {
+        Options { regions: names.split(' ').collect(), ..self }
     }
 
     pub(crate) fn initial_members_only(self) -> Options {
@@ -185,7 +193,10 @@ impl Cluster {
         let member = |(to, node): (usize, &Ports)| {
             let now = (node.port, node.peer_port);
             let (port, own) = node.stale_ports.filter(|_| to != i).unwrap_or(now);
-            format!("{}=127.0.0.1:{port}@{}", to + 1, self.hosts.relay_port(i, to).unwrap_or(own))
+            let peer_port = self.hosts.relay_port(i, to).unwrap_or(own);
+            let region =
+                self.region(to + 1).map_or(String::new(), |name| format!(";region={name}"));
+            format!("{}=127.0.0.1:{port}@{peer_port}{region}", to + 1)
         };
         // A joining node also lists itself, unless the test is about one that does not.
         let is_listed = |to: usize| {
@@ -194,6 +205,14 @@ impl Cluster {
         let listed = self.nodes.iter().enumerate().filter(|(to, _)| is_listed(*to));
         let members = listed.map(member);
         members.chain(self.options.phantom_member.clone()).collect::<Vec<_>>().join(",")
+    }
+
+    fn region(&self, node: usize) -> Option<String> {
+        self.options
+            .regions
+            .get(node - 1)
+            .filter(|name| **name != "default")
+            .map(|&name| name.into())
     }
 
     /// The actual client and peer address of every node.
@@ -219,8 +238,11 @@ impl Cluster {
         let fixed = format!(
             "--node-id {node} --port {port} --peer-port {peer_port} --n {n} --r {r} --w {w}"
         );
+        let region = self.region(node).filter(|_| node > self.initial_members);
+        let has_members = !self.options.omits_members && region.is_none();
         let optional = [
-            ("--members", (!self.options.omits_members).then(|| self.members(node - 1))),
+            ("--members", has_members.then(|| self.members(node - 1))),
+            ("--region", region),
             ("--secret", Some(self.options.secret.clone()).filter(|secret| !secret.is_empty())),
             ("--layout", (!self.options.is_together).then(|| "spread".to_owned())),
             ("--requirepass", self.options.password.clone()),

@@ -17,9 +17,9 @@ pub(crate) struct DevCluster {
 
 impl DevCluster {
     /// Starts it in `dir`, with `log` in `KVORUM_LOG`. Also returns the lines up to its welcome.
-    pub(crate) fn start(nodes: usize, dir: &Path, log: &str) -> (DevCluster, Vec<String>) {
+    pub(crate) fn start(flags: &str, dir: &Path, log: &str) -> (DevCluster, Vec<String>) {
         let mut command = program();
-        command.args(["dev", "--nodes", &nodes.to_string(), "--port", &dev_port().to_string()]);
+        command.args(["dev", "--port", &dev_port().to_string()]).args(flags.split(' '));
         command.arg("--data-dir").arg(dir).env("KVORUM_LOG", log).stdout(Stdio::piped());
         let parent = command.spawn().expect("the program starts");
         let mut dev = DevCluster { parent, ports: Vec::new() };

@@ -59,33 +59,53 @@ pub(crate) struct Setup {
     name: &'static str,
     scope: Scope,
     nodes: usize,
+    regions: usize,
     n: usize,
     flags: &'static str,
     pub(crate) has_blobs: bool,
 }
 
+const THREE: Setup = Setup {
+    name: "",
+    scope: Scope::Cluster,
+    nodes: 3,
+    regions: 0,
+    n: 3,
+    flags: "",
+    has_blobs: false,
+};
+
 pub(crate) const SETUPS: [Setup; 4] = {
-    let three =
-        Setup { name: "", scope: Scope::Cluster, nodes: 3, n: 3, flags: "", has_blobs: false };
     let cold = "--maxmemory 4mb --segment-size 1mb";
     [
-        Setup { name: "linear-n3-3", ..three },
-        Setup { name: "linear-n5-5", nodes: 5, n: 5, flags: "--uncertain-closes no", ..three },
-        Setup { name: "linear-keyspace-n3-4", scope: Scope::Keyspace, nodes: 4, ..three },
-        Setup { name: "linear-cold-n3-5", nodes: 5, flags: cold, has_blobs: true, ..three },
+        Setup { name: "linear-n3-3", ..THREE },
+        Setup { name: "linear-n5-5", nodes: 5, n: 5, flags: "--uncertain-closes no", ..THREE },
+        Setup { name: "linear-keyspace-n3-4", scope: Scope::Keyspace, nodes: 4, ..THREE },
+        Setup { name: "linear-cold-n3-5", nodes: 5, flags: cold, has_blobs: true, ..THREE },
     ]
 };
+
+pub(super) const REGIONAL_SETUPS: [Setup; 2] = [
+    Setup { name: "linear-n3-3x2", nodes: 6, regions: 3, ..THREE },
+    Setup { name: "linear-keyspace-n3-3x2", scope: Scope::Keyspace, nodes: 6, regions: 3, ..THREE },
+];
 
 impl Setup {
     /// A cluster at the default level, with one coordinator.
     pub(crate) fn eventual(nodes: usize, flags: &'static str) -> Setup {
-        Setup { name: "eventual", scope: Scope::Nowhere, nodes, n: nodes, flags, has_blobs: false }
+        Setup { name: "eventual", scope: Scope::Nowhere, nodes, n: nodes, flags, ..THREE }
     }
 
     pub(crate) fn launch(self) -> Launch {
         let level = if self.scope == Scope::Cluster { "--level linear" } else { "" };
         let flags = format!("--n {} {level} {}", self.n, self.flags);
-        Launch { size: self.nodes, flags, uses_machines: true, ..Launch::default() }
+        Launch {
+            size: self.nodes,
+            regions: self.regions,
+            flags,
+            uses_machines: true,
+            ..Launch::default()
+        }
     }
 }
 
@@ -97,7 +117,7 @@ impl fmt::Display for Setup {
 
 pub(crate) fn run(setup: Setup, plan: &Plan, seed: u64, totals: &Totals) -> Result<(), String> {
     let others = [POWER, CLOCK, [Fault::Outage, Fault::Transfer]].concat();
-    let schedule = plan.schedule(setup.nodes, &others, seed);
+    let schedule = plan.schedule(&setup.launch(), &others, seed);
     Run::new(setup, plan.launch(setup.launch())).complete(schedule, plan.duration, totals)
 }
 
