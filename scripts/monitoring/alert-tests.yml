@@ -79,6 +79,16 @@ tests:
         eval_time: 40m
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
 
+  - name: KvorumRegionLagging
+    interval: 1m
+    input_series:
+      - {series: 'kvorum_region_lag_seconds{instance="one",region="bad"}', values: 0+60x60}
+      - {series: 'kvorum_region_lag_seconds{instance="one",region="good"}', values: 2x60}
+    promql_expr_test:
+      - expr: count by (region) (ALERTS{alertname="KvorumRegionLagging",alertstate="firing"})
+        eval_time: 40m
+        exp_samples: [{labels: '{region="bad"}', value: 1}]
+
   - name: KvorumVnodesUnsettled
     interval: 1m
     input_series:

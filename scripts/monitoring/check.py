@@ -89,7 +89,9 @@ def start_cluster(stack: ExitStack, binary: str, home: Path) -> tuple[list[int],
     subprocess.run(["openssl", *request.split()], cwd=home, check=True, capture_output=True)
     ports = free_ports(12)
     clients, peers, secure, admins = (ports[at::4] for at in range(4))
-    members = ",".join(f"{at + 1}=127.0.0.1:{clients[at]}@{peers[at]}" for at in range(3))
+    members = ",".join(
+        f"{at + 1}=127.0.0.1:{clients[at]}@{peers[at]};region=r{at // 2}" for at in range(3)
+    )
     for at in range(3):
         flags = {
             "node-id": at + 1,

@@ -69,6 +69,17 @@ groups:
           description: >-
             The member is reachable but does not keep up. Check its disk and CPU, and the network.
 
+      - alert: KvorumRegionLagging
+        expr: max without (instance) (kvorum_region_lag_seconds) > 60
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            Only region {{ $labels.region }} has its writes of the last {{ $value | humanizeDuration }}
+          description: >-
+            Losing the region would lose them. The link between the regions is cut, or slower than
+            the writes.
+
       - alert: KvorumVnodesUnsettled
         expr: kvorum_unsettled_vnodes > 0
         for: 30m

@@ -184,6 +184,20 @@ test("a cluster of three", async (t) => {
   assert.deepEqual(problems, []);
 });
 
+test("regions are shown with their lag", async (t) => {
+  const cluster = await Cluster.start(2, ["--home=any"], "region");
+  t.after(() => cluster.stop());
+  const { page, problems } = await open(t, cluster.url(1));
+  await shows(page, "#nodes", "no lag");
+  await cluster.kill(2);
+  await cluster.send(1, ["SET", "k", "v"]);
+  await shows(page, "#health", "Only region a has its writes of the last");
+  await photograph(page, "regions");
+  await page.goto(`${cluster.url(1)}#data`);
+  await shows(page, "#keyspaces", "in a,b; home any");
+  assert.deepEqual(problems, []);
+});
+
 test("a node with a password shows nothing without a login", async (t) => {
   const cluster = await Cluster.start(1, ["--requirepass=sésame"]);
   t.after(() => cluster.stop());

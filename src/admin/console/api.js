@@ -12,14 +12,14 @@ import { toBinary } from "./format.js";
  * @typedef {{node: string, host: string, port: number, me: number, state: string,
  *   "lag-ms": number, hints: number, "memory-used": number | null, "memory-limit": number | null,
  *   "disk-used": number | null, "disk-limit": number | null, "clock-off": number,
- *   "linear-groups"?: Group[]}} Member
+ *   "linear-groups"?: Group[], region?: string, "region-lag-ms"?: number}} Member
  * @typedef {{rollback: number, vnodes: number, "vnodes-done": number, bytes: number,
  *   "bytes-done": number, "seconds-left": number | null}} Change
  * @typedef {{replicas: string[], pending: string[]}} Vnode
  * @typedef {{cluster: string, layout: string, members: Record<string, {zone: string}>,
  *   vnodes: Vnode[], change: Change | null}} Ring
  * @typedef {{prefix: string, level: string, n: number, r: number, w: number, state: string,
- *   layout: string, policy?: string}} Keyspace
+ *   layout: string, policy?: string, home?: string, regions?: string}} Keyspace
  * @typedef {{calls: number, "latency-counts": number[], metrics: Record<string, number>}} Counters
  * @typedef {Counters & {version: string, "waits-for": string | null, unsettled: number[],
  *   "latency-bounds-ns": number[], "vnode-keys"?: Record<string, number>,

@@ -43,7 +43,11 @@ function renderKeyspaces(cluster) {
         return [
           one.prefix ? html("code", toText(one.prefix)) : "All other keys",
           badge({ linear: "c2", quorum: "c0" }[one.level] ?? "c1", one.level),
-          `N=${one.n} R=${one.r} W=${one.w}`,
+          html(
+            "div",
+            `N=${one.n} R=${one.r} W=${one.w}`,
+            one.home && html("small", toText(`in ${one.regions}; home ${one.home}`)),
+          ),
           one.layout,
           group ? (group.leader ?? badge("bad", "none")) : UNKNOWN,
           policyInForce(one.prefix, cluster),

@@ -2,7 +2,7 @@
 
 import { isReachable } from "./api.js";
 import { html, panel } from "./dom.js";
-import { plural, toText } from "./format.js";
+import { plural, seconds, toText } from "./format.js";
 import { vnodeStates } from "./ring.js";
 
 /** @typedef {[tone: "bad" | "warn" | "info", what: string, remedy: string]} Finding */
@@ -32,6 +32,19 @@ function memberFindings(member) {
         ],
     ),
   ];
+}
+
+/** @type {(members: import("./api.js").Member[]) => (Finding | false)[]} */
+function regionFindings(members) {
+  const lags = new Map(members.map((one) => [one.region ?? "", one["region-lag-ms"] ?? 0]));
+  return [...lags].map(
+    ([region, lagMs]) =>
+      lagMs > 10000 && [
+        "warn",
+        `Only region ${toText(region)} has its writes of the last ${seconds(lagMs / 1000)}.`,
+        "Check the link between the regions.",
+      ],
+  );
 }
 
 /** @type {(entry: [string, import("./api.js").Stats]) => (Finding | false)[]} */
@@ -85,6 +98,7 @@ export const renderHealth = (cluster) =>
         `Too few replicas of ${plural(lost, "vnode")} are up.`,
         "Requests for their keys may fail. Bring back the missing nodes.",
       ],
+      ...regionFindings(members),
       ...members.flatMap(memberFindings),
       ...Object.entries(cluster.stats?.value ?? {}).flatMap(statsFindings),
       !!cluster.ring?.value?.change && [

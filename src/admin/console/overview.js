@@ -151,11 +151,21 @@ function stateBadge(member) {
   return badge({ up: "good", recovering: "info" }[member.state] ?? "warn", member.state);
 }
 
+/** @type {(member: import("./api.js").Member, zone: string) => Node | string} */
+function place({ region, "region-lag-ms": lagMs = 0 }, zone) {
+  if (!region) return zone;
+  const name = zone === "default" ? toText(region) : `${toText(region)} / ${zone}`;
+  return html("div", name, html("small", lagMs ? `lag ${seconds(lagMs / 1000)}` : "no lag"));
+}
+
 /** @type {(cluster: Cluster) => Node} */
 const renderNodes = ({ members, ring, stats }) =>
   panel(members, (all) =>
     table(
-      ["Node", "State", "Zone", "Commands/s", "Keys", "Memory", "Disk", "Uptime"],
+      [
+        ...["Node", "State", all[0].region ? "Region" : "Zone"],
+        ...["Commands/s", "Keys", "Memory", "Disk", "Uptime"],
+      ],
       all.map((member) => {
         const { node } = member;
         const own = stats?.value?.[node];
@@ -164,7 +174,7 @@ const renderNodes = ({ members, ring, stats }) =>
         return [
           html("div", name, html("small", `${toText(member.host)}:${member.port}`)),
           stateBadge(member),
-          toText(ring?.value?.members[node]?.zone ?? "") || UNKNOWN,
+          place(member, toText(ring?.value?.members[node]?.zone ?? "") || UNKNOWN),
           count(history.at(-1)?.nodes[node]?.calls),
           count(own?.metrics.keys),
           isReachable(member) ? usage(member["memory-used"], member["memory-limit"]) : UNKNOWN,
