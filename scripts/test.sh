@@ -32,6 +32,18 @@ STAGE_TIMES=$timings/stages
 failed=()
 step() { stage "$@" || failed+=("$1"); }
 
+# End-to-end tests mostly wait. Simulations have their own clock, so they take the idle time.
+cargo_tests() {
+  local run=(cargo test --config "target.'cfg(all())'.runner = 'scripts/run_test_binary.sh'")
+  [[ $# == 0 ]] || { "${run[@]}" --tests "$@"; return; }
+  nice -n 19 "${run[@]}" --lib -- simulation:: >"$timings/simulations" 2>&1 &
+  local simulations=$! status=0
+  "${run[@]}" --tests -- --skip simulation:: || status=$?
+  wait "$simulations" || status=$?
+  cat "$timings/simulations"
+  return "$status"
+}
+
 # Downloads overlap with the build. If they fail, clients.sh tries again below and reports why.
 scripts/clients.sh --install >/dev/null 2>&1 &
 installer=$!
@@ -42,9 +54,7 @@ step 'transcripts against Redis' scripts/bless.sh
 step 'real clients' env KVORUM_BIN="${KVORUM_BIN:-$target/debug/kvorum}" scripts/clients.sh
 echo '== cargo test'
 status=0
-KVORUM_TEST_WAITS=$timings/waits \
-  cargo test --config "target.'cfg(all())'.runner = 'scripts/run_test_binary.sh'" --tests "$@" |
-  python3 scripts/timings.py "$timings" || status=$?
+KVORUM_TEST_WAITS=$timings/waits cargo_tests "$@" | python3 scripts/timings.py "$timings" || status=$?
 
 # Nothing is printed after cargo's own closing lines unless something before them failed.
 [[ ${#failed[@]} == 0 ]] || { printf 'test.sh: FAILED before cargo test: %s\n' "${failed[@]}"; exit 1; }
