@@ -85,6 +85,35 @@ fn delete_during_a_long_cut_stays_deleted_and_leaves_no_tombstone() {
 }
 
 #[test]
+fn repair_of_a_key_that_all_regions_write_comes_to_an_end() {
+    simulate(|| {
+        let cluster = &mut Cluster::with(two_regions("--home any"));
+        // The GC watermark stalls below a write whose author has ended.
+        cluster.kill(6);
+        await_reply(cluster, 1, "HSET hash orphan write", &Value::Integer(1));
+        cluster.kill_and_wipe(1);
+        cluster.restart(1);
+        let write = |client: &mut Client, nth: usize| {
+            client.run(&format!("HSET hash {} {nth}", fastrand::u8(..50))).expect("an answer");
+        };
+        under_load(cluster, &[2, 5], write, |cluster| {
+            // From now on, every exchange brings n2 writes of n4.
+            cluster.partition(&[2], &[4]);
+            cluster.kill(3);
+            cluster.restart(3);
+            thread::sleep(Duration::from_secs(5));
+            let differing =
+                || (1..=5).map(|node| number(cluster, node, "everything", "exchanges_differing"));
+            let before: u64 = differing().sum();
+            thread::sleep(Duration::from_secs(5));
+            let more = differing().sum::<u64>() - before;
+
+            assert!(more < 10, "{more} exchanges have found differences");
+        });
+    });
+}
+
+#[test]
 fn other_region_serves_within_three_seconds_when_the_home_is_killed() {
     simulate(|| {
         for (r, level) in [(1, "eventual"), (2, "quorum"), (2, "linear")] {

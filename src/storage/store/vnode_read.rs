@@ -223,6 +223,11 @@ impl<'a> VnodeRead<'a> {
         ObservedEntry { digest, summary: summary.map(Box::new) }
     }
 
+    /// The causal context of `key`; `None` if it is missing, or only on disk.
+    pub fn context(&self, key: &[u8]) -> Option<CausalContext> {
+        context_of(self.find(self.seed.hash_key(key), key)?)
+    }
+
     /// The state digest and causal context of `key`; `None` if the context is only on disk.
     pub fn causal_summary(&self, key: &[u8]) -> Option<EntrySummary> {
         let hash = self.seed.hash_key(key);

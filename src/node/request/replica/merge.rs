@@ -137,6 +137,7 @@ impl ReplicaReceiver {
                 if matches!(record, Record::FullState(_)) {
                     record.cache_digest(seed, seed.hash_key(key));
                 }
+                let before = peer_watermark.and_then(|_| self.orphan_check(vnode, key, &record));
                 let merged = self.merge(
                     batch,
                     vnode,
@@ -145,22 +146,14 @@ impl ReplicaReceiver {
                     bytes,
                     peer_watermark.unwrap_or(&Watermark::NONE),
                 );
-                let is_new = merged == MergeOutcome::Changed;
                 let is_orphan =
-                    is_new && peer_watermark.is_some() && self.is_orphaned(vnode, &record);
+                    merged == MergeOutcome::Changed && self.has_new_orphans(vnode, key, before);
                 return MergeResult { is_orphan, ..MergeResult::of(merged) };
             }
             Ok(_) => error!(vnode = vnode.0, "a peer sent a record that does not verify"),
             Err(reason) => error!(vnode = vnode.0, %reason, "a peer sent an unreadable record"),
         }
         MergeResult::default()
-    }
-
-    /// Whether a record has a write above the GC watermark by an incarnation that has ended.
-    pub(super) fn is_orphaned(&self, vnode: VnodeId, record: &Record<'_>) -> bool {
-        let (own, watermark) = (self.engine.actor(), self.engine.store.watermark(vnode));
-        record
-            .has_write_by(&watermark, |actor| actor != own && self.engine.node_state.is_over(actor))
     }
 
     /// Merges `record`, encoded as `bytes`, into the local state of `key`.

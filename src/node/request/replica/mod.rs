@@ -13,6 +13,7 @@ use super::Executor;
 pub(in crate::node) mod dependent_record;
 pub(in crate::node) mod large_record;
 pub(in crate::node) mod merge;
+mod orphans;
 mod state_in_parts;
 mod waiting_records;
 

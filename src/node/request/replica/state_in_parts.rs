@@ -79,6 +79,8 @@ impl Executor {
         theirs: &Entry,
         peer_watermark: &Watermark,
     ) -> Option<MergeResult> {
+        let history = Record::FullState(Entry::from_context(theirs.context().clone()));
+        let before = self.receiver.orphan_check(vnode, key, &history);
         let merge = || self.engine.store.merge_in_parts(vnode, key, theirs.clone(), peer_watermark);
         let merged = (0..OFF_LOCK_ATTEMPTS).find_map(|_| merge().transpose())?;
         let merged = merged
@@ -89,9 +91,8 @@ impl Executor {
         self.local.blocked.signal_changed_keys(&mut batch, [key]);
         self.engine.require_commit(&mut batch, vnode);
         self.commit_batch_blocking(&mut batch).ok()?;
-        let history = Record::FullState(Entry::from_context(theirs.context().clone()));
         let is_orphan =
-            merged == MergeOutcome::Changed && self.receiver.is_orphaned(vnode, &history);
+            merged == MergeOutcome::Changed && self.receiver.has_new_orphans(vnode, key, before);
         Some(MergeResult { is_stored: true, is_orphan, lacks_base: false })
     }
 }
