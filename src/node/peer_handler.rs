@@ -546,9 +546,12 @@ impl Node {
         if belief != DeathVote::Dead {
             self.executor.router.on_unfollowed(batch, peer, std::iter::once(lost));
         } else {
-            let doubts = self.cluster.may_have_paused(lost);
-            self.repair
-                .update_peer_state(lost, |lost, now| lost.on_declared_dead_elsewhere(doubts, now));
+            if self.cluster.follows_verdict_of(peer, lost) {
+                let doubts = self.cluster.may_have_paused(lost);
+                self.repair.update_peer_state(lost, |lost, now| {
+                    lost.on_declared_dead_elsewhere(doubts, now)
+                });
+            }
             if !self.cluster.has_declared_dead(lost) {
                 self.replication.send_lost_member_report(
                     peer,

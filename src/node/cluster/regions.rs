@@ -29,6 +29,12 @@ impl Cluster {
         self.served_vnodes().any(|vnode| self.routes.replicas(vnode).iter().any(is_remote))
     }
 
+    /// Whether this node may declare `lost` dead because `peer` has. Another region's verdict on a
+    /// neighbour is a round trip old, and may be about a process that has been restarted since.
+    pub(in crate::node) fn follows_verdict_of(&self, peer: MemberIndex, lost: MemberIndex) -> bool {
+        !self.routes.is_remote(peer) || self.routes.is_remote(lost) || self.has_remote_quorums()
+    }
+
     /// Whether this node may take over a vnode that another region coordinates in its place.
     pub(super) fn may_displace_a_region(&self) -> bool {
         let routes = &self.routes;

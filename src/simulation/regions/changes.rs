@@ -10,7 +10,7 @@ use crate::support::client::Value;
 use crate::support::cluster::Cluster;
 
 use super::failures::read_old_key;
-use super::locality::write_and_read;
+
 use super::*;
 
 fn join(cluster: &mut Cluster) -> usize {
@@ -54,12 +54,17 @@ fn one_region_grows_while_both_write_locally() {
     simulate(|| {
         let options = options(6, "eu eu eu us us us us", "--home any");
         let cluster = &mut Cluster::with(Options { is_together: false, ..options });
-        let slowest = under_load(cluster, &[2, 5], write_and_read, |cluster| {
+        // As without regions, a request may be rejected while its key's coordinator changes.
+        let write = |client: &mut Client, nth: usize| {
+            let reply = client.run(&format!("INCR shared:{}", nth % 50)).expect("an answer");
+            assert!(matches!(reply.error_code(), None | Some("TRYAGAIN")), "{reply:?}");
+        };
+        let slowest = under_load(cluster, &[2, 5], write, |cluster| {
             let joiner = join(cluster);
             cluster.await_settled();
             assert!(number(cluster, joiner, "memory", "hot_keys") > 0);
         });
-        assert!(slowest < 2 * WAN_ROUND_TRIP, "a request took {slowest:?}");
+        assert!(slowest < WAN_ROUND_TRIP, "a request took {slowest:?}");
         await_convergence(cluster);
     });
 }

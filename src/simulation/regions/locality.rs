@@ -21,7 +21,7 @@ fn time(cluster: &Cluster, at: usize, command: &str) -> Duration {
 }
 
 /// A write and a read of keys that all clients share.
-pub(super) fn write_and_read(client: &mut Client, nth: usize) {
+fn write_and_read(client: &mut Client, nth: usize) {
     let key = format!("shared:{}", nth % 50);
     let replies = client.pipeline([vec!["INCR", &key], vec!["GET", &key]]).expect("answers");
     assert!(matches!(replies[..], [Value::Integer(_), Value::Bulk(_)]), "{replies:?}");
@@ -74,7 +74,8 @@ fn strong_keyspaces_are_led_from_their_home() {
         create_keyspace(cluster, 1, "q: LEVEL quorum HOME us");
         create_keyspace(cluster, 1, "l: LEVEL linear HOME ap");
         await_keyspaces_active(cluster, &[1, 2, 3, 4, 5, 6], 3);
-        for (key, home) in [("q:key", [3, 4]), ("l:key", [5, 6])] {
+        // A write at level `quorum` reads first.
+        for (key, home, expected) in [("q:key", [3, 4], 2), ("l:key", [5, 6], 1)] {
             until("it is led from its home", WITHIN, || {
                 let leader = coordinator(&mut cluster.client(home[0]), key);
                 if home.contains(&leader) { Ok(()) } else { Err(format!("{key}: n{leader}")) }
@@ -82,7 +83,7 @@ fn strong_keyspaces_are_led_from_their_home() {
             await_reply(cluster, home[0], &format!("SET {key} 1"), &Value::ok());
             let round_trips =
                 time(cluster, home[0], &format!("SET {key} 2")).div_duration_f32(WAN_ROUND_TRIP);
-            assert_eq!(round_trips as u32, 1, "{key}");
+            assert_eq!(round_trips as u32, expected, "{key}");
         }
     });
 }
