@@ -53,6 +53,17 @@ impl RemoteReplicas {
     pub fn contains(&self, vnode: VnodeId, peer: NodeId) -> bool {
         self.peers.contains_key(&peer) && self.vnodes.contains_key(&vnode)
     }
+
+    /// Whether every region coordinates `vnode`.
+    pub fn is_home_any(&self, vnode: VnodeId) -> bool {
+        self.vnodes.get(&vnode) == Some(&true)
+    }
+
+    /// Whether this node's region may coordinate `vnode` in place of `lost`, and so needs its last
+    /// writes at once.
+    pub fn may_succeed(&self, vnode: VnodeId, lost: NodeId) -> bool {
+        !self.is_home_any(vnode) || !self.peers.contains_key(&lost)
+    }
 }
 
 impl From<RecoveryQuorums> for VnodeQuorums {

@@ -119,6 +119,8 @@ struct PeerSync {
     /// The position after which its stream resumed, if there was a gap.
     gap: Option<u64>,
     pending: BTreeMap<VnodeId, SyncSeq>,
+    /// Those of them that requests wait for. The others are about another region's writes.
+    unsettling: BTreeMap<VnodeId, SyncSeq>,
     /// Vnodes for which the peer may know of removals that this node missed, so that others could
     /// still send it the removed values. Nothing waits for these until tombstones are to be
     /// garbage-collected.
@@ -144,6 +146,7 @@ impl PeerSync {
             stream,
             gap: None,
             pending: BTreeMap::new(),
+            unsettling: BTreeMap::new(),
             pending_removals: BTreeMap::new(),
             watermark_goals: BTreeMap::new(),
             unconfirmed: BTreeMap::new(),
@@ -156,7 +159,8 @@ impl PeerSync {
 
     /// Drops the pending work for vnodes that are no longer shared with the peer.
     fn retain_vnodes(&mut self, is_shared: impl Fn(VnodeId) -> bool) {
-        for vnodes in [&mut self.pending, &mut self.pending_removals, &mut self.unconfirmed] {
+        let PeerSync { pending, unsettling, pending_removals, unconfirmed, .. } = self;
+        for vnodes in [pending, unsettling, pending_removals, unconfirmed] {
             vnodes.retain(|&vnode, _| is_shared(vnode));
         }
         self.watermark_goals.retain(|&vnode, _| is_shared(vnode));
@@ -388,8 +392,10 @@ impl PendingSync {
         for (&vnode, others) in
             self.other_replicas.iter().filter(|(_, others)| others.contains(&peer))
         {
-            if others.iter().any(|other| absent.contains(other)) {
-                schedule_sync(&mut self.peers, vnode, peer, &mut self.seq);
+            let mut dead = others.iter().filter(|other| absent.contains(other)).peekable();
+            if dead.peek().is_some() {
+                let unsettles = dead.any(|&lost| self.quorums.remote.may_succeed(vnode, lost));
+                schedule_exchange(&mut self.peers, vnode, peer, &mut self.seq, unsettles);
             }
         }
     }
@@ -426,7 +432,8 @@ impl PendingSync {
         {
             for &third in others.iter().filter(|&&third| third != peer) {
                 if self.peers.get(&third).is_some_and(PeerSync::is_linked) {
-                    schedule_sync(&mut self.peers, vnode, third, &mut self.seq);
+                    let unsettles = self.quorums.remote.may_succeed(vnode, peer);
+                    schedule_exchange(&mut self.peers, vnode, third, &mut self.seq, unsettles);
                 } else {
                     unresolved = true;
                 }
@@ -445,7 +452,8 @@ impl PendingSync {
         }
         let both = |others: &[NodeId]| others.contains(&lost) && others.contains(&third);
         for (&vnode, _) in self.other_replicas.iter().filter(|(_, others)| both(others)) {
-            schedule_sync(&mut self.peers, vnode, third, &mut self.seq);
+            let unsettles = self.quorums.remote.may_succeed(vnode, lost);
+            schedule_exchange(&mut self.peers, vnode, third, &mut self.seq, unsettles);
         }
         self.start_pending_exchanges(out);
     }
@@ -551,7 +559,10 @@ impl PendingSync {
     /// An exchange or a repair brought writes whose author can no longer replicate them, so this
     /// node passes them on.
     pub fn on_orphan_writes(&mut self, vnode: VnodeId, out: &mut Vec<Effect>) {
-        self.schedule_replicas(vnode);
+        let unsettles = !self.quorums.remote.is_home_any(vnode);
+        for &peer in self.other_replicas.get(&vnode).into_iter().flatten() {
+            schedule_exchange(&mut self.peers, vnode, peer, &mut self.seq, unsettles);
+        }
         self.start_pending_exchanges(out);
     }
 
@@ -588,10 +599,12 @@ impl PendingSync {
         if self.wal_unwritable {
             return;
         }
-        if let Some(state) = self.peers.get_mut(&peer)
-            && state.pending.get(&vnode).is_some_and(|pending| *pending <= started_at)
-        {
-            state.pending.remove(&vnode);
+        if let Some(state) = self.peers.get_mut(&peer) {
+            for vnodes in [&mut state.pending, &mut state.unsettling] {
+                if vnodes.get(&vnode).is_some_and(|since| *since <= started_at) {
+                    vnodes.remove(&vnode);
+                }
+            }
         }
         if let Some(state) = self.peers.get_mut(&peer)
             && is_full
@@ -686,7 +699,7 @@ impl PendingSync {
     fn waits_for(&self, vnode: VnodeId, peer: NodeId) -> bool {
         self.peers.get(&peer).is_some_and(|state| match state.stream {
             StreamState::Disconnected | StreamState::CatchingUp => true,
-            StreamState::CaughtUp => state.pending.contains_key(&vnode),
+            StreamState::CaughtUp => state.unsettling.contains_key(&vnode),
             StreamState::DeclaredDead { .. } => false,
         })
     }
@@ -719,7 +732,7 @@ impl PendingSync {
                 (*third != lost || is_back) && !self.quorums.remote.contains(*vnode, *third)
             });
             state.filter(|state| state.is_linked()).is_some_and(|state| {
-                state.pending.contains_key(vnode)
+                state.unsettling.contains_key(vnode)
                     || is_open && state.stream == StreamState::CatchingUp
             })
         };
@@ -782,8 +795,19 @@ fn schedule_sync(
     peer: NodeId,
     seq: &mut SyncSeq,
 ) {
+    schedule_exchange(peers, vnode, peer, seq, true);
+}
+
+fn schedule_exchange(
+    peers: &mut BTreeMap<NodeId, PeerSync>,
+    vnode: VnodeId,
+    peer: NodeId,
+    seq: &mut SyncSeq,
+    unsettles: bool,
+) {
     if let Some(state) = peers.get_mut(&peer) {
         let seq = seq.next();
+        state.unsettling.extend(unsettles.then_some((vnode, seq)));
         state.pending.insert(vnode, seq);
         state.pending_removals.insert(vnode, seq);
     }

@@ -233,7 +233,10 @@ impl PendingSync {
     pub(super) fn schedule_former_vnodes(&mut self, peer: NodeId, out: &mut Vec<Effect>) {
         let former =
             self.peers.get_mut(&peer).map(|state| std::mem::take(&mut state.former_vnodes));
-        former.into_iter().flatten().for_each(|vnode| self.on_orphan_writes(vnode, out));
+        for vnode in former.into_iter().flatten() {
+            self.schedule_replicas(vnode);
+            self.start_pending_exchanges(out);
+        }
     }
 
     /// The other replicas of `vnode` were `old` until now; `was_replica`: this node was one, too.

@@ -114,6 +114,22 @@ fn repair_of_a_key_that_all_regions_write_comes_to_an_end() {
 }
 
 #[test]
+fn death_in_another_region_unsettles_no_vnode_with_home_any() {
+    simulate(|| {
+        let cluster = &mut Cluster::with(two_regions("--home any"));
+        let read = |client: &mut Client, _| {
+            assert_eq!(client.info("quorum", "vnodes_unsettled").expect("INFO"), "0");
+        };
+        under_load(cluster, &[1, 2], read, |cluster| {
+            // Exchanges between n1 and n2 take long enough to be seen.
+            cluster.throttle(2, 20_000);
+            cluster.kill(4);
+            thread::sleep(Duration::from_secs(5));
+        });
+    });
+}
+
+#[test]
 fn other_region_serves_within_three_seconds_when_the_home_is_killed() {
     simulate(|| {
         for (r, level) in [(1, "eventual"), (2, "quorum"), (2, "linear")] {
