@@ -22,7 +22,8 @@ use super::{PREFIX, WITHIN, check, eventually, liveness, workload};
 /// A tombstone keeps its key, so with long keys a few thousand would fill the memory.
 const KEY_SIZE: usize = 2_000;
 
-/// Cache keys that each node's client writes per second, if the cluster keeps up.
+/// Cache keys that each node's client writes per second, if the cluster keeps up. Regions share
+/// that rate: no client waits for another region, so none would notice an overload.
 const KEYS_PER_SECOND: f64 = 160.0;
 
 const PAUSE: Duration = Duration::from_millis(100);
@@ -43,6 +44,7 @@ const FIELD_VALUE_SIZE: usize = 280;
 #[derive(Debug)]
 pub(crate) struct BulkLoad {
     conditions: Conditions,
+    keys_per_second: f64,
     /// The changes of the collections, and wrong replies.
     ledger: Ledger,
     /// The bytes of the cache keys that each node has acknowledged.
@@ -53,8 +55,13 @@ impl BulkLoad {
     /// Fills the collections. `None` if the cluster runs under no conditions.
     pub(crate) fn start(nodes: &Nodes) -> Result<Option<BulkLoad>, String> {
         let Some(conditions) = nodes.conditions() else { return Ok(None) };
-        let load =
-            BulkLoad { conditions, ledger: Ledger::for_whole_run(), key_bytes: Mutex::default() };
+        let keys_per_second = KEYS_PER_SECOND / nodes.region_count() as f64;
+        let load = BulkLoad {
+            conditions,
+            keys_per_second,
+            ledger: Ledger::for_whole_run(),
+            key_bytes: Mutex::default(),
+        };
         if conditions.has_large_collections {
             let load = &load;
             thread::scope(|scope| {
@@ -116,7 +123,7 @@ impl BulkLoad {
         let step_max = STEP_MAX + 8 * self.conditions.round_trip;
         while !is_over.load(Ordering::SeqCst) {
             thread::sleep(PAUSE);
-            let due = (last_step.elapsed().as_secs_f64() * KEYS_PER_SECOND) as usize;
+            let due = (last_step.elapsed().as_secs_f64() * self.keys_per_second) as usize;
             depth = if last_step.elapsed() > step_max { depth / 2 + 1 } else { due.min(depth + 4) };
             last_step = Instant::now();
             connection = connection.or_else(|| workload::connect(address, uses_w1)).and_then(

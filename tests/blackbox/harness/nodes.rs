@@ -128,6 +128,10 @@ impl Nodes {
         self.nodes.iter().filter(|(_, node)| node.region == region).map(|(&id, _)| id).collect()
     }
 
+    pub(crate) fn region_count(&self) -> usize {
+        self.launch.regions.max(1)
+    }
+
     /// The nodes in the region of this one. Without regions, that is all.
     pub(crate) fn region_of(&self, id: usize) -> Vec<usize> {
         self.ids_in(self.nodes[&id].region)
