@@ -384,6 +384,11 @@ impl Nodes {
                     return Err(format!("n{id}: {field}: {line:?}"));
                 }
             }
+            // A stream from another region unsettles no vnode, and may deliver between two comparisons.
+            let lags = |line: &&str| line.starts_with("member_") && !line.contains(",lag=0,");
+            if let Some(line) = info.lines().find(lags).filter(|_| self.launch.regions > 0) {
+                return Err(format!("n{id}: {line}"));
+            }
         }
         let found = pairs(&self.request(self.ids()[0], "KV.DIVERGENCE")?);
         let is_equal = found["vnodes-compared"] == Value::Integer(VNODES)
