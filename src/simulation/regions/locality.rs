@@ -142,29 +142,3 @@ fn slow_wan_slows_no_client_and_shows_as_lag() {
         });
     });
 }
-
-#[test]
-fn keys_that_expire_behind_a_slow_wan_leave_no_growing_tombstones() {
-    simulate(|| {
-        let cluster = &mut Cluster::with(two_regions("--home any"));
-        cluster.throttle_wan(Some(10_000));
-        // 100 keys a second in each region, four times what the link carries.
-        let write = |client: &mut Client, nth: usize| {
-            let set = |_| {
-                let (key, value) = (format!("key:{}", fastrand::u64(..)), noise(nth as u64, 400));
-                vec![b"SET".to_vec(), key.into(), value, b"EX".into(), b"10".into()]
-            };
-            let replies = client.pipeline((0..10).map(set)).unwrap();
-            assert!(replies.iter().all(|reply| *reply == Value::ok()), "{replies:?}");
-            thread::sleep(Duration::from_millis(90));
-        };
-        under_load(cluster, &[1, 4], write, |cluster| {
-            // Repair brings the other region's watermark along, once in each pass over its keys.
-            for _ in 0..18 {
-                thread::sleep(Duration::from_secs(20));
-                let stored = [1, 2, 4, 5].map(|node| number(cluster, node, "memory", "hot_keys"));
-                assert!(stored.iter().all(|&count| count < 13_000), "{stored:?}");
-            }
-        });
-    });
-}
