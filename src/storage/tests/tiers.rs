@@ -307,12 +307,10 @@ fn check_sums(store: &Store) {
             record::encode_full_state(&mut record, block.key(), entry);
             let exact = (HEADER_SIZE + record.len()) as i64;
             // Dots are encoded relative to each leaf in memory, but relative to the first one in a
-            // record. A varint may be nine bytes longer for that.
-            let elements: usize =
-                entry.collection_views(UnixMs(0)).iter().map(|all| all.len()).sum();
-            let error_max = 64 + (exact / 3).max(9 * elements as i64);
-            assert!((exact - stats.stored as i64).abs() < error_max);
-            inexact += stats.stored as i64 - exact;
+            // record.
+            let estimate = stats.stored as i64;
+            assert!((exact - estimate).abs() < 64 + exact.max(estimate) / 3);
+            inexact += estimate - exact;
         }
         // Its State frame may have been written from other leaves than those that were spilled.
         if matches!(block.encoding(), Encoding::ColdEntry(_))
