@@ -138,6 +138,11 @@ struct PeerSync {
     former_vnodes: BTreeSet<VnodeId>,
     /// Whether its first status on the present link said that it is quorum-eligible.
     was_eligible: Option<bool>,
+    /// The vnode of the last exchange. Pending ones take turns from there, because a new gap may
+    /// make all of them pending again before a pass is over.
+    last_compared: Option<VnodeId>,
+    /// Whether it is in another region, and the pending exchanges are for a dropped backlog.
+    is_link_overloaded: bool,
 }
 
 impl PeerSync {
@@ -154,6 +159,8 @@ impl PeerSync {
             delivered_at: None,
             former_vnodes: BTreeSet::new(),
             was_eligible: None,
+            last_compared: None,
+            is_link_overloaded: false,
         }
     }
 
@@ -164,6 +171,11 @@ impl PeerSync {
             vnodes.retain(|&vnode, _| is_shared(vnode));
         }
         self.watermark_goals.retain(|&vnode, _| is_shared(vnode));
+    }
+
+    fn pending_in_turn(&self) -> impl Iterator<Item = &VnodeId> {
+        let next = VnodeId(self.last_compared.map_or(0, |last| last.0.wrapping_add(1)));
+        self.pending.range(next..).chain(self.pending.range(..next)).map(|(vnode, _)| vnode)
     }
 
     fn is_linked(&self) -> bool {
@@ -357,6 +369,7 @@ impl PendingSync {
         if let Some(state) = self.peers.get_mut(&peer) {
             state.gap = Some(after);
             self.schedule_all(peer);
+            self.on_backlog_dropped(peer);
         }
     }
 
@@ -476,20 +489,31 @@ impl PendingSync {
         self.seq
     }
 
-    /// The sequence number up to which an exchange that a peer begins now will settle the vnode
+    /// The sequence number up to which an exchange that `peer` begins now will settle the vnode
     /// here; `None` if it settles nothing. Trees of full states are computed before they are
-    /// compared, so they may miss what became pending in between. Lost data is restored only by
-    /// this node's own exchanges.
-    pub fn responder_seq(&self, vnode: VnodeId, scope: ExchangeScope) -> Option<SyncSeq> {
-        let settles = !scope.compares_states() && !self.recovery.may_lack_data(vnode);
+    /// compared, so they may miss what became pending in between. Only this node's own exchanges
+    /// restore lost data, or bring the author watermarks of another region.
+    pub fn responder_seq(
+        &self,
+        vnode: VnodeId,
+        peer: NodeId,
+        scope: ExchangeScope,
+    ) -> Option<SyncSeq> {
+        let settles = !scope.compares_states()
+            && !self.recovery.may_lack_data(vnode)
+            && !self.quorums.remote.contains(vnode, peer);
         settles.then_some(self.seq)
     }
 
-    /// Whether an exchange with `peer` may run now. Its stream goes first, since that delivers most
-    /// differences, and only once. Nothing is fetched while the WAL is not writable.
-    pub fn can_exchange(&self, peer: NodeId) -> bool {
-        let is_caught_up = |state: &PeerSync| state.stream == StreamState::CaughtUp;
-        self.peers.get(&peer).is_some_and(is_caught_up) && !self.wal_unwritable
+    /// Whether an exchange with `peer` may run now. The streams go first, since they deliver most
+    /// differences, and only once; `has_delivered` says that of this node's. But on an overloaded
+    /// link they may never catch up. Nothing is fetched while the WAL is not writable.
+    pub fn can_exchange(&self, peer: NodeId, has_delivered: bool) -> bool {
+        let is_due = |state: &PeerSync| {
+            state.stream == StreamState::CaughtUp && has_delivered
+                || state.is_link_overloaded && state.is_linked()
+        };
+        self.peers.get(&peer).is_some_and(is_due) && !self.wal_unwritable
     }
 
     /// The most urgent exchanges with `peer`. `is_eligible`: whether that peer is quorum-eligible.
@@ -511,8 +535,9 @@ impl PendingSync {
         };
         let missing = || self.recovery.incomplete().find(wanted);
         let joining = || self.joining.keys().copied().find(joins);
-        let mut pending = self.peers.get(&peer).into_iter().flat_map(|state| state.pending.keys());
-        let state = self.peers.get(&peer).filter(|_| self.gc_requested);
+        let mut pending = self.peers.get(&peer).into_iter().flat_map(PeerSync::pending_in_turn);
+        // The next gap would undo a full exchange, and its tombstones would delay the others.
+        let state = self.peers.get(&peer).filter(|it| self.gc_requested && !it.is_link_overloaded);
         let mut pending_removals =
             state.into_iter().flat_map(|state| state.pending_removals.keys());
         UrgentExchanges {
@@ -605,6 +630,8 @@ impl PendingSync {
                     vnodes.remove(&vnode);
                 }
             }
+            state.last_compared = Some(vnode);
+            state.is_link_overloaded &= !state.pending.is_empty();
         }
         if let Some(state) = self.peers.get_mut(&peer)
             && is_full

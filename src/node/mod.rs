@@ -283,7 +283,9 @@ impl Node {
             self.executor.router.poll_blocked(&mut batch);
             self.executor.router.poll_handover_queue(&mut batch);
             self.repair.poll_log_health();
-            self.replication.tick();
+            for peer in self.replication.tick() {
+                self.repair.update_pending_sync(|pending, _| pending.on_backlog_dropped(peer));
+            }
             self.replication.update_peer_formats(&self.engine);
             self.repair.poll_config_check();
             self.repair.poll_absent_peers();

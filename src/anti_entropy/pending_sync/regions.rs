@@ -23,6 +23,19 @@ impl PendingSync {
         others.filter(move |&peer| self.quorums.remote.contains(vnode, peer))
     }
 
+    /// A stream to or from `peer` has a gap. Between regions, both ends then compare: no progress
+    /// report passes until the gap is repaired, so tombstones wait for the author watermarks that
+    /// an exchange brings to its initiator.
+    pub fn on_backlog_dropped(&mut self, peer: NodeId) {
+        let Some(state) = self.peers.get_mut(&peer) else { return };
+        for (&vnode, others) in &self.other_replicas {
+            if others.contains(&peer) && self.quorums.remote.contains(vnode, peer) {
+                state.pending.insert(vnode, self.seq.next());
+                state.is_link_overloaded = true;
+            }
+        }
+    }
+
     /// `peer` has said whether it is quorum-eligible.
     pub fn on_status(&mut self, peer: NodeId, is_eligible: bool) {
         self.peers

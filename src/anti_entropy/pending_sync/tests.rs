@@ -71,6 +71,16 @@ impl Fixture {
 }
 
 #[test]
+fn pending_vnodes_take_turns_although_gaps_repeat() {
+    let mut node = Fixture::settled();
+    for expected in [BOTH, FIRST, BOTH] {
+        node.sync.on_gap(P, 0);
+        assert_eq!(node.sync.urgent(P, true, |_| false).pending, Some(expected));
+        node.finish_exchange(expected, P, node.sync.seq(), false);
+    }
+}
+
+#[test]
 fn sync_scheduled_during_exchange_stays_pending() {
     let mut node = Fixture::settled();
     node.apply(|sync, out| sync.on_stream_mismatch(Q, out));
@@ -90,7 +100,7 @@ fn vnode_is_unsettled_until_stream_catches_up() {
     assert!(node.sync.is_unsettled(BOTH) && !node.sync.is_unsettled(FIRST));
     assert!(node.sync.is_quorum_eligible(), "the node stays eligible");
     node.sync.on_link_up(Q);
-    assert!(node.sync.is_unsettled(BOTH) && !node.sync.can_exchange(Q));
+    assert!(node.sync.is_unsettled(BOTH) && !node.sync.can_exchange(Q, true));
     assert_eq!(node.apply(|sync, out| sync.on_caught_up(Q, out)), [Effect::StartExchange(Q)]);
     assert!(node.sync.is_settled(), "there was no gap");
     node.sync.on_link_lost(Q, T);
@@ -210,8 +220,8 @@ fn lost_vnode_recovers_only_by_full_exchange_started_after_loss() {
         ExchangeScope::Full,
         "it costs nothing"
     );
-    assert!(node.sync.responder_seq(FIRST, ExchangeScope::Live).is_none());
-    assert!(node.sync.responder_seq(BOTH, ExchangeScope::Live).is_some());
+    assert!(node.sync.responder_seq(FIRST, P, ExchangeScope::Live).is_none());
+    assert!(node.sync.responder_seq(BOTH, P, ExchangeScope::Live).is_some());
     let started_at = node.sync.seq();
     node.finish_exchange(FIRST, P, before, true);
     assert!(node.is_pending(FIRST, P) && !node.sync.is_quorum_eligible(), "it began before");
@@ -252,11 +262,11 @@ fn exchange_settles_nothing_while_wal_is_unwritable() {
     node.apply(|sync, out| sync.on_stream_mismatch(P, out));
     let started_at = node.sync.seq();
     node.apply(|sync, out| sync.on_wal_writable(false, out));
-    assert!(!node.sync.can_exchange(P));
+    assert!(!node.sync.can_exchange(P, true));
     node.finish_exchange(BOTH, P, started_at, true);
     assert!(node.is_pending(BOTH, P));
     assert_eq!(node.apply(|sync, out| sync.on_wal_writable(true, out)), [Effect::StartExchange(P)]);
-    assert!(node.sync.can_exchange(P));
+    assert!(node.sync.can_exchange(P, true));
 }
 
 /// The node's ownership: its vnodes, each with its other replicas.

@@ -639,7 +639,8 @@ impl RepairService {
             // behind it.
             return false;
         }
-        let settles = self.cluster.unsettled.read(|pending| pending.responder_seq(vnode, scope));
+        let settles =
+            self.cluster.unsettled.read(|pending| pending.responder_seq(vnode, node, scope));
         let now = self.exchanges.now();
         let is_accepted =
             self.exchanges.locks.lock().try_acquire_for_peer(vnode, node, number, settles, now);

@@ -80,6 +80,15 @@ impl Replication {
         }
     }
 
+    /// The random number of the process of `node`, if that is this node or is linked.
+    pub(in crate::node) fn run_of(&self, node: NodeId) -> Option<u64> {
+        if node == self.cluster.id() {
+            return Some(self.run);
+        }
+        let peer = self.cluster.routes.index(node).filter(|&peer| self.is_linked(peer))?;
+        Some(self.peers[usize::from(peer)].incoming.lock().resume_position().0)
+    }
+
     /// What the handshake announced to `peer`: this node's start number, and whether it may have
     /// lost data.
     pub(in crate::node) fn announced_state(&self, peer: MemberIndex) -> (u32, bool) {
@@ -156,13 +165,15 @@ impl Replication {
         }
     }
 
-    /// Whether neither side has a backlog to resend, so that an exchange would find only real
-    /// differences.
+    /// Whether an exchange with `peer` may start: usually once neither side has a backlog to resend,
+    /// so that it finds only real differences.
     pub(in crate::node) fn can_exchange(&self, peer: MemberIndex) -> bool {
         let node = self.cluster.routes.node(peer);
-        self.outbox(peer).is_some_and(|link| link.is_caught_up())
-            && !self.waits_for_large_records(peer)
-            && self.cluster.unsettled.read(|pending| pending.can_exchange(node))
+        let Some(has_delivered) = self.outbox(peer).map(|link| link.is_caught_up()) else {
+            return false;
+        };
+        !self.waits_for_large_records(peer)
+            && self.cluster.unsettled.read(|pending| pending.can_exchange(node, has_delivered))
     }
 
     /// Whether `peer` has everything that it missed: the whole backlog, and the exchanges after any
@@ -184,10 +195,11 @@ impl Replication {
         }
     }
 
-    /// Drops backlogs that are too old, and updates the metrics.
-    pub(in crate::node) fn tick(&self) {
+    /// Drops backlogs that are too old, and updates the metrics. Returns the peers whose backlog was
+    /// dropped since the last call.
+    pub(in crate::node) fn tick(&self) -> Vec<NodeId> {
         let now = self.cluster.monotonic_now();
-        let mut bytes = 0;
+        let (mut bytes, mut with_gap) = (0, Vec::new());
         for peer in self.cluster.peers() {
             let state = &self.peers[usize::from(peer)];
             let poll = |stream: &mut ReplicationStream| {
@@ -208,9 +220,11 @@ impl Replication {
                 let node = self.cluster.routes.node(peer);
                 warn!(peer = %node, "replication backlog of a peer exceeded its limits and was dropped; the peer \
                      will resync by repair");
+                with_gap.push(node);
             }
         }
         self.metrics.stream_backlog_bytes.set(bytes);
+        with_gap
     }
 
     /// The background rate limit for `peer` per second, and its recent and idle latencies in

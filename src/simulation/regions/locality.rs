@@ -8,6 +8,7 @@ use crate::simulation::seeds::simulate;
 use crate::support::admin::{WITHIN, await_keyspaces_active, coordinator, create_keyspace};
 use crate::support::client::{Client, Value};
 use crate::support::cluster::Cluster;
+use crate::support::env::env_or;
 use crate::support::filler::noise;
 use crate::support::poll::until;
 
@@ -139,6 +140,33 @@ fn slow_wan_slows_no_client_and_shows_as_lag() {
         until("the lag is gone", WITHIN, || match lag_ms(cluster, 5, "eu") {
             0 => Ok(()),
             lag_ms => Err(format!("{lag_ms} ms")),
+        });
+    });
+}
+
+#[test]
+fn keys_that_expire_behind_a_slow_wan_leave_no_growing_tombstones() {
+    simulate(|| {
+        let cluster = &mut Cluster::with(two_regions("--home any"));
+        cluster.throttle_wan(Some(10_000));
+        // 100 keys a second in each region, four times what the link carries.
+        let write = |client: &mut Client, nth: usize| {
+            let set = |_| {
+                let (key, value) = (format!("key:{}", fastrand::u64(..)), noise(nth as u64, 400));
+                vec![b"SET".to_vec(), key.into(), value, b"EX".into(), b"10".into()]
+            };
+            let replies = client.pipeline((0..10).map(set)).unwrap();
+            assert!(replies.iter().all(|reply| *reply == Value::ok()), "{replies:?}");
+            thread::sleep(Duration::from_millis(90));
+        };
+        under_load(cluster, &[1, 4], write, |cluster| {
+            for _ in 0..env_or("WAN_SECONDS", 600) / 20 {
+                thread::sleep(Duration::from_secs(20));
+                let stored = [1, 2, 4, 5].map(|node| number(cluster, node, "memory", "hot_keys"));
+                println!("{stored:?}");
+                // 2,000 keys are alive, and a pass over all vnodes takes a minute or two.
+                assert!(stored.iter().all(|count| *count < 18_000), "{stored:?}");
+            }
         });
     });
 }
