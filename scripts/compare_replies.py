@@ -5,6 +5,11 @@ Replies and keyspace events are compared on one node and through a node of three
 coordinate, in RESP2 and RESP3. Some commands get bad arguments, and some run in a transaction or a
 script. Each command family needs Redis 8.4 or Valkey 9, or later. To add a family, write a module
 in scripts/replies and list it in FAMILIES.
+
+With --layout spread, the family `gathered` has keys of any slots, and at --level linear also
+`atomic`:
+
+    scripts/compare_replies.py gathered atomic --nodes 5 --layout spread --level linear
 """
 
 import argparse
@@ -18,9 +23,9 @@ import sys
 
 from jobs.leadership import await_stable
 from jobs.servers import Kvorum, Started, ask, await_reply, free_port
-from replies import bitmaps, geo, hashes, streams, strings, valkey
+from replies import bitmaps, geo, hashes, multi_key, streams, strings, valkey
 from replies.family import Family
-from replies.sequence import compare_sequence
+from replies.sequence import Setup, compare_sequence
 
 FAMILIES = {
     "streams": streams.FAMILY,
@@ -29,6 +34,8 @@ FAMILIES = {
     "strings": strings.FAMILY,
     "bitmaps": bitmaps.FAMILY,
     "valkey": valkey.FAMILY,
+    "gathered": multi_key.GATHERED,
+    "atomic": multi_key.ATOMIC,
 }
 
 OLDEST_VERSIONS = {"redis": (8, 4), "valkey": (9, 0)}
@@ -61,9 +68,11 @@ def count_failures(
     options: argparse.Namespace, family: Family, ports: tuple[int, int], protocol: int
 ) -> int:
     """Runs a sequence for each seed, and prints the first differences."""
+    is_spread = options.layout == "spread"
+    setup = Setup(ports, protocol, is_spread, not is_spread or options.level == "linear")
     failures = 0
     for seed in range(options.first_seed, options.first_seed + options.seeds):
-        difference = compare_sequence(family, ports, protocol, seed, options.length)
+        difference = compare_sequence(family, setup, seed, options.length)
         if not difference:
             continue
         failures += 1
@@ -85,6 +94,7 @@ def parse_options() -> argparse.Namespace:
     add("--valkey", default="valkey-server", metavar="PROGRAM", help="default: %(default)s")
     add("--nodes", type=int, nargs="+", default=[1, 3], help="cluster sizes (default: 1 3)")
     add("--level", default="eventual", help="the consistency level (default: %(default)s)")
+    add("--layout", default="together", help="the layout (default: %(default)s)")
     add("--seeds", type=int, default=20, help="sequences in each set-up (default: %(default)s)")
     add("--first-seed", type=int, default=0, help="default: %(default)s")
     add("--length", type=int, default=200, help="commands in a sequence (default: %(default)s)")
@@ -112,8 +122,10 @@ def main() -> int:
             for name in sorted({family.reference for family in families.values()})
         }
         for nodes in options.nodes:
-            with Kvorum(options.kvorum, nodes, ["--level", options.level]) as cluster:
-                await_stable(cluster.ports)
+            flags = ["--level", options.level, "--layout", options.layout]
+            with Kvorum(options.kvorum, nodes, flags) as cluster:
+                if options.layout == "together":
+                    await_stable(cluster.ports)
                 port = cluster.forwarding_ports()[0]
                 for (name, family), protocol in itertools.product(families.items(), (2, 3)):
                     ports = (references[family.reference], port)

@@ -50,7 +50,8 @@ class Player:
         self.options, self.servers = options, servers
         self.filled_with: Operation | None = None
         self.error_share = 0.0
-        servers.place_clients()
+        if "--layout spread" not in servers.flags:
+            servers.place_clients()
 
     def play(self, load: Load, count: int, setup: Operation = ()) -> float:
         """Returns the CPU seconds of `count` operations of the load, or runs `setup` as often."""

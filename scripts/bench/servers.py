@@ -135,16 +135,19 @@ class Servers:
     def __exit__(self, *_: object) -> None:
         self.stop()
 
-    def cpu_seconds(self) -> float:
+    def cpu_seconds_by_node(self) -> list[float]:
         """User and kernel time, with that of the ended children in which Redis rewrites its log."""
         self.check_running()
-        total = 0.0
+        times = []
         for process in self.processes:
             # The id that clock_getcpuclockid(3) returns. /proc counts in ticks of 10 ms.
-            total += time.clock_gettime(~process.pid << 3 | 2)
+            own = time.clock_gettime(~process.pid << 3 | 2)
             stat = Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()
-            total += (int(stat[13]) + int(stat[14])) / os.sysconf("SC_CLK_TCK")
-        return total
+            times.append(own + (int(stat[13]) + int(stat[14])) / os.sysconf("SC_CLK_TCK"))
+        return times
+
+    def cpu_seconds(self) -> float:
+        return sum(self.cpu_seconds_by_node())
 
     def settle(self, window_seconds: float = 0.005, idle_share: float = 0.2) -> float:
         """Waits for replicas and background threads, 30 s at most. Returns the CPU time so far."""

@@ -67,6 +67,16 @@ tests:
         eval_time: 40m
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
 
+  - name: KvorumRequestsInDoubt
+    interval: 1m
+    input_series:
+      - {series: 'kvorum_linear_requests_in_doubt{instance="bad",group="0"}', values: 1x60}
+      - {series: 'kvorum_linear_requests_in_doubt{instance="good",group="0"}', values: 0x60}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="KvorumRequestsInDoubt",alertstate="firing"})
+        eval_time: 40m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+
   - name: KvorumReplicationLag
     interval: 1m
     input_series:

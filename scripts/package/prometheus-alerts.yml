@@ -59,6 +59,16 @@ groups:
             Its keys can be neither read nor written. `INFO linear` names its prefix and voters;
             bring back a majority of them.
 
+      - alert: KvorumRequestsInDoubt
+        expr: kvorum_linear_requests_in_doubt > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Requests across shards are in doubt in group {{ $labels.group }} on {{ $labels.instance }}"
+          description: >-
+            Their keys stay locked until all their shards have a leader. `kvorum status` shows
+            which has none.
+
       - alert: KvorumReplicationLag
         expr: kvorum_member_lag_seconds > 30 and kvorum_member_up == 1
         for: 5m

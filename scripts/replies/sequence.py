@@ -4,7 +4,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from random import Random
 
-from replies.connection import Connection, Reply
+from replies.connection import TIMEOUT_SECONDS, Connection, Reply
 from replies.family import Command, Family
 
 CORRUPTED_SHARE = 0.25
@@ -13,6 +13,7 @@ NOT_RUN = Reply("-", "the command was not run as it was generated")
 
 # A write of this key follows each command, and its event ends the command's events.
 MARKER_KEY = "{a}marker"
+LATE_EVENT_SECONDS = 1
 SCRIPT = "return redis.pcall(unpack(ARGV))"
 
 
@@ -25,37 +26,55 @@ class Difference:
     actual: str
 
 
+@dataclass(frozen=True)
+class Setup:
+    # Those of the reference server and of Kvorum.
+    ports: tuple[int, int]
+    protocol: int
+    # If so, no script has undeclared keys, and the events of several shards come in any order.
+    is_sharded: bool
+    has_transactions: bool
+
+
 class ObservedServer:
     """An emptied server, with a client and a subscriber to its keyspace events."""
 
-    def __init__(self, port: int, protocol: int, database: int) -> None:
+    def __init__(self, port: int, setup: Setup, database: int) -> None:
         self.client, self.subscriber = Connection(port), Connection(port)
-        self.client.call("HELLO", str(protocol))
+        self.client.call("HELLO", str(setup.protocol))
         self.client.call("SELECT", str(database))
         self.client.call("FLUSHALL")
-        self.client.call("CONFIG", "SET", "notify-keyspace-events", "EAmn")
+        # Across shards, each missing key is a miss, also where Redis does not look or report.
+        classes = "EAn" if setup.is_sharded else "EAmn"
+        self.client.call("CONFIG", "SET", "notify-keyspace-events", classes)
         self.subscriber.call("PSUBSCRIBE", "__keyevent@*")
 
     def close(self) -> None:
         self.client.close()
         self.subscriber.close()
 
-    def run(self, requests: list[Command]) -> tuple[Reply, list[str]]:
+    def run(self, requests: list[Command], events_min: int = 0) -> tuple[Reply, list[str]]:
         """Returns the reply to the last request, or the only one inside EXEC's, and the events."""
         reply = self.client.pipeline(requests)[-1]
         if requests[-1] == ["EXEC"] and len(reply.items) == 1:
             reply = reply.items[0]
         self.client.call("SET", MARKER_KEY, "")
-        events = []
-        while True:
-            _, _, channel, key = (item.text for item in self.subscriber.read().items)
+        events: list[str] = []
+        is_marked = False
+        # The marker may overtake the events of other shards.
+        while not is_marked or len(events) < events_min:
+            self.subscriber.socket.settimeout(LATE_EVENT_SECONDS if is_marked else TIMEOUT_SECONDS)
+            try:
+                _, _, channel, key = (item.text for item in self.subscriber.read().items)
+            except TimeoutError:
+                return reply, [*events, "(timed out)"]
             event = f"{channel.removeprefix('__keyevent')} {key}"
-            if key != MARKER_KEY:
-                # Redis reports a miss for each time that it looks a key up.
-                if not (channel.endswith(":keymiss") and event in events):
-                    events.append(event)
-            elif channel.endswith(":set"):
-                return reply, events
+            if key == MARKER_KEY:
+                is_marked |= channel.endswith(":set")
+            # Redis reports a miss for each time that it looks a key up.
+            elif not (channel.endswith(":keymiss") and event in events):
+                events.append(event)
+        return reply, events
 
 
 def corrupt(rng: Random, command: Command, family: Family) -> Command:
@@ -78,30 +97,45 @@ def corrupt(rng: Random, command: Command, family: Family) -> Command:
     return [name, *words]
 
 
-def wrap(rng: Random, command: Command) -> list[Command]:
+def wrap(rng: Random, setup: Setup, command: Command, earlier: list[Command]) -> list[Command]:
     """The requests that run a command: mostly itself, else a transaction or a script."""
     match rng.randrange(10):
-        case 0:
+        case 0 if setup.has_transactions:
             return [["MULTI"], command, ["EXEC"]]
-        case 1:
+        case 1 if not setup.is_sharded:
             return [["EVAL", SCRIPT, "0", *command]]
+        case 1 | 2 if setup.has_transactions and setup.is_sharded and earlier:
+            # The transaction fails if the command between changes a watched key.
+            between, *queued = rng.choices(earlier, k=rng.randrange(1, 5))
+            if between[0] in ("PFCOUNT", "PFMERGE"):
+                # In Redis, even those that change no register count as changes.
+                between = ["DEL", between[1]]
+            return [["WATCH", *between[1:]], between, ["MULTI"], *queued, command, ["EXEC"]]
         case _:
             return [command]
 
 
-def compare_sequence(
-    family: Family, ports: tuple[int, int], protocol: int, seed: int, length: int
-) -> Difference | None:
-    """`ports` are those of the reference server and of Kvorum."""
+def is_equivalent(family: Family, requests: list[Command], expected: Reply, actual: Reply) -> bool:
+    if requests[-1] != ["EXEC"]:
+        return family.is_equivalent(requests[0][3 * (requests[0][0] == "EVAL") :], expected, actual)
+    queued = requests[requests.index(["MULTI"]) + 1 : -1]
+    if len(queued) == 1 or not len(expected.items) == len(actual.items) == len(queued):
+        return family.is_equivalent(queued[-1], expected, actual)
+    return all(map(family.is_equivalent, queued, expected.items, actual.items))
+
+
+def compare_sequence(family: Family, setup: Setup, seed: int, length: int) -> Difference | None:
+    """Stops at the first difference."""
     rng = Random(seed)
     commands = family.generate(rng)
     # Outside database 0, Kvorum renames the keys that it finds by a command's key specs.
     database = seed % 2
     with (
-        closing(ObservedServer(ports[0], protocol, database)) as reference,
-        closing(ObservedServer(ports[1], protocol, database)) as kvorum,
+        closing(ObservedServer(setup.ports[0], setup, database)) as reference,
+        closing(ObservedServer(setup.ports[1], setup, database)) as kvorum,
     ):
         sent: list[Command] = []
+        intact: list[Command] = []
         command, count = next(commands), 0
         while count < length:
             is_corrupted = rng.random() < CORRUPTED_SHARE
@@ -110,15 +144,18 @@ def compare_sequence(
             if not family.is_comparable(command):
                 command = commands.send(NOT_RUN)
                 continue
-            requests = [command] if is_corrupted else wrap(rng, command)
+            requests = [command] if is_corrupted else wrap(rng, setup, command, intact[-8:])
+            intact += [] if is_corrupted else [command]
             sent += requests
             count += 1
             expected, expected_events = reference.run(requests)
-            actual, actual_events = kvorum.run(requests)
+            actual, actual_events = kvorum.run(requests, len(expected_events))
+            if setup.is_sharded:
+                expected_events, actual_events = sorted(expected_events), sorted(actual_events)
             shown = sent[:-1] if requests[-1] == ["EXEC"] else sent
-            if not family.is_equivalent(command, expected, actual):
+            if not is_equivalent(family, requests, expected, actual):
                 return Difference(shown, str(expected), str(actual))
             if expected_events != actual_events:
                 return Difference(shown, f"events {expected_events}", f"events {actual_events}")
-            command = commands.send(NOT_RUN if is_corrupted else expected)
+            command = commands.send(NOT_RUN if is_corrupted or len(requests) > 3 else expected)
     return None

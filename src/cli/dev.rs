@@ -89,6 +89,7 @@ pub(crate) fn dev_command() -> Command {
             arg("regions", "LIST", "Names of regions, such as eu,us; they are not delayed"),
             arg("home", "REGION", "With --regions: the home region, or any [default: the first]"),
             arg("level", "LEVEL", "The consistency level: eventual, quorum or linear"),
+            arg("layout", "HOW", "together or spread [default: as for `kvorum server`]"),
             arg(
                 "linear-fsync",
                 "WHEN",
@@ -245,7 +246,7 @@ fn settings(flags: &ArgMatches, ports: &[u16], dir: &Path) -> Result<Vec<Setting
             ("log", log.to_owned()),
         ];
         pairs.extend(admin_ports.get(id - 1).map(|port| ("admin-port", port.to_string())));
-        for name in ["level", "linear-fsync", "n", "r", "w", "home"] {
+        for name in ["level", "layout", "linear-fsync", "n", "r", "w", "home"] {
             pairs.extend(flags.get_one::<String>(name).map(|text| (name, text.clone())));
         }
         Settings::read(&SettingSources::of(pairs))

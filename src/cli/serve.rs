@@ -18,12 +18,14 @@ use crate::net::listener::Listener;
 use crate::node::Node;
 use crate::node::cluster::config_fingerprint::flags_of;
 use crate::node::common::options::Options;
+use crate::node::linear::files::GroupFiles;
 use crate::peer::encryption::LinkEncryption;
 use crate::peer::keyring::Keyring;
 use crate::peer::options::ClusterSecret;
 use crate::peer::stream::BacklogLimits;
 use crate::ring::layout;
 use crate::ring::topology::Topology;
+use crate::ring::topology::groups::GroupId;
 use crate::runtime::host::StopSignals;
 use crate::runtime::task::{spawn, spawn_blocking};
 use crate::runtime::thread;
@@ -229,10 +231,9 @@ fn open_node(
 ) -> io::Result<(Arc<Node>, Arc<NodeState>)> {
     let topology = regions::founding_topology(settings)?;
     let (node_state, log) = open_data_dir(settings, &secrets)?;
-    let is_together_requested =
-        settings.is_layout_given && settings.layout == layout::Layout::Together;
     check_level(settings, &node_state)?;
-    let topology = startup_topology(topology, is_together_requested, &node_state)?;
+    let topology = startup_topology(topology, settings, &node_state)?;
+    let is_together_requested = wants_together(settings, &topology);
     regions::check_recorded(settings, &topology)?;
     warn_of_overridden_layout(settings, &topology);
     let moved_members = load_moved_addresses(settings, &topology, &node_state)?;
@@ -329,7 +330,7 @@ fn open_data_dir(
 /// `--layout` must find the keys where they are.
 fn startup_topology(
     first: Topology,
-    is_together_requested: bool,
+    settings: &Settings,
     node_state: &NodeState,
 ) -> io::Result<Topology> {
     let agreed = agreed_topology(node_state)?;
@@ -346,6 +347,13 @@ fn startup_topology(
         );
         return Ok(stored.with_addresses_of(first.members()));
     }
+    let is_linear = first.is_linear(None);
+    // Other groups than those on the disk would hide its keys.
+    let stored = GroupFiles::list(node_state.dir()).into_iter().find(|group| group.epoch() == 0);
+    if is_linear && stored.map_or(settings.layout == layout::Layout::Spread, GroupId::is_shard) {
+        return Ok(first.with_initial_shards());
+    }
+    let is_together_requested = wants_together(settings, &first);
     let together = first.clone().with_initial_together();
     let known = agreed.and_then(|agreed| {
         let is_same = |one: &&Topology| {
@@ -379,17 +387,32 @@ fn check_level(settings: &Settings, node_state: &NodeState) -> io::Result<()> {
     }
 }
 
+/// Whether the main ring must keep a single coordinator at any size.
+fn wants_together(settings: &Settings, topology: &Topology) -> bool {
+    match topology.is_linear(None) {
+        true => !topology.is_sharded(None),
+        false => settings.is_layout_given && settings.layout == layout::Layout::Together,
+    }
+}
+
 /// Warns if `--layout` names another layout than the cluster has.
 fn warn_of_overridden_layout(settings: &Settings, topology: &Topology) {
     let is_large = topology.regions().capacity(0, topology.members()) > settings.n;
-    let actual = topology.layout().or(is_large.then_some(layout::Layout::Spread));
-    if let Some(actual) =
-        actual.filter(|actual| settings.is_layout_given && *actual != settings.layout)
-    {
-        let (requested, actual) = (settings.layout.name(), actual.name());
+    let (requested, is_linear) = (settings.layout.name(), topology.is_linear(None));
+    let implied = match is_linear {
+        true => Some(layout::Layout::Together),
+        false => is_large.then_some(layout::Layout::Spread),
+    };
+    let is_overridden =
+        |actual: &layout::Layout| settings.is_layout_given && *actual != settings.layout;
+    if let Some(actual) = topology.layout().or(implied).filter(is_overridden) {
+        let remedy = match is_linear {
+            true => "at level linear it cannot be changed".to_owned(),
+            false => format!("`kvorum cluster commit layout {requested}` changes it"),
+        };
+        let actual = actual.name();
         tracing::warn!(
-            "--layout {requested} is ignored: the cluster's layout is {actual}; `kvorum cluster \
-             commit layout {requested}` changes it"
+            "--layout {requested} is ignored: the cluster's layout is {actual}; {remedy}"
         );
     }
 }

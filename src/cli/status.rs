@@ -38,11 +38,13 @@ Columns (phi, behind, last exchange and clock only with --wide):
 With regions, another table has each region's lag: the age of its oldest write that no other
 region has, which is what losing the region would cost.
 
-A further table lists the keyspaces of level linear, if there are any:
-  role           the part that the asked node has in the keyspace's Raft group
+A further table lists the Raft groups of level linear, if there are any; #N marks a shard:
+  role           the part that the asked node has in the group
   lag            entries by which that node is behind the leader; on the leader, the slowest replica
 
-Exit code 0 if every member is up and every linear keyspace has a leader, 1 if not or if the node does not answer. The client password is read from KVORUM_CLI_PASSWORD.";
+Below it stand the requests across shards that are in doubt: their keys wait for another shard.
+
+Exit code 0 if every member is up and every linear group has a leader, 1 if not or if the node does not answer. The client password is read from KVORUM_CLI_PASSWORD.";
 
 /// The field of KV.STATUS that lists the groups of level `linear`.
 const GROUPS: &str = "linear-groups";
@@ -131,7 +133,10 @@ fn report(host: &str, port: u16, flags: &ArgMatches) -> io::Result<(String, bool
     let members = read(&client.call(&["KV.STATUS"])?)?;
     let text = match flags.get_flag("json") {
         true => json(&members),
-        false => summary(&mut client, &members) + &table(&members, flags.get_flag("wide")),
+        false => {
+            let table = table(&members, flags.get_flag("wide"));
+            summary(&mut client, &members) + &table + &in_doubt(&mut client, &members)
+        }
     };
     Ok((text, is_healthy(&members)))
 }
@@ -155,6 +160,19 @@ fn summary(client: &mut Client, members: &[MemberFields]) -> String {
         keys.map(|count| format!("keys {}", text(&count))),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join(", ") + "\n"
+}
+
+/// A line for each node whose shards have requests in doubt. Only a shard's leader knows them.
+fn in_doubt(client: &mut Client, members: &[MemberFields]) -> String {
+    let has_shards = groups(members).iter().any(|group| *field(group, "shard") != RespValue::Null);
+    let reply = has_shards.then(|| client.call(&["KV.REPORT", "STATS"]).ok()).flatten();
+    let nodes = reply.as_ref().and_then(RespValue::as_items).unwrap_or_default().chunks_exact(2);
+    let line = |node: &[RespValue]| {
+        let stats = read(&RespValue::array([node[1].clone()])).ok()?;
+        let RespValue::Integer(count @ 1..) = *field(&stats[0], "in-doubt") else { return None };
+        Some(format!("\nrequests in doubt in the shards that {} leads: {count}", text(&node[0])))
+    };
+    nodes.filter_map(line).collect()
 }
 
 fn read(reply: &RespValue) -> io::Result<Vec<MemberFields>> {
@@ -325,7 +343,11 @@ fn region_table(members: &[MemberFields], is_wide: bool) -> Option<String> {
 
 fn keyspace_name(group: &MemberFields) -> String {
     let prefix = field(group, "prefix").as_bytes().filter(|prefix| !prefix.is_empty());
-    prefix.map_or("(default)".to_owned(), |prefix| prefix.escape_ascii().to_string())
+    let name = prefix.map_or("(default)".to_owned(), |prefix| prefix.escape_ascii().to_string());
+    match field(group, "shard") {
+        RespValue::Integer(index) => format!("{name} #{index}"),
+        _ => name,
+    }
 }
 
 /// Formats a Raft term, whose high bits count the recoveries.

@@ -225,11 +225,10 @@ impl Settings {
     /// Rejects settings that contradict `--level`.
     fn check_level(&self, sources: &SettingSources) -> Result<(), ConfigError> {
         let (Some(level), Some(given)) = (self.level, sources.get("level")) else { return Ok(()) };
-        let is_spread = sources.get("layout").is_some() && self.layout == Layout::Spread;
+
         let has_majorities =
             (self.r, self.w) == level.quorums(self.n) && self.contract_also().is_none();
         let why = match level {
-            ConsistencyLevel::Linear if is_spread => "needs --layout together".to_owned(),
             ConsistencyLevel::Linear if !has_majorities => {
                 "uses majorities of --n: leave out --r, --w, --r-also and --w-also".to_owned()
             }
@@ -281,8 +280,8 @@ impl Settings {
             .map(|one| members.clone().filter(|other| is_beside(one, other)).count());
         let weighted_count = sizes.max().unwrap_or(0);
         let is_linear = self.level == Some(ConsistencyLevel::Linear);
-        self.is_layout_given = sources.get("layout").is_some() || is_linear;
-        if is_linear || !self.is_layout_given && weighted_count <= self.n {
+        self.is_layout_given = sources.get("layout").is_some();
+        if !self.is_layout_given && (is_linear || weighted_count <= self.n) {
             self.layout = Layout::Together;
         }
         if sources.get("uncertain-closes").is_none() {

@@ -475,8 +475,8 @@ pub static SETTINGS: &[SettingDescriptor] = &[
 
     SettingDescriptor { name: "layout", value: "HOW", default: Described("together for up to N members, else spread"),
         help: "together: a single coordinator, like standalone Redis; a transaction, script or \
-             command may use any keys. spread: sharded, like Redis Cluster; keys used together \
-             need a common {hash tag}",
+             command may use any keys. spread: sharded, like Redis Cluster; the keys of a script \
+             need a common {hash tag}, and below level linear those of a transaction too",
         read: |to, text| set(&mut to.layout, layout(text)),
         print: |of| of.layout.name().to_owned(), ..CLUSTER },
 

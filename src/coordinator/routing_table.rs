@@ -90,6 +90,8 @@ pub struct RoutingTable {
     /// The same while no vnode of the main ring is moving, otherwise an empty list.
     stable_order: AtomicU32,
     is_together: AtomicBool,
+    /// Whether the main ring is several `linear` groups, and so not together even on one node.
+    is_sharded: AtomicBool,
     /// The layout that the topology records; it overrides what the members agree to.
     layout: Mutex<Option<Layout>>,
     /// How often the routes have changed.
@@ -151,6 +153,7 @@ impl RoutingTable {
             common_order: AtomicU32::new(0),
             stable_order: AtomicU32::new(0),
             is_together: AtomicBool::new(false),
+            is_sharded: AtomicBool::new(false),
             layout: Mutex::new(None),
             version: AtomicU64::new(0),
             update_lock: Mutex::new(()),
@@ -188,6 +191,7 @@ impl RoutingTable {
         let builder = ReplicaSetBuilder { topology, me, index_of: &index_of };
         let (rows, common) = builder.build();
         *self.layout.lock() = topology.layout();
+        self.is_sharded.store(topology.is_sharded(None), Ordering::Release);
         let is_aligned = topology.aligned_placement().is_some();
         let fallbacks = (0..).map(VnodeId).zip(&rows).map(|(vnode, row)| {
             let Some(&first) = row.replicas.first() else { return ReplicaList::new() };
@@ -543,6 +547,7 @@ impl RoutingTable {
         };
         let common = self.common_order();
         let is_wanted = match *self.layout.lock() {
+            Some(_) if self.is_sharded.load(Ordering::Acquire) => false,
             Some(layout) => layout == Layout::Together || self.members() == 1,
             None => self.all_members().all(agrees),
         };

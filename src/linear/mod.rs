@@ -21,6 +21,7 @@
 //! | [`rules`] | the safety rules by name, for the simulation's mutants |
 //! | `clock` | the group clock |
 //! | [`held`] | replies that wait for a commit |
+//! | [`txn`] | atomic requests across groups |
 
 mod clock;
 pub mod held;
@@ -28,6 +29,7 @@ pub mod lane;
 pub mod message;
 pub mod replica;
 pub mod rules;
+pub mod txn;
 
 #[cfg(test)]
 mod tests;

@@ -40,8 +40,8 @@ pub enum TopologyOp {
 /// Why a change was rejected. Nothing was changed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PlanError {
-    /// The layout `spread` was requested at level `linear`.
-    SpreadLinear,
+    /// The layout of a cluster of level `linear` would change.
+    LinearLayout,
     /// The operations would change nothing.
     NoChange,
     /// The node is not a member.
@@ -63,9 +63,10 @@ pub enum PlanError {
 impl fmt::Display for PlanError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            PlanError::SpreadLinear => {
-                f.write_str("level linear needs the layout together, nothing was done")
-            }
+            PlanError::LinearLayout => f.write_str(
+                "the layout of level linear cannot be changed: restore a backup into a new \
+                 cluster, nothing was done",
+            ),
             PlanError::Regions(why) => why.fmt(f),
             PlanError::TooManyReplicas => write!(
                 f,

@@ -47,8 +47,9 @@ impl LayoutFacts {
         let change = plan(document, ops)?;
         check_residency(&document.topology, &change.to, &self.unreachable)
             .map_err(PlanError::Regions)?;
-        if document.contract.linear_fsync().is_some() && change.to.layout == Some(Layout::Spread) {
-            return Err(PlanError::SpreadLinear);
+        let is_spread = change.to.layout == Some(Layout::Spread);
+        if document.topology.is_linear(None) && is_spread != document.topology.is_sharded(None) {
+            return Err(PlanError::LinearLayout);
         }
         let main = document.topology.main_vnodes();
         let is_requested = change.to.layout != document.topology.layout();

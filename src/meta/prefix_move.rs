@@ -52,7 +52,7 @@ impl TopologyDocument {
             self.topology.scope_for(prefix, contract, options).map_err(KeyspaceError::Regions)?;
         let ring = self
             .topology
-            .keyspace_ring_for(contract.n(), layout, scope.as_ref())
+            .keyspace_ring_for(contract, layout, scope.as_ref())
             .ok_or(KeyspaceError::NoVnodesLeft)?;
         let regions = scope.into_iter().fold(self.topology.regions().clone(), |regions, scope| {
             regions.with_scope(ring.vnodes().start, scope)

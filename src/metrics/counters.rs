@@ -224,6 +224,7 @@ metrics! {
     Quorum {
         ShardedCounter forwarded: "Commands forwarded to another coordinator.",
         ShardedCounter forwarded_here: "Commands run here for another node's client.",
+        Counter cross_shard_requests: "Requests of this node's clients with keys in several shards.",
         ShardedCounter quorum_reads: "Reads that asked other replicas.",
         ShardedCounter quorum_prechecks: "Writes that asked other replicas before they ran.",
         Counter quorum_slow: "Reads and writes hedged to further replicas because one was slow.",

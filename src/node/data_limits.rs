@@ -65,13 +65,13 @@ impl Node {
                 || self.repair.tombstone_backlog().is_some());
         let has_order = |order| policies.iter().any(|policy| policy.order(true) == Some(order));
         let (has_lru, has_lfu) = (has_order(EvictionOrder::Lru), has_order(EvictionOrder::Lfu));
-        for (store, size) in stores.iter().zip(&sizes) {
-            let of_others = memory - size.memory as u64;
-            let limit = EvictionLimit {
-                memory: memory_max.saturating_sub(of_others) as usize,
-                spills,
-                log_excess: log.saturating_sub(log_max) as usize,
-            };
+        let parts = self.eviction_parts(&stores, &sizes);
+        for ((store, size), part) in stores.iter().zip(&sizes).zip(parts) {
+            let [memory_excess, log_excess] = [(memory, memory_max), (log, log_max)]
+                .map(|(used, max)| (used.saturating_sub(max) as f64 * part).ceil() as usize);
+            let room = memory_max.saturating_sub(memory) as usize;
+            let memory = (size.memory + room).saturating_sub(memory_excess);
+            let limit = EvictionLimit { memory, spills, log_excess };
             store.set_eviction_limit((evicts && !is_stalled).then_some(limit));
             store.set_over_disk_limit(limits.exceeds_disk(log, paged));
             store.track_accesses(
@@ -79,6 +79,19 @@ impl Node {
                 !has_lru || has_lfu,
             );
         }
+    }
+
+    /// The part of the node's excess that each store evicts. The shards divide it by their sizes,
+    /// or each would evict all of it, and some would run empty.
+    fn eviction_parts(&self, stores: &[&Arc<Store>], sizes: &[StoreSize]) -> Vec<f64> {
+        let shards = self.executor.groups.all().into_iter().filter(|it| it.spec.shard.is_some());
+        let shards: Vec<_> = shards.filter_map(|shard| shard.executor()).collect();
+        let size_of_shard = |(store, size): (&&Arc<Store>, &StoreSize)| {
+            shards.iter().any(|it| Arc::ptr_eq(it.engine.store(), store)).then_some(size.log as f64)
+        };
+        let sizes: Vec<_> = stores.iter().zip(sizes).map(size_of_shard).collect();
+        let total = sizes.iter().flatten().sum::<f64>().max(1.0);
+        sizes.into_iter().map(|size| size.map_or(1.0, |size| size / total)).collect()
     }
 
     /// This node's limits, lowered to what the other members can hold.

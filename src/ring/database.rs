@@ -38,6 +38,8 @@ const HEADER_MAGIC: [u8; 2] = [0xFF, b'{'];
 /// The first bytes of a header that holds a vnode.
 const RING_HEADER_MAGIC: [u8; 2] = [0xFE, b'{'];
 
+const TXN_TABLE: &[u8] = b"txns";
+
 /// Size of a header in the main ring.
 pub const HEADER_SIZE: usize = 6;
 
@@ -169,10 +171,25 @@ pub fn vnode_of_key(stored: &[u8], slot: Slot, main: u16) -> VnodeId {
 /// The key of a vnode's flush marker, for one database or for all. `main` is the main ring's vnode
 /// count.
 pub fn flush_marker_key(vnode: VnodeId, main: u16, which: Option<Database>) -> StoredKey {
+    internal_key(vnode, main, &[which.unwrap_or(Database::INTERNAL).0])
+}
+
+/// The key under which a `linear` group that begins with `vnode` stores its locks and decisions.
+pub fn txn_table_key(vnode: VnodeId, main: u16) -> StoredKey {
+    internal_key(vnode, main, TXN_TABLE)
+}
+
+/// Whether `stored` is such a key.
+pub fn is_txn_table_key(stored: &[u8]) -> bool {
+    Database::INTERNAL.name(stored).is_some_and(|name| name.get(4..) == Some(TXN_TABLE))
+}
+
+/// An internal key in `vnode`: a hash tag of four bytes, and `name`.
+fn internal_key(vnode: VnodeId, main: u16, name: &[u8]) -> StoredKey {
     let ring_vnode = (vnode.0 >= main).then_some(vnode);
     let slot = if ring_vnode.is_some() { 0 } else { slots_of(vnode, main).start };
-    let ([first, second], which) = (tag(Slot(slot)), which.unwrap_or(Database::INTERNAL));
-    Database::INTERNAL.stored_in(ring_vnode, &[b'{', first, second, b'}', which.0])
+    let [first, second] = tag(Slot(slot));
+    Database::INTERNAL.stored_in(ring_vnode, &[&[b'{', first, second, b'}'], name].concat())
 }
 
 /// The scope of a flush marker: one database, or all (`Some(None)`). `None` if `stored` is not

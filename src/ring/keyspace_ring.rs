@@ -30,6 +30,10 @@ use super::slot::{is_vnode_count, vnode_capacity, vnode_of};
 /// space for many `together` rings.
 const SPREAD_DIVISOR: u16 = 4;
 
+/// A ring of level `linear` has at most so many groups. Each has a WAL, threads and elections of
+/// its own, and none is ever split.
+pub(super) const SHARDS_MAX: u16 = 16;
+
 /// A range of vnodes with its own replication factor.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct KeyspaceRing {
@@ -47,13 +51,20 @@ pub fn first_vnode(ring: Ring) -> u16 {
 }
 
 impl KeyspaceRing {
+    /// The size of a ring in a cluster with `main` vnodes in the main ring. At level `linear` each
+    /// vnode is a group.
+    pub(super) fn size_for(main: u16, layout: Layout, is_linear: bool) -> u16 {
+        let count = (main / SPREAD_DIVISOR).max(2);
+        match layout {
+            Layout::Together => 1,
+            Layout::Spread if is_linear => count.min(SHARDS_MAX),
+            Layout::Spread => count,
+        }
+    }
+
     /// The next ring of a cluster with `main` vnodes in the main ring and `all` in total. `None` if
     /// no vnodes are left.
-    pub(super) fn allocate(main: u16, all: u16, n: usize, layout: Layout) -> Option<KeyspaceRing> {
-        let count = match layout {
-            Layout::Together => 1,
-            Layout::Spread => (main / SPREAD_DIVISOR).max(2),
-        };
+    pub(super) fn allocate(main: u16, all: u16, n: usize, count: u16) -> Option<KeyspaceRing> {
         (all + count <= vnode_capacity(main)).then_some(KeyspaceRing {
             first: all,
             count,

@@ -13,7 +13,7 @@
 use crate::base::wire::{Cursor, WireError, WireWrite};
 
 /// What `spread` means for a program written for one Redis, for plans, status and logs.
-pub const SPREAD_RESTRICTS: &str = "transactions, scripts and commands such as RENAME or BRPOP \
+pub const SPREAD_RESTRICTS: &str = "transactions, scripts and commands such as RENAME or LMOVE \
     answer CROSSSLOT unless their keys share a {hash tag}";
 
 /// The command by which an operator gives up `together`.

@@ -8,6 +8,7 @@
 //! Encoding (little-endian, `v` = varint, `s` = varint length and UTF-8):
 //!
 //! ```text
+//!  7              │ only if a ring has [shards](groups)
 //!  6, regions     │ only if there are [regions](super::region)
 //!  5, policies s  │ only if a keyspace has an eviction policy: one byte per keyspace
 //!  4, layout u8   │ only if a layout is recorded
@@ -67,6 +68,10 @@ const FORMAT_WITH_POLICIES: u8 = 5;
 
 /// The regions, followed by a document in one of the other formats.
 const FORMAT_WITH_REGIONS: u8 = 6;
+
+/// A document in one of the other formats, whose shards an earlier release would take for one
+/// group.
+const FORMAT_WITH_SHARDS: u8 = 7;
 
 /// The bit of an encoded weight which says that the member's region follows.
 const REGION_FOLLOWS: u32 = 1 << 31;
@@ -404,6 +409,7 @@ impl Topology {
             placement.extend_from_slice(&member.node.0.to_le_bytes());
         }
         self.put_regions_of_members(&mut placement);
+        placement.extend(self.is_sharded(None).then_some(FORMAT_WITH_SHARDS));
         HashSeed(0).hash_key(&placement)
     }
 
@@ -458,6 +464,9 @@ impl Topology {
 
     /// Appends the document; equal documents have equal bytes.
     pub fn encode(&self, out: &mut impl WireWrite) {
+        if self.has_shards() {
+            out.put_u8(FORMAT_WITH_SHARDS);
+        }
         if !self.regions.names().is_empty() {
             out.put_u8(FORMAT_WITH_REGIONS);
             self.regions.encode(out);
@@ -494,7 +503,11 @@ impl Topology {
 
     /// Decodes a topology and validates this module's invariants.
     pub fn decode(cursor: &mut Cursor<'_>) -> Result<Topology, WireError> {
-        let (regions, format) = match cursor.u8()? {
+        let (has_shards, format) = match cursor.u8()? {
+            FORMAT_WITH_SHARDS => (true, cursor.u8()?),
+            format => (false, format),
+        };
+        let (regions, format) = match format {
             FORMAT_WITH_REGIONS => (Regions::decode(cursor)?, cursor.u8()?),
             format => (Regions::default(), format),
         };
@@ -556,7 +569,10 @@ impl Topology {
         if let Some(policies) = policies {
             topology.keyspaces.decode_policies(policies)?;
         }
-        Ok(topology)
+        match topology.has_shards() == has_shards {
+            true => Ok(topology),
+            false => Err(WireError::Malformed("topology format")),
+        }
     }
 }
 

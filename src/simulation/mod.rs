@@ -29,6 +29,7 @@ mod replication;
 mod rules;
 mod scenario;
 mod seeds;
+mod shards;
 pub(crate) mod support;
 mod topology;
 mod users;

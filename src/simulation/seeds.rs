@@ -16,6 +16,7 @@ use std::sync::Mutex;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::linear::txn::DISABLED_RULE;
 use crate::runtime::simulator;
 use crate::support::env::env_or;
 
@@ -54,6 +55,9 @@ pub(super) fn chosen_range(count: u64) -> Range<u64> {
 
 /// Runs one simulation, and reports it with the text that `body` returns.
 pub(super) fn run_here(seed: u64, body: impl FnOnce() -> String + Send + 'static) {
+    if let Ok(name) = env::var("SIM_MUTANT") {
+        DISABLED_RULE.get_or_init(|| name);
+    }
     let (outcome, summary) = simulator::simulate(seed, || {
         let _log = log::capture();
         let outcome = body();

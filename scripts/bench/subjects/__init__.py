@@ -20,6 +20,7 @@ from bench.subjects import (
     publish,
     restart,
     security,
+    shards,
     sweep,
     three,
     tiers,
@@ -57,6 +58,7 @@ SUBJECTS = {
     "three": Subject(three.two_copies, "redis redis-benchmark wait_load"),
     "quorum": Subject(three.quorum, "redis-benchmark replay_load", hidden_in_docs=[PER_SECOND]),
     "linear": Subject(linear.run, "redis-benchmark"),
+    "shards": Subject(shards.run, "redis-benchmark wait_load replay_load"),
     "etcd": Subject(etcd.run, "redis-benchmark etcd etcdctl h2load"),
     "failover": Subject(failover.run, ""),
     "security": Subject(

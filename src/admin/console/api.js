@@ -8,7 +8,7 @@ import { toBinary } from "./format.js";
  */
 
 /**
- * @typedef {{prefix: string, leader: string | null, stalled: number}} Group
+ * @typedef {{prefix: string, leader: string | null, stalled: number, shard?: number}} Group
  * @typedef {{node: string, host: string, port: number, me: number, state: string,
  *   "lag-ms": number, hints: number, "memory-used": number | null, "memory-limit": number | null,
  *   "disk-used": number | null, "disk-limit": number | null, "clock-off": number,
@@ -23,7 +23,7 @@ import { toBinary } from "./format.js";
  * @typedef {{calls: number, "latency-counts": number[], metrics: Record<string, number>}} Counters
  * @typedef {Counters & {version: string, "waits-for": string | null, unsettled: number[],
  *   "latency-bounds-ns": number[], "vnode-keys"?: Record<string, number>,
- *   "maxmemory-policy"?: string}} Stats
+ *   "maxmemory-policy"?: string, "in-doubt"?: number}} Stats
  * @typedef {{members?: Reply<Member[]>, ring?: Reply<Ring>, keyspaces?: Reply<Keyspace[]>,
  *   stats?: Reply<Record<string, Stats>>}} Cluster
  */

@@ -31,6 +31,24 @@ function policyInForce(prefix, { keyspaces, stats }) {
   return own?.policy ?? ([...new Set(settings)].join(" or ") || UNKNOWN);
 }
 
+/**
+ * The leader of a keyspace, or how many of its shards each node leads.
+ * @type {(groups: import("./api.js").Group[]) => Node | string}
+ */
+function renderLeaders(groups) {
+  if (groups.length === 1) return groups[0].leader ?? badge("bad", "none");
+  const leaders = groups.flatMap(({ leader }) => leader ?? []).sort();
+  const shares = [...new Set(leaders)].map(
+    (node) => `${node}: ${leaders.filter((leader) => leader === node).length}`,
+  );
+  const lost = groups.length - leaders.length;
+  return html(
+    "div",
+    lost > 0 ? badge("bad", `none in ${plural(lost, "shard")}`) : plural(groups.length, "shard"),
+    html("small", shares.join(", ")),
+  );
+}
+
 /** @type {(cluster: Cluster) => Node} */
 function renderKeyspaces(cluster) {
   const { keyspaces, members } = cluster;
@@ -39,7 +57,7 @@ function renderKeyspaces(cluster) {
     table(
       ["Prefix", "Level", "Replicas", "Layout", "Leader", "Eviction", "State"],
       all.map((one) => {
-        const group = groups.find(({ prefix }) => prefix === one.prefix);
+        const own = groups.filter(({ prefix }) => prefix === one.prefix);
         return [
           one.prefix ? html("code", toText(one.prefix)) : "All other keys",
           badge({ linear: "c2", quorum: "c0" }[one.level] ?? "c1", one.level),
@@ -49,7 +67,7 @@ function renderKeyspaces(cluster) {
             one.home && html("small", toText(`in ${one.regions}; home ${one.home}`)),
           ),
           one.layout,
-          group ? (group.leader ?? badge("bad", "none")) : UNKNOWN,
+          own.length > 0 ? renderLeaders(own) : UNKNOWN,
           policyInForce(one.prefix, cluster),
           badge(one.state === "holds" ? "good" : "info", one.state),
         ];

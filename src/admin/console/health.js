@@ -22,10 +22,10 @@ function memberFindings(member) {
     isDiskFull && ["warn", `The disk of ${node} is nearly full.`, "Free or add space."],
     ...(member["linear-groups"] ?? []).map(
       /** @returns {Finding | false} */
-      ({ leader, prefix, stalled }) =>
+      ({ leader, prefix, stalled, shard }) =>
         !leader && [
           "bad",
-          `The linear keyspace "${toText(prefix)}" has no leader.`,
+          `${shard === undefined ? "The" : `Shard ${shard} of the`} linear keyspace "${toText(prefix)}" has no leader.`,
           stalled
             ? "If most replicas were restored or lost their data, run `kvorum cluster recover`."
             : "Bring back a majority of its replicas.",
@@ -48,11 +48,16 @@ function regionFindings(members) {
 }
 
 /** @type {(entry: [string, import("./api.js").Stats]) => (Finding | false)[]} */
-function statsFindings([node, { metrics: m, "waits-for": waitsFor }]) {
+function statsFindings([node, { metrics: m, "waits-for": waitsFor, "in-doubt": inDoubt = 0 }]) {
   const isMemoryFull =
     !m.maxmemory_bytes && m.memory_used_bytes > 0.9 * (m.memory_limit_bytes || Infinity);
   return [
     !!waitsFor && ["warn", `${node} is not ready.`, `It ${toText(waitsFor)}.`],
+    inDoubt > 0 && [
+      "warn",
+      `${node} has ${plural(inDoubt, "request")} across shards in doubt.`,
+      "Their keys stay locked until all their shards have a leader.",
+    ],
     m.log_write_failing > 0 && [
       "bad",
       `${node} cannot write its log.`,

@@ -69,7 +69,7 @@ pub fn awaited_kind(spec: &Spec) -> ValueKind {
     debug_assert!(spec.flags.has(Flag::Blocking), "{} is not a blocking command", spec.name);
     match spec.name {
         _ if spec.is_stream_read() => ValueKind::Stream,
-        name if name.starts_with("bz") => ValueKind::Zset,
+        name if name.starts_with("bz") || name == "kv.await_zset" => ValueKind::Zset,
         _ => ValueKind::List,
     }
 }

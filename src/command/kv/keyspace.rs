@@ -129,8 +129,8 @@ pub enum KeyspaceOptionError {
     UnknownPolicy,
     /// FSYNC is neither `always` nor `everysec`, or the level is not `linear`.
     InvalidFsync,
-    /// This option does not apply at level `linear`.
-    NotForLinear(&'static str),
+    /// Level `linear` is given an R or W.
+    QuorumAtLinear,
 }
 
 impl fmt::Display for KeyspaceOptionError {
@@ -151,9 +151,8 @@ impl fmt::Display for KeyspaceOptionError {
             KeyspaceOptionError::InvalidFsync => {
                 f.write_str("FSYNC must be always or everysec, and needs LEVEL linear")
             }
-            KeyspaceOptionError::NotForLinear(option) => write!(
-                f,
-                "LEVEL linear takes no {option}: it has one leader, and uses majorities of N"
+            KeyspaceOptionError::QuorumAtLinear => f.write_str(
+                "LEVEL linear takes no R or W: it has one leader, and uses majorities of N",
             ),
             KeyspaceOptionError::UnknownLayout => f.write_str("LAYOUT must be together or spread"),
             KeyspaceOptionError::UnknownPolicy => {
@@ -225,12 +224,11 @@ pub fn parse_contract(
     let inherited = current.linear_fsync().filter(|_| keeps_level);
     if level == Some(ConsistencyLevel::Linear) || inherited.is_some() {
         let contract = Contract::linear(n, fsync.or(inherited).unwrap_or(FsyncPolicy::Always));
-        return match (r.or(w), layout) {
-            (Some(_), _) => Err(KeyspaceOptionError::NotForLinear("R or W")),
-            (_, Some(Layout::Spread)) => Err(KeyspaceOptionError::NotForLinear("LAYOUT spread")),
-            _ => Ok((
+        return match r.or(w) {
+            Some(_) => Err(KeyspaceOptionError::QuorumAtLinear),
+            None => Ok((
                 contract.map_err(KeyspaceOptionError::InvalidContract)?,
-                Some(Layout::Together),
+                layout.or(Some(Layout::Together)),
             )),
         };
     }

@@ -10,6 +10,8 @@
 //!                   already run is sent as its reply.
 //!  kv.one       numkeys key …  0  count arg …
 //!                   One command whose keys are in several slots.
+//!  kv.part      numkeys key …  watched digest …  0 header  0 copies  count arg …
+//!                   One shard's share of a request across shards.
 //!  kv.watch     numkeys key …
 //!                   Replies with the current digests of the keys.
 //!  kv.eval      numkeys key …  digest text database scope  arg …
@@ -22,9 +24,11 @@
 //!                   FUNCTION, on the libraries stored at the key.
 //! ```
 
+pub mod copy;
 pub mod functions;
 pub mod scripts;
 pub mod specs;
+pub mod wake_up;
 
 use std::borrow::Cow;
 
@@ -153,6 +157,17 @@ impl<'a> TxnBuilder<'a> {
         }
         self.rest.push(encode_number(args.len()));
         self.rest.extend(args.iter().copied().map(keep));
+    }
+
+    /// Adds a key to those that the request locks.
+    pub fn declare(&mut self, key: &'a [u8]) {
+        self.keys.push(key.into());
+    }
+
+    /// Appends a command without declaring its keys.
+    pub fn push_undeclared(&mut self, args: &'a [Vec<u8>]) {
+        self.rest.push(encode_number(args.len()));
+        self.rest.extend(args.iter().map(Cow::from));
     }
 
     /// Appends the reply of a command that has already run.

@@ -8,7 +8,11 @@ use crate::command::spec::handler::{AtomicCommand, PeerQuery, SessionCommand, Tr
 use crate::command::spec::keyspec::KeySpec;
 use crate::command::spec::{ExecKind, Spec};
 
-use Flag::{AllowBusy, Denyoom, Fast, Loading, Noscript, Readonly, SkipSlowlog, Stale, Write};
+use super::{copy, wake_up};
+
+use Flag::{
+    AllowBusy, Blocking, Denyoom, Fast, Loading, Noscript, Readonly, SkipSlowlog, Stale, Write,
+};
 
 const KEYS: &[KeySpec] = &[KeySpec::counted(1, &[Access::Rw, Access::Exposed, Access::Update])];
 
@@ -29,6 +33,49 @@ pub static ONE: Spec =
 pub static ONE_GROWS: Spec = Spec::new("kv.one_grows", -3, ExecKind::Atomic(AtomicCommand::One))
     .flags(&[Write, Denyoom], &[])
     .keys(KEYS);
+
+const fn part_spec(name: &'static str, flags: &[Flag]) -> Spec {
+    Spec::new(name, -3, ExecKind::Atomic(AtomicCommand::Exec)).flags(flags, &[]).keys(KEYS)
+}
+
+/// One shard's share of a request across shards, which cannot increase memory use.
+pub static PART: Spec = part_spec("kv.part", &[Write]);
+
+/// One that may increase memory use, now or once it is decided.
+pub static PART_GROWS: Spec = part_spec("kv.part_grows", &[Write, Denyoom]);
+
+/// One for the holder of a lock. Nothing may hold it up, since other requests wait for it.
+pub static PART_HELD: Spec = part_spec("kv.part_held", &[Write]);
+
+/// Whether `spec` is one of these three.
+pub fn is_part(spec: &Spec) -> bool {
+    spec.name.starts_with("kv.part")
+}
+
+const READ_KEY: &[KeySpec] = &[KeySpec::at(1, &[Access::Ro])];
+
+/// Reads the [copy](super::copy) of a key.
+pub static COPY: Spec =
+    Spec::new("kv.copy", -3, ExecKind::Slot(copy::copy)).flags(&[Readonly], &[]).keys(READ_KEY);
+
+/// Waits for a list.
+pub static AWAIT_LIST: Spec = Spec::new("kv.await_list", 2, ExecKind::Slot(wake_up::await_list))
+    .flags(&[Readonly, Blocking], &[])
+    .keys(READ_KEY);
+
+/// Waits for a sorted set.
+pub static AWAIT_ZSET: Spec = Spec::new("kv.await_zset", 2, ExecKind::Slot(wake_up::await_zset))
+    .flags(&[Readonly, Blocking], &[])
+    .keys(READ_KEY);
+
+/// Whether `spec` is one of these two.
+pub fn is_wake_up(spec: &Spec) -> bool {
+    spec.name.starts_with("kv.await_")
+}
+
+/// Reads the id for which `$` or `+` stands.
+pub static PIN: Spec =
+    Spec::new("kv.pin", 3, ExecKind::Slot(wake_up::pin)).flags(&[Readonly], &[]).keys(READ_KEY);
 
 /// Reads the digests of keys, to detect later changes.
 pub static WATCH: Spec = Spec::new("kv.watch", -3, ExecKind::Atomic(AtomicCommand::Watch))
@@ -83,7 +130,7 @@ pub static REPORT: Spec =
 
 /// The spec of an internal request, by name.
 pub fn internal_spec(name: &[u8]) -> Option<&'static Spec> {
-    const ALL: [&Spec; 15] = [
+    const ALL: [&Spec; 22] = [
         &EXEC,
         &GROW,
         &ONE,
@@ -99,8 +146,15 @@ pub fn internal_spec(name: &[u8]) -> Option<&'static Spec> {
         &SCRIPTS,
         &DISKS,
         &REPORT,
+        &PART,
+        &PART_GROWS,
+        &PART_HELD,
+        &COPY,
+        &AWAIT_LIST,
+        &AWAIT_ZSET,
+        &PIN,
     ];
-    ALL.into_iter().find(|spec| spec.name.as_bytes() == name)
+    name.starts_with(b"kv.").then(|| ALL.into_iter().find(|spec| spec.name.as_bytes() == name))?
 }
 
 const fn txn_spec(

@@ -14,6 +14,7 @@ use crate::linear::message::{GroupRpc, MemberPhase, Message};
 use crate::linear::rules::Rule;
 use crate::raft::log::{LogEntry, LogId, LogIndex, Term};
 use crate::raft::message::RaftRpc;
+use crate::raft::progress::FollowerProgress;
 
 use super::{Environment, Replica};
 
@@ -30,9 +31,9 @@ const ENTRY_SIZE_MAX: usize = 256 << 10;
 /// A learner is promoted only if it lags by at most this many entries.
 const PROMOTION_LAG_MAX: u64 = 256;
 
-/// A leader outside the home region hands over no sooner than this after its election or its last
-/// attempt. Its predecessor may be shutting down, and each attempt holds up the commands.
-const RETURN_HOME_AFTER_MS: u64 = 3_000;
+/// A leader hands over to a replica of a higher rank no sooner than this after its election or its
+/// last attempt. Its predecessor may be shutting down, and each attempt holds up the commands.
+const YIELD_AFTER_MS: u64 = 3_000;
 
 /// Whether the leader runs commands.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -66,7 +67,7 @@ pub(super) struct Leadership<T> {
     /// For each amnesiac follower, its nonce and the entry that admits it.
     pub(super) admissions: BTreeMap<NodeId, (NonZeroU64, LogIndex)>,
     next_plan_at: MonotonicMs,
-    return_home_at: MonotonicMs,
+    yields_at: MonotonicMs,
 }
 
 impl<T> Leadership<T> {
@@ -124,7 +125,7 @@ impl<T> Replica<T> {
             committed_at: now,
             admissions: BTreeMap::new(),
             next_plan_at: now,
-            return_home_at: MonotonicMs(now.0 + RETURN_HOME_AFTER_MS),
+            yields_at: MonotonicMs(now.0 + YIELD_AFTER_MS),
         });
         (self.announced, self.next_status_at) = (None, now);
     }
@@ -385,22 +386,46 @@ impl<T> Replica<T> {
         } else if learners.is_empty() && !self.planned.contains(&me) {
             self.transfer_leadership(now);
         } else if learners.is_empty() {
-            self.return_home(now);
+            self.yield_to_rank(now);
         }
     }
 
-    /// Hands leadership to a voter in the home region, if this member is outside it.
-    fn return_home(&mut self, now: MonotonicMs) {
-        let is_preferred =
-            |node| self.preferred_leaders.contains(&node) && !self.is_reported_full(node, now);
-        if !self.preferred_leaders.contains(&self.options.me)
-            && self.successor(now).is_some_and(is_preferred)
-            && let Some(leadership) =
-                self.leadership.as_mut().filter(|own| own.return_home_at <= now)
+    fn rank_of(&self, node: NodeId) -> u8 {
+        self.leader_ranks.get(&node).copied().unwrap_or(0)
+    }
+
+    /// Whether a voter that is fit to lead has a higher rank than this member.
+    fn is_outranked(&self, now: MonotonicMs) -> bool {
+        self.successor(now).is_some_and(|node| {
+            self.rank_of(node) > self.rank_of(self.options.me) && !self.is_reported_full(node, now)
+        })
+    }
+
+    /// Hands leadership to such a voter.
+    fn yield_to_rank(&mut self, now: MonotonicMs) {
+        if self.is_outranked(now)
+            && let Some(leadership) = self.leadership.as_mut().filter(|own| own.yields_at <= now)
         {
-            leadership.return_home_at = MonotonicMs(now.0 + RETURN_HOME_AFTER_MS);
+            leadership.yields_at = MonotonicMs(now.0 + YIELD_AFTER_MS);
             self.transfer_leadership(now);
         }
+    }
+
+    /// Whether this leader serves, and has nothing to do but send heartbeats.
+    pub(super) fn is_quiet_leader(&self, now: MonotonicMs) -> bool {
+        let (Some(own), members) = (&self.leadership, self.raft.members()) else { return false };
+        let (last, timeout_ms) = (self.last_seal.id.index, self.options.timing.election_timeout_ms);
+        let is_done = |(node, follower): (NodeId, &FollowerProgress)| {
+            follower.matched == last && !own.admissions.contains_key(&node)
+                || now.since(follower.responded_at) >= timeout_ms
+        };
+        own.service == Service::Serving
+            && own.held.is_empty()
+            && self.raft.committed() == last
+            && self.raft.followers().all(is_done)
+            && members.voters == self.planned
+            && members.learners.is_empty()
+            && !self.is_outranked(now)
     }
 
     /// The voter that is best fit to lead next.
@@ -408,12 +433,8 @@ impl<T> Replica<T> {
         let is_fit = |node| self.raft.members().is_voter(node) && self.is_ready(node, now);
         let fit = self.raft.followers().filter(|(node, _)| is_fit(*node));
         let best = fit.max_by_key(|(node, follower)| {
-            let fitness = [
-                !self.is_reported_full(*node, now),
-                self.planned.contains(node),
-                self.preferred_leaders.contains(node),
-            ];
-            (fitness, follower.matched)
+            let has_space = !self.is_reported_full(*node, now);
+            (has_space, self.planned.contains(node), self.rank_of(*node), follower.matched)
         });
         best.map(|(node, _)| node)
     }

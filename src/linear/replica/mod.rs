@@ -16,6 +16,7 @@
 
 pub mod amnesia;
 pub mod disk_space;
+mod idle;
 mod leader;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -190,8 +191,8 @@ pub struct Replica<T> {
     /// All members of the cluster, and those that should be replicas.
     members: BTreeSet<NodeId>,
     planned: BTreeSet<NodeId>,
-    /// The replicas in the home region, if there is one.
-    preferred_leaders: BTreeSet<NodeId>,
+    /// A leader hands over to a replica with a higher rank. Those that are not listed have 0.
+    leader_ranks: BTreeMap<NodeId, u8>,
     /// The latest status of each member, and when it arrived.
     statuses: BTreeMap<NodeId, (ReplicaStatus, MonotonicMs)>,
     /// The member whose status says that it leads, and when it was last known to be alive.
@@ -234,7 +235,7 @@ impl<T> Replica<T> {
             last_own: LogId::default(),
             members: BTreeSet::new(),
             planned: BTreeSet::new(),
-            preferred_leaders: BTreeSet::new(),
+            leader_ranks: BTreeMap::new(),
             statuses: BTreeMap::new(),
             announced: None,
             heard_at: BTreeMap::new(),
@@ -372,9 +373,9 @@ impl<T> Replica<T> {
         (self.members, self.planned) = (members, planned);
     }
 
-    /// Sets the replicas to which any other leader hands over.
-    pub fn set_preferred_leaders(&mut self, preferred: BTreeSet<NodeId>) {
-        self.preferred_leaders = preferred;
+    /// Sets how much each replica should lead.
+    pub fn set_leader_ranks(&mut self, ranks: BTreeMap<NodeId, u8>) {
+        self.leader_ranks = ranks;
     }
 
     /// A link to `node` has come up. Messages may have been lost, and so may its data.

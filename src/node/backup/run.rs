@@ -69,7 +69,10 @@ impl BackupRun {
         let sources = sources.into();
         let mut run = BackupRun { node, id, began_at, sources, keepalive, keys: 0, warnings };
         let begin = |(source, vnodes)| (source, BackupRequest::Begin { id, vnodes, allows_stale });
-        for (_, keys) in run.node.ask_each(plan.into_iter().map(begin)).await {
+        let locks = run.node.executor.lock_all_shards().await?;
+        let begun = run.node.ask_each(plan.into_iter().map(begin)).await;
+        locks.release().await?;
+        for (_, keys) in begun {
             run.keys = run.keys.saturating_add(Cursor::new(&keys?).varint().unwrap_or(0));
         }
         Ok(run)

@@ -13,6 +13,7 @@ use crate::base::id::VnodeId;
 use crate::command::key::sort::has_key_patterns;
 use crate::command::spec::ExecKind;
 use crate::command::spec::parse::is_keyword;
+use crate::command::txn::specs;
 use crate::coordinator::admission::Admission;
 use crate::coordinator::contract_table::ContractTable;
 use crate::coordinator::quorum::{Quorum, QuorumError, QuorumOverride};
@@ -100,7 +101,10 @@ impl Cluster {
     #[inline]
     pub(in crate::node) fn has_moving_key(&self, request: &Request<'_>) -> bool {
         let key_placement = self.key_placement();
-        !key_placement.is_main_ring_only() && !keys_of(request).all(|key| key_placement.serves(key))
+        !key_placement.is_main_ring_only()
+            && !keys_of(request).all(|key| key_placement.serves(key))
+            // A prefix move waits for the locks that were taken before it began.
+            && !std::ptr::eq(request.spec, &specs::PART_HELD)
     }
 
     /// The distinct quorums of the main ring's keyspaces.

@@ -41,6 +41,8 @@ pub(in crate::node) enum Capability {
     Backups = 17,
     /// Regions in the topology.
     Regions = 18,
+    /// Requests across shards, and `linear` keyspaces of several groups.
+    Shards = 19,
 }
 
 /// A set of up to 64 capabilities. Bits that this release does not know have no effect.
@@ -68,6 +70,7 @@ impl Capabilities {
         Capability::AuthorWatermarks,
         Capability::Backups,
         Capability::Regions,
+        Capability::Shards,
     ]);
 
     /// What is assumed of a peer until its first handshake.

@@ -233,6 +233,12 @@ impl Cluster {
         }
     }
 
+    /// Whether the ring of the key with this client-visible name is in layout `spread`.
+    pub(crate) fn is_spread(&self, name: &[u8]) -> bool {
+        let ring = self.key_placement().ring_of(name);
+        ring.map_or(!self.routes.is_together(), |ring| ring.layout() == Layout::Spread)
+    }
+
     /// The vnodes of all rings.
     pub(super) fn vnodes(&self) -> impl Iterator<Item = VnodeId> + use<> {
         (0..self.routes.vnodes()).map(VnodeId)

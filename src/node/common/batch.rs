@@ -277,6 +277,11 @@ pub struct Batch {
     pub(in crate::node) is_deferred: bool,
     /// Set when the write being submitted has run on this node, so that only its reply is left.
     pub has_run: bool,
+    /// Set when the request being submitted runs in several steps, which no link keeps in order
+    /// with the connection's other requests.
+    pub(crate) is_barrier: bool,
+    /// Whether the current request has waited for locked slots, and is next.
+    pub(in crate::node) has_lock_turn: bool,
     /// What must be in the WAL before the batch's output is sent.
     pub(in crate::node) commit: CommitPoint,
     /// The output of its commands in each `linear` group, and which of them is running one now.
@@ -319,6 +324,8 @@ impl Batch {
             slow: Vec::new(),
             is_deferred: false,
             has_run: false,
+            is_barrier: false,
+            has_lock_turn: false,
             commit: CommitPoint::default(),
             held: Vec::new(),
             holding: None,
@@ -361,7 +368,8 @@ impl Batch {
     #[inline]
     pub(in crate::node) fn run_replies(&mut self, position: u64) -> Option<&mut RunReplies> {
         let written = self.pending_writes.last_mut().map(|write| &mut write.reply_to);
-        let held = self.held.last_mut().and_then(|(_, output)| output.replies.last_mut());
+        let at = self.holding.unwrap_or(self.held.len().wrapping_sub(1));
+        let held = self.held.get_mut(at).and_then(|(_, output)| output.replies.last_mut());
         match (written, held.map(|held| &mut held.reply_to)) {
             (Some(ReplyTo::Run(run)), _) if run.position == position => Some(run),
             (_, Some(ReplyTo::Run(run))) if run.position == position => Some(run),

@@ -1,11 +1,12 @@
 //! The requests blocked on keys on this node, and the replies when they are unblocked.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::command::args::blocking::is_null_reply;
+use crate::command::txn::specs::is_wake_up;
 use crate::coordinator::blocked_queue::{
     BlockedQueue, RemovedWaiter, RequeueOutcome, UnblockReason, WaitCondition, WaiterId,
 };
@@ -29,6 +30,8 @@ pub(in crate::node) enum BlockedAt {
     Remote(SlabKey),
     /// In the handover queue, until its key has a coordinator.
     Queued,
+    /// In a task of its own, because its keys are in several shards.
+    Task,
 }
 
 /// A request blocked on this node.
@@ -59,6 +62,9 @@ pub(in crate::node) struct BlockedTable {
     /// The forwarded requests, by peer and request id.
     pub(in crate::node) forwarded: HashMap<(MemberIndex, u64), WaiterId>,
     pub(in crate::node) due: Vec<Vec<u8>>,
+    /// Keys for which a wake-up has been sent. Their other waiters are looked at when they change
+    /// again, or at the next tick in case its client has popped elsewhere.
+    promised: BTreeSet<Vec<u8>>,
     /// Requests returned to peers at shutdown that those have not confirmed yet.
     pub(in crate::node) released: HashSet<(MemberIndex, u64)>,
 }
@@ -75,11 +81,12 @@ impl BlockedClients {
         self.count.load(Ordering::Relaxed) > 0
     }
 
+    /// Whether clients wait at one of the keys, and will be served as soon as it has elements.
     #[inline(never)]
     pub(in crate::node) fn any_at(&self, keys: &[&[u8]]) -> bool {
         self.any() && {
             let table = self.table.lock();
-            keys.iter().any(|key| table.waits.has_waiters(key))
+            keys.iter().any(|key| table.waits.has_waiters(key) && !table.promised.contains(*key))
         }
     }
 
@@ -168,7 +175,10 @@ impl BlockedClients {
         } else {
             let left = table.waits.remove(id)?;
             self.on_removed(&mut table, &left);
-            self.defer_keys(&mut table, left.keys);
+            match is_wake_up(left.payload.request.spec) {
+                true => table.promised.extend(left.keys),
+                false => self.defer_keys(&mut table, left.keys),
+            }
             if let Some(replies) = session_of(&left.payload.reply_to) {
                 replies.clear_blocked();
             }
@@ -218,6 +228,13 @@ impl BlockedClients {
                 batch.ready_keys.push_back(key.to_vec());
             }
         }
+    }
+
+    /// Makes the keys ready again for which wake-ups have been sent. Call at each tick.
+    pub(in crate::node) fn renew_promised(&self) {
+        let mut table = self.table.lock();
+        let keys = std::mem::take(&mut table.promised);
+        self.defer_keys(&mut table, Vec::from_iter(keys));
     }
 
     /// Wakes the consumers of a stream that has expired.

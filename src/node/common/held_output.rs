@@ -194,6 +194,7 @@ impl WaitingQueue {
     /// Returns requests that must wait longer to the front.
     pub(in crate::node) fn put_back(&self, mut earlier: VecDeque<WaitingRequest>) {
         let mut requests = self.requests.lock();
+        self.is_active.fetch_or(!earlier.is_empty(), Ordering::AcqRel);
         earlier.append(&mut requests);
         *requests = earlier;
     }

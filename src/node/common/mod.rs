@@ -209,5 +209,6 @@ pub(super) fn keys_of<'a>(request: &Request<'a>) -> impl Iterator<Item = &'a [u8
     request.key_indexes().map(move |index| args[index])
 }
 
-/// Keys that a command needs and whose values are on disk only.
+/// Keys that a command needs and whose values are on disk only. If there are none, it has found a
+/// slot locked by a request across groups.
 pub(super) type ColdKeys = SmallVec<[Vec<u8>; 1]>;

@@ -87,6 +87,8 @@ impl ReplyRing {
 pub struct ReplyQueue {
     ring: Mutex<ReplyRing>,
     wake: Notify,
+    /// Wakes the task of a request that is blocked at [`BlockedAt::Task`].
+    unblock: Notify,
     /// Whether the pushes have exceeded the output limit.
     is_over_limit: AtomicBool,
     /// Whether pushes stayed queued because there was enough to write.
@@ -167,7 +169,22 @@ impl ReplyQueue {
     pub(in crate::node) fn request_unblock(&self, ending: UnblockReason) -> Option<BlockedAt> {
         let mut ring = self.ring.lock();
         ring.ending = ring.blocked_at.and(Some(ending));
+        if ring.blocked_at == Some(BlockedAt::Task) {
+            self.unblock.notify_one();
+        }
+
         ring.blocked_at
+    }
+
+    /// Waits until the request at [`BlockedAt::Task`] must be unblocked.
+    pub(in crate::node) async fn unblock_requested(&self) -> UnblockReason {
+        loop {
+            let ending = self.ring.lock().ending;
+            match ending {
+                Some(ending) => return ending,
+                None => self.unblock.notified().await,
+            }
+        }
     }
 
     /// Whether the connection is blocked on a key.

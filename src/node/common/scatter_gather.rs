@@ -4,6 +4,7 @@ use std::fmt;
 
 use smallvec::SmallVec;
 
+use crate::command::args::blocking::is_null_reply;
 use crate::command::spec::ReplyMerge;
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::{Protocol, Reply};
@@ -24,6 +25,12 @@ pub(in crate::node) enum MergeRule {
     Any,
     /// The parts are arrays of numbers (KV.REPAIR, KV.DIVERGENCE).
     Columns(ColumnMerge),
+    /// The parts are bulk strings that become one (the digests of WATCH).
+    Bytes,
+    /// The parts are null or have one stream each (XREAD).
+    Streams,
+    /// There is only one part.
+    Only,
 }
 
 /// The replies received so far, and the destination of the merged reply.
@@ -138,6 +145,17 @@ pub(super) fn merge<'a>(
             parts.iter().for_each(|(_, elements)| reply.bytes.extend_from_slice(elements));
         }
         MergeRule::Columns(columns) => columns.write(parts, reply),
+        MergeRule::Bytes => reply.bulk(&parts.filter_map(bulk).collect::<Vec<_>>().concat()),
+        MergeRule::Streams => {
+            let found: Vec<_> = parts.filter(|part| !is_null_reply(part)).collect();
+            match (found.len(), reply.protocol) {
+                (0, _) => reply.null_array(),
+                (count, Protocol::Resp2) => reply.array(count),
+                (count, Protocol::Resp3) => reply.map(count),
+            }
+            found.into_iter().for_each(|part| reply.bytes.extend_from_slice(array(part).1));
+        }
+        MergeRule::Only => parts.for_each(|part| reply.bytes.extend_from_slice(part)),
         MergeRule::Any => {
             let null = |part: &&[u8]| part.starts_with(b"_") || part.starts_with(b"$-1");
             let mut parts = parts.peekable();
@@ -149,12 +167,18 @@ pub(super) fn merge<'a>(
 }
 
 /// Parses the number after a reply's first byte, which our own encoder wrote.
-fn integer(part: &[u8]) -> i64 {
+pub(in crate::node) fn integer(part: &[u8]) -> i64 {
     let digits = part.get(1..).unwrap_or_default().split(|&byte| byte == b'\r').next();
     digits
         .and_then(|digits| std::str::from_utf8(digits).ok())
         .and_then(|text| text.parse().ok())
         .unwrap_or(0)
+}
+
+/// The contents of a bulk string; `None` for any other reply.
+pub(in crate::node) fn bulk(part: &[u8]) -> Option<&[u8]> {
+    let (len, rest) = array(part);
+    rest.get(..len).filter(|_| part.starts_with(b"$") && !is_null_reply(part))
 }
 
 /// An array's length and its encoded elements.

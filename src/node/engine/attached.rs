@@ -42,6 +42,11 @@ impl Engine {
         self.attached.read().iter().any(|other| Arc::ptr_eq(other, group))
     }
 
+    /// Says whether this engine's group is idle.
+    pub(in crate::node) fn set_idle(&self, is_idle: bool) {
+        self.maintenance.compaction().set_resting(is_idle);
+    }
+
     /// Writes the WAL of this group to the new directory `into`. Blocks on the disk.
     pub(in crate::node) fn snapshot_group(&self, into: &Path) -> io::Result<()> {
         let log = self.log.as_ref().expect("a group has a WAL");

@@ -53,6 +53,10 @@ const RESERVE_MS: u64 = 100;
 /// Interval of the work that need not be done in every turn.
 const TICK_MS: u64 = 25;
 
+/// A group is idle once it has been quiet for this long, which leaves time to spread the commit
+/// index.
+const IDLE_AFTER_MS: u64 = 1_000;
+
 /// Pause before a failed disk operation is repeated.
 const DISK_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -140,6 +144,8 @@ struct GroupDriver {
     progress: (u64, u64),
     route: GroupRoute,
     next_tick_at: MonotonicMs,
+    /// When something last happened, other than a heartbeat.
+    active_at: MonotonicMs,
     batch: Batch,
 }
 
@@ -174,6 +180,7 @@ pub(super) async fn drive_group(handle: Arc<DriverHandle>, links: Arc<GroupLinks
         progress: (0, 0),
         route: group.route(),
         next_tick_at: MonotonicMs(0),
+        active_at: MonotonicMs(0),
         batch: node.batch(),
     };
     // The state must say that entries may be unsynced before any is acknowledged.
@@ -196,6 +203,7 @@ impl GroupDriver {
             self.apply_all(effects).await;
             self.release();
             self.publish();
+            let next_turn_at = self.plan_next_turn(inbox.now());
             let unsynced = self.store.as_ref().zip(self.replica.unsynced());
             if let Some((store, (_, end))) = unsynced {
                 store.log.write_entries(end, self.must_sync);
@@ -217,8 +225,7 @@ impl GroupDriver {
                     None => pending().await,
                 }
             };
-            let deadline = self.replica.deadline(inbox.now()).min(self.next_tick_at);
-            let deadline = inbox.origin + Duration::from_millis(deadline.0);
+            let deadline = inbox.origin + Duration::from_millis(next_turn_at.0);
             if timer_at != Some(deadline) {
                 timer_at = Some(deadline);
                 timer.set(sleep_until(deadline));
@@ -233,6 +240,24 @@ impl GroupDriver {
                 // Let the sessions that are ready add their commands to this entry.
                 yield_to_queue().await;
             }
+        }
+    }
+
+    /// The latest time for the next turn. Tells the group's other tasks whether it is idle.
+    fn plan_next_turn(&mut self, now: MonotonicMs) -> MonotonicMs {
+        if now.since(self.active_at) >= TICK_MS && !self.replica.is_quiet(now) {
+            self.active_at = now;
+        }
+        let (is_idle, group) =
+            (now.since(self.active_at) >= IDLE_AFTER_MS, &self.handle.loader.group);
+        if group.is_idle.load(Ordering::Relaxed) != is_idle {
+            group.is_idle.store(is_idle, Ordering::Relaxed);
+            group.queue.wake.notify_one();
+            self.store.iter().for_each(|store| store.executor.engine.set_idle(is_idle));
+        }
+        match is_idle {
+            true => self.replica.idle_deadline(now),
+            false => self.replica.deadline(now).min(self.next_tick_at),
         }
     }
 
@@ -257,6 +282,17 @@ impl GroupDriver {
             .store
             .as_ref()
             .map_or(UnixMs(0), |store| store.executor.engine.store.clamp_now(UnixMs(0)));
+        let is_tick = now.0 >= self.next_tick_at;
+        // First, because an idle member has not looked for a while.
+        if is_tick {
+            self.links
+                .heard_at()
+                .into_iter()
+                .for_each(|(node, at)| self.replica.on_alive(node, at));
+        }
+        if !batches.is_empty() || !events.iter().all(|it| matches!(it, GroupEvent::Message(..))) {
+            self.active_at = now.0;
+        }
         for (permit, output) in batches {
             let ticket = Ticket {
                 term: permit.term,
@@ -268,14 +304,16 @@ impl GroupDriver {
         }
         match self.store.as_ref().map(|store| store.log.entry_progress()) {
             Some(Some(progress @ (written, synced))) => {
-                self.progress = progress;
+                if std::mem::replace(&mut self.progress, progress) != progress {
+                    self.active_at = now.0;
+                }
                 self.feed(now, |replica, env| replica.on_progress(written, synced, env));
             }
             Some(None) => self.feed(now, Replica::on_sync_failed),
             None => {}
         }
         events.into_iter().for_each(|event| self.on_event(event, now));
-        if now.0 >= self.next_tick_at {
+        if is_tick {
             self.next_tick_at = MonotonicMs(now.0.0 + TICK_MS);
             self.tick(now);
         }
@@ -335,7 +373,7 @@ impl GroupDriver {
         let topology = node.cluster.topology();
         let members = topology.members().iter().map(|member| member.node).collect();
         self.replica.set_plan(members, topology.planned_replicas(&group.spec));
-        self.replica.set_preferred_leaders(topology.preferred_leaders(&group.spec));
+        self.replica.set_leader_ranks(topology.leader_ranks(&group.spec));
         self.store.iter().for_each(|store| store.executor.local.follow_topology(&topology));
     }
 
@@ -371,7 +409,6 @@ impl GroupDriver {
     }
 
     fn tick(&mut self, now: (MonotonicMs, UnixMs)) {
-        self.links.heard_at().into_iter().for_each(|(node, at)| self.replica.on_alive(node, at));
         let (store, node) = (self.store.as_ref(), &self.handle.loader.node.engine);
         self.replica.set_disk_health(store.map(GroupStore::disk_health).unwrap_or_default());
         let is_retaining = self.replica.retained_position().is_some();
@@ -389,6 +426,11 @@ impl GroupDriver {
         let mut view = self.handle.view.lock();
         let before = view.leader;
         view.update(self.handle.loader.options.node, &self.replica, now);
+        let leading = self.store.as_ref().filter(|_| view.role == "leader");
+        view.requests = leading
+            .and_then(|store| store.executor.local.txns())
+            .map(|it| it.counts())
+            .unwrap_or_default();
         self.handle.loader.group.is_stalled.store(view.is_stalled, Ordering::Relaxed);
         if view.leader != before {
             let (group, term) = (view.spec.id.0, view.term.0);
@@ -524,6 +566,7 @@ impl GroupDriver {
             // A pipeline's later requests must not overtake those on the previous route.
             self.handle.loader.node.cluster.leader_changes.fetch_add(1, Ordering::AcqRel);
             self.handle.loader.group.set_route(route);
+            self.active_at = now;
             self.update_view((now, clock::now()));
         }
     }

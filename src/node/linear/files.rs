@@ -34,7 +34,7 @@ const SET_ASIDE: &str = "old-";
 
 /// The files of one group.
 #[derive(Clone, Debug)]
-pub(super) struct GroupFiles {
+pub(crate) struct GroupFiles {
     dir: PathBuf,
 }
 
@@ -78,7 +78,7 @@ impl GroupFiles {
     }
 
     /// The groups that have a directory.
-    pub(super) fn list(data_dir: &Path) -> Vec<GroupId> {
+    pub(crate) fn list(data_dir: &Path) -> Vec<GroupId> {
         let names = local_disk().list(&data_dir.join(GROUPS_DIR)).unwrap_or_default();
         names.iter().filter_map(|name| name.parse().ok().map(GroupId)).collect()
     }

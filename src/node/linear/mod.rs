@@ -122,8 +122,9 @@ impl LinearService {
         }
         // A directory with a later number belongs to a topology that this node has lost.
         let data_dir = self.executor.engine.node_state.dir();
-        let is_dropped =
-            |id: &GroupId| id.0 > 0 && id.0 <= topology.epoch().0 && !drivers.contains_key(id);
+        let is_dropped = |id: &GroupId| {
+            (1..=topology.epoch().0).contains(&id.epoch()) && !drivers.contains_key(id)
+        };
         for id in GroupFiles::list(data_dir).into_iter().filter(is_dropped) {
             let (task, files) = (tasks.remove(&id), GroupFiles::new(data_dir, id));
             spawn(async move {

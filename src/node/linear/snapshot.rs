@@ -39,7 +39,7 @@ fn add_replica(StoreLoader { node, group, files, .. }: &StoreLoader, dir: &Path)
         thread::sleep(POLL_INTERVAL);
     }
     Err(io::Error::other(format!(
-        "linear keyspace \"{}\" is still being loaded; no snapshot was made",
-        group.spec.prefix.escape_ascii()
+        "linear {} is still being loaded; no snapshot was made",
+        group.spec.describe()
     )))
 }

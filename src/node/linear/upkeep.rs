@@ -1,5 +1,5 @@
 //! The task that runs a group's requests which no client's task carries: those that have waited for
-//! a leader, those whose leader is lost, and the deletion of expired keys.
+//! a leader or a lock, those whose leader or node is lost, and the deletion of expired keys.
 //!
 //! It is not the driver's task, because a command may run for long.
 
@@ -10,6 +10,7 @@ use std::time::Duration;
 use crate::base::time::UnixMs;
 use crate::linear::replica::GroupRoute;
 use crate::node::common::batch::Batch;
+use crate::node::request::Executor;
 use crate::runtime::task::yield_now;
 use crate::runtime::time::{Instant, timeout};
 
@@ -19,6 +20,9 @@ use super::store::StoreLoader;
 
 /// Interval between checks of deadlines and expiry times.
 const TICK: Duration = Duration::from_millis(50);
+
+/// The same while the group is idle, and no key expires.
+const IDLE_TICK_MS: u64 = 4_000;
 
 /// How long one tick may delete expired keys.
 const EXPIRY_WORK_MAX: Duration = Duration::from_millis(20);
@@ -33,6 +37,9 @@ pub(super) async fn keep_up(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
             handle.is_stopped.load(Ordering::Acquire) && group.route() == GroupRoute::Down;
         let term = group.executor().and_then(|executor| executor.local.scope.as_ref()?.gate.term());
         node.begin(&mut batch);
+        if group.lock_waiters.any() {
+            node.router.serve_lock_waiters(&mut batch, group);
+        }
         // Their keys may change elsewhere from now on.
         if std::mem::replace(&mut served_term, term) != term
             || term.is_none() && group.blocked.any()
@@ -60,9 +67,22 @@ pub(super) async fn keep_up(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
         }
         if Instant::now() >= next_tick {
             next_tick = Instant::now() + TICK;
+            group.blocked.renew_promised();
             expire(&handle.loader, &mut batch).await;
+            node.finish_overdue(group, now);
         }
-        let _ = timeout(TICK, group.queue.wake.notified()).await;
+        let has_work = |executor: Arc<Executor>| {
+            route == GroupRoute::Serve
+                && (executor.local.has_expiry_within(IDLE_TICK_MS)
+                    || executor.local.txns().is_some_and(|txns| txns.counts().open > 0))
+        };
+        let is_idle = group.is_idle.load(Ordering::Relaxed)
+            && !group.queue.is_active()
+            && !group.as_home.has_finished()
+            && !group.executor().is_some_and(has_work);
+        let pause_ms = IDLE_TICK_MS - now.0 % IDLE_TICK_MS;
+        let pause = if is_idle { Duration::from_millis(pause_ms) } else { TICK };
+        let _ = timeout(pause, group.queue.wake.notified()).await;
     }
 }
 

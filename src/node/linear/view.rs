@@ -7,6 +7,7 @@ use crate::base::id::NodeId;
 use crate::base::time::{MonotonicMs, UnixMs};
 use crate::linear::message::MemberPhase;
 use crate::linear::replica::Replica;
+use crate::linear::txn::table::TxnCounts;
 use crate::raft::log::{LogIndex, Term};
 use crate::ring::topology::groups::GroupSpec;
 
@@ -38,6 +39,8 @@ pub(crate) struct GroupView {
     pub(crate) elections: u64,
     pub(crate) reloads: u64,
     pub(crate) copies: u64,
+    /// On the leader of a shard, the requests across shards that it takes part in.
+    pub(crate) requests: TxnCounts,
     /// The term of the last leader that was seen.
     led_term: Term,
     /// When the driver last ran.
@@ -62,6 +65,7 @@ impl GroupView {
             elections: 0,
             reloads: 0,
             copies: 0,
+            requests: TxnCounts::default(),
             led_term: Term(0),
             updated_at: MonotonicMs(0),
         }
@@ -122,6 +126,10 @@ impl fmt::Display for GroupView {
             commit.0,
             u8::from(self.has_amnesia),
             voters.join("+"),
-        )
+        )?;
+        let TxnCounts { open, in_doubt } = self.requests;
+        self.spec
+            .shard
+            .map_or(Ok(()), |shard| write!(f, ",shard={shard},open={open},in_doubt={in_doubt}"))
     }
 }

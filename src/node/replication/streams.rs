@@ -165,8 +165,8 @@ impl Replication {
         }
     }
 
-    /// Whether an exchange with `peer` may start: usually once neither side has a backlog to resend,
-    /// so that it finds only real differences.
+    /// Whether an exchange with `peer` may start: usually once neither side has a backlog to
+    /// resend, so that it finds only real differences.
     pub(in crate::node) fn can_exchange(&self, peer: MemberIndex) -> bool {
         let node = self.cluster.routes.node(peer);
         let Some(has_delivered) = self.outbox(peer).map(|link| link.is_caught_up()) else {
@@ -195,8 +195,8 @@ impl Replication {
         }
     }
 
-    /// Drops backlogs that are too old, and updates the metrics. Returns the peers whose backlog was
-    /// dropped since the last call.
+    /// Drops backlogs that are too old, and updates the metrics. Returns the peers whose backlog
+    /// was dropped since the last call.
     pub(in crate::node) fn tick(&self) -> Vec<NodeId> {
         let now = self.cluster.monotonic_now();
         let (mut bytes, mut with_gap) = (0, Vec::new());

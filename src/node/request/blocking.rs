@@ -30,6 +30,7 @@ use crate::command::spec::stream_layout::StreamReadLayout;
 use crate::command::stream::read::{
     awaited_ids, is_group_ready, last_entry_id, pinned_id, relative_ids,
 };
+use crate::command::txn::specs::is_wake_up;
 use crate::coordinator::blocked_queue::{UnblockReason, WaitCondition};
 use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::node::common::blocked_clients::{BlockedAt, BlockedClient};
@@ -116,7 +117,10 @@ impl Router {
             (id, ending.and_then(|ending| self.local.blocked.end(id, ending)))
         };
         let mark = out.bytes.len();
+        // In a shard, earlier clients may wait for a lock, and this one would time out behind them
+        // although its key has elements.
         if !request.spec.is_stream_read()
+            && self.local.txns().is_none()
             && self.local.blocked.any_at(&keys)
             && !self.local.has_wrong_type(batch, request, vnode, &keys)
         {
@@ -244,6 +248,9 @@ impl Router {
                     }
                 }
             }
+            if is_wake_up(request.spec) {
+                return;
+            }
         }
     }
 
@@ -265,6 +272,7 @@ impl Router {
         self.retry_unserved(batch);
         self.retry_lost_reads(batch);
         if self.local.blocked.any() {
+            self.local.blocked.renew_promised();
             self.reroute_blocked(batch);
         }
     }
@@ -379,6 +387,7 @@ impl Executor {
                 self.inflight.unblock_remote(&mut batch, key, ending, deadline)
             }
             BlockedAt::Queued => self.router.handover.unblock_queued(&mut batch, replies, ending),
+            BlockedAt::Task => {}
         }
         self.coordinator.flush(&mut batch);
         true

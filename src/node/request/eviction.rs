@@ -28,7 +28,10 @@ impl QuorumCoordinator {
         }
         let default = self.engine.eviction_policy();
         let policy_of = |key: &[u8]| -> EvictionPolicy {
-            topology.keyspaces().policy_of(name_of(key)).unwrap_or(default)
+            match self.local.is_key_locked(key) {
+                true => EvictionPolicy::NoEviction,
+                false => topology.keyspaces().policy_of(name_of(key)).unwrap_or(default),
+            }
         };
         batch.grace_guard.enter();
         // An eviction is not a write of the batch's client.

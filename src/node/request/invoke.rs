@@ -5,6 +5,7 @@
 
 use smallvec::SmallVec;
 
+use super::group::slot_locks::wanted_slots;
 use super::local::LocalExecutor;
 use crate::base::events::EventClass;
 use crate::base::time::UnixMs;
@@ -82,7 +83,10 @@ impl LocalExecutor {
             (task.request.spec.fast_path, task.request.args, batch.events.is_enabled())
         {
             let _touch = task.request.touch_guard();
-            let get = |keys: &VnodeRead<'_>| Some(reply_string(out, keys.plain_string(key)?));
+            let get = |keys: &VnodeRead<'_>| {
+                self.require_unlocked(|| wanted_slots(task.request)).ok()?;
+                Some(reply_string(out, keys.plain_string(key)?))
+            };
             if let Some(is_hit) = self.engine.store.read(task.vnode, batch.now, get) {
                 batch.hit_stats.record(is_hit);
                 self.engine.require_commit(batch, task.vnode);
@@ -108,6 +112,7 @@ impl LocalExecutor {
         let records_misses = batch.events.classes.contains(EventClass::Miss);
         let _touch = request.touch_guard();
         let read = self.engine.store.read(vnode, now, |keys| {
+            self.require_unlocked(|| wanted_slots(request))?;
             let counted = CountingViews::new(keys, batch.hit_stats, records_misses);
             let mut call = Invocation::new(request.spec, request.args, now, random);
             call.run(&counted, out);

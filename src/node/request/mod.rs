@@ -30,6 +30,7 @@ pub(super) mod replica;
 pub(crate) mod router;
 pub(crate) mod run;
 mod scan;
+pub(super) mod shard;
 mod slowlog;
 pub mod txn;
 mod waitaof;
@@ -169,6 +170,7 @@ impl Executor {
                 executor: executor.clone(),
                 handover: HandoverQueue::default(),
                 scans_own_slots: AtomicBool::new(false),
+                gather_budget: Default::default(),
             };
             Executor {
                 engine,

@@ -20,6 +20,7 @@ use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::AtomicCommand;
 use crate::command::spec::{ExecKind, Spec};
 use crate::command::table::lookup_spec;
+use crate::command::txn::specs::is_part;
 use crate::command::txn::{TxnRequest, TxnStep};
 use crate::command::zset::range::copied_size;
 use crate::node::common::batch::Batch;
@@ -30,6 +31,7 @@ use crate::runtime::task::block_in_place;
 use crate::storage::store::vnode_read::VnodeRead;
 use crate::value::view::{KeyReader, KeyView, ViewValue};
 
+use super::group::slot_locks::wanted_slots;
 use super::invoke::Invocation;
 
 /// Collections of more bytes are large.
@@ -81,9 +83,11 @@ impl<'a> OffloadCommand<'a> {
 impl LocalExecutor {
     /// Whether a request should run off-lock: it reads or builds a large collection.
     pub(super) fn should_offload(&self, request: &Request<'_>, vnode: VnodeId) -> bool {
-        OffloadCommand::of(request).is_some_and(|OffloadCommand { spec, args, .. }| {
-            self.has_large_input((spec, args), self.engine.keys_with_vnodes(request, vnode))
-        })
+        let Some(OffloadCommand { spec, args, .. }) = OffloadCommand::of(request) else {
+            // It runs under the locks, but not on the task of a link.
+            return is_part(request.spec) && request.size() > LARGE;
+        };
+        self.has_large_input((spec, args), self.engine.keys_with_vnodes(request, vnode))
     }
 
     /// Whether a command is large, or works on much of a large collection at one of its `keys`.
@@ -176,6 +180,7 @@ impl LocalExecutor {
         let before = {
             let _one = self.lock_exclusive_if_multi(&vnodes);
             store.txn_prewritten(&vnodes, now, prewritten, |txn| {
+                self.require_unlocked(|| wanted_slots(request)).ok()?;
                 write.install_built(txn, &snapshot, built, changes)
             })
         };

@@ -21,12 +21,14 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use smallvec::SmallVec;
 
 use super::local::LocalExecutor;
 use crate::base::id::VnodeId;
 use crate::base::time::MonotonicMs;
+use crate::command::txn::specs;
 use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::node::common::{
     ColdKeys, OwnedRequest, Request, RequestOutcome, VnodeRequest, keys_of, reply_error,
@@ -34,12 +36,14 @@ use crate::node::common::{
 use crate::node::pubsub::monitor::RequestOrigin;
 use crate::node::replication::backpressure::CapacityWait;
 use crate::node::request::group::gated::LEADER_CHANGED;
+use crate::node::request::group::slot_locks::{SLOT_LOCKED, wanted_slots};
 use crate::node::request::inflight::error_reply;
 use crate::node::request::txn::is_single_read;
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::Reply;
 use crate::runtime::lock::Mutex;
 use crate::runtime::task::{spawn, spawn_blocking};
+use crate::runtime::time::sleep;
 use crate::storage::store::vnode_write::VnodeWrite;
 use crate::value::mutation::Mutation;
 
@@ -47,6 +51,9 @@ use super::admission::reply_refused;
 use super::router::Router;
 use super::txn::busy_script::BusyStatus;
 use super::{Executor, run_detached};
+
+/// The pause before a request that has found a slot locked is run again.
+const LOCKED_PAUSE_MS: u64 = 2;
 
 /// A parked request.
 #[derive(Debug)]
@@ -62,6 +69,8 @@ struct ParkedRequest {
     routing_ms: u64,
     /// The error to reply with instead, because a script has held its keys for too long.
     busy_error: Mutex<Option<&'static str>>,
+    /// How often it has found a slot locked.
+    locked_runs: AtomicUsize,
     pub(in crate::node) reply_to: Mutex<Option<ReplyTo>>,
 }
 
@@ -149,7 +158,12 @@ impl Router {
         mut once: impl FnMut(&mut Batch, &mut Reply) -> Result<RequestOutcome, ColdKeys>,
     ) -> RequestOutcome {
         let VnodeRequest { request, vnode } = task;
+        if self.local.is_contended(|| wanted_slots(request)) && !batch.has_lock_turn {
+            return self.wait_for_locks(batch, task, reply_to());
+        }
+        batch.has_lock_turn = false;
         let (requester, writes) = (batch.origin, request.writes());
+
         if requester.is_some() && self.engine.store.is_script_running() {
             self.local.wait_for_starting_script(task);
         }
@@ -208,6 +222,7 @@ impl Router {
             size: request.size(),
             routing_ms: self.local.routing_deadline(batch, request.size()).since(batch.monotonic),
             busy_error: Mutex::new(None),
+            locked_runs: AtomicUsize::new(0),
             reply_to: Mutex::new(Some(reply_to)),
         });
         if self.local.parked.enqueue(&parked) {
@@ -290,6 +305,14 @@ impl Router {
                 });
                 match ran {
                     Ok(outcome) => return outcome,
+                    Err(more) if more.is_empty() => {
+                        let runs = parked.locked_runs.fetch_add(1, Ordering::Relaxed) as u64;
+                        if runs * LOCKED_PAUSE_MS >= parked.routing_ms {
+                            return reply_error(out, SLOT_LOCKED);
+                        }
+                        *parked.reply_to.lock() = Some(take());
+                        return RequestOutcome::Pending;
+                    }
                     // The value was spilled again, or the command needs further keys.
                     Err(more) => cold = more,
                 }
@@ -331,7 +354,8 @@ impl LocalExecutor {
     /// Whether the request must queue behind an earlier parked request for one of its keys, or
     /// behind a long-running script.
     pub(super) fn must_queue(&self, request: &Request<'_>) -> bool {
-        self.parked.conflicts(request) || self.busy_script_for(request).is_some()
+        self.parked.conflicts(request) && !std::ptr::eq(request.spec, &specs::PART_HELD)
+            || self.busy_script_for(request).is_some()
     }
 
     /// The long-running script that holds a key of the request, if any.
@@ -363,6 +387,17 @@ impl Executor {
             self.replication.count_deferred(requester, false);
             // The next request runs even if this one fails to commit.
             let _ = self.commit_batch_blocking(&mut batch);
+            // It has found a slot locked, and stays first for its keys.
+            if parked.reply_to.lock().is_some()
+                && let Some(node) = self.router.executor.upgrade()
+            {
+                spawn(async move {
+                    sleep(Duration::from_millis(LOCKED_PAUSE_MS)).await;
+                    node.router.spawn_resume(parked);
+                });
+                continue;
+            }
+
             for next in self.local.parked.dequeue(&parked) {
                 match self.router.has_capacity_for(&next)
                     && self.local.busy_script_for_parked(&next).is_none()

@@ -25,10 +25,13 @@ use crate::ring::slot::slot_of;
 use super::Executor;
 use super::forward::Forwarder;
 use super::group::LinearGroups;
+use super::group::dispatch::{CROSS_GROUP, GroupConflict};
+use super::group::slot_locks::wanted_slots;
 use super::handover_queue::HandoverQueue;
 use super::invoke::run_keyless;
 use super::permit::Permits;
 use super::quorum::QuorumCoordinator;
+use super::shard::gather::GatherBudget;
 
 /// Approximate size of the reply to one part of a command.
 pub(super) const PART_REPLY_SIZE: usize = 8;
@@ -47,6 +50,8 @@ pub(crate) struct Router {
     pub(in crate::node) handover: HandoverQueue,
     /// The setting `scan-own-slots`.
     pub(super) scans_own_slots: AtomicBool,
+    /// Shares of the memory for copies of other shards' keys.
+    pub(super) gather_budget: GatherBudget,
 }
 
 impl Router {
@@ -67,7 +72,10 @@ impl Router {
                     return self.execute_in_group(batch, &group, request, out, reply_to);
                 }
                 Ok(None) => {}
-                Err(why) => return reply_error(out, why),
+                Err(GroupConflict::Keyspaces) => return reply_error(out, CROSS_GROUP),
+                Err(GroupConflict::Shards) => {
+                    return self.execute_across_groups(batch, request, out, reply_to);
+                }
             }
         }
         match request.spec.run {
@@ -85,7 +93,7 @@ impl Router {
                     run_keyless(batch, request, out);
                     RequestOutcome::Replied(FwdStatus::NotRun)
                 }
-                None => self.execute_as_txn(batch, request, out, reply_to),
+                None => self.execute_across_slots(batch, request, out, reply_to),
             },
             ExecKind::Atomic(_) => match self.local.routing_vnode(request) {
                 Ok(Some(vnode)) => {
@@ -227,6 +235,7 @@ impl Router {
         let permit = permits.admit(self, request, &[key], batch.now);
         let has_run = permit
             .is_some_and(|it| !it.needs_precheck && it.allows_large && (!writes || it.w.0 == 1))
+            && !self.local.is_contended(|| wanted_slots(request))
             && self
                 .local
                 .run_command(batch, VnodeRequest { request, vnode: key.vnode }, out)
@@ -351,6 +360,7 @@ impl Router {
             // Prefetch only the table slot, during routing; following it to the block now would
             // stall.
             [(vnode, hash)] => self.engine.store.prefetch_slot(vnode, hash),
+            _ if self.groups.has_shards() => self.prefetch_in_groups(targets, writes),
             _ => self
                 .groups
                 .serving_leader()
@@ -358,6 +368,28 @@ impl Router {
                 .map_or(&self.engine, |leader| &leader.engine)
                 .store
                 .prefetch(targets, writes),
+        }
+    }
+
+    #[inline(never)]
+    fn prefetch_in_groups(&self, targets: &[(VnodeId, u64)], writes: bool) {
+        let mut sorted = smallvec::SmallVec::<[_; 32]>::from_slice(targets);
+        sorted.sort_unstable_by_key(|(vnode, _)| *vnode);
+        let mut rest = &sorted[..];
+        while let [(first, _), ..] = *rest {
+            let group = self.groups.of_vnode(first);
+            let end = group.as_ref().map(|group| group.spec.vnodes.end);
+            let is_beside =
+                |vnode: VnodeId| end.map_or(!self.groups.contains(vnode), |end| vnode.0 < end);
+            let own;
+            (own, rest) = rest
+                .split_at(rest.iter().take_while(|(vnode, _)| is_beside(*vnode)).count().max(1));
+            let leader = group.and_then(|group| group.serving_executor());
+            leader
+                .as_ref()
+                .map_or(&self.engine, |leader| &leader.engine)
+                .store
+                .prefetch(own, writes);
         }
     }
 

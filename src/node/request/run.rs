@@ -22,6 +22,7 @@ use crate::command::spec::ExecKind;
 use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::AtomicCommand;
 use crate::coordinator::quorum::QuorumOverride;
+use crate::linear::txn::slots::SlotSet;
 use crate::node::common::batch::{AckWaiter, Batch, ReplyTo};
 use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
 use crate::node::common::run_replies::RunReplies;
@@ -40,8 +41,9 @@ use super::txn::{LocalTxn, TxnBody, sorted_vnodes};
 #[derive(Default)]
 pub(crate) struct Run {
     permits: Permits,
-    /// The executor of the default keyspace, if that is a group which this node leads.
-    leader: Option<Arc<Executor>>,
+    /// The groups of the default keyspace that this node leads and the run has used, the last one
+    /// last. That one's permits are in `permits`.
+    leaders: Vec<(Arc<Executor>, Permits)>,
     waiting: Option<WaitingReplies>,
 }
 
@@ -95,7 +97,10 @@ impl Run {
     /// Has the next request admitted again.
     #[inline]
     pub(crate) fn expire_permits(&mut self) {
-        (self.permits, self.leader) = Default::default();
+        self.permits = Permits::default();
+        if unlikely!(!self.leaders.is_empty()) {
+            self.leaders.clear();
+        }
     }
 
     /// Whether a request has been admitted by itself since the last call.
@@ -169,11 +174,35 @@ impl Run {
         {
             return None;
         }
-        let leader = self.leader.take().or_else(|| node.groups.serving_leader())?;
-        let run = |batch: &mut Batch| self.execute_on(&leader.router, batch, offered, keys, out);
+        let (leader, permits) = self.take_leader(node, keys[0].vnode)?;
+        let (vnodes, slots) = (leader.local.own_vnodes(), keys.iter().map(|one| one.slot));
+        let run = |batch: &mut Batch| {
+            let can_run = keys.iter().all(|one| vnodes.contains(&one.vnode.0))
+                && !leader.local.is_contended(|| SlotSet::Some(slots.clone().collect()));
+            can_run.then(|| self.execute_on(&leader.router, batch, offered, keys, out))?
+        };
         let outcome = leader.router.run_gated(batch, offered.request.writes(), run);
-        self.leader = Some(leader);
+        self.leaders.push((leader, permits));
         outcome?
+    }
+
+    /// Makes the group of `vnode` the current one, and takes it off the list.
+    fn take_leader(&mut self, node: &Router, vnode: VnodeId) -> Option<(Arc<Executor>, Permits)> {
+        let is_its = |(it, _): &(Arc<Executor>, Permits)| it.local.own_vnodes().contains(&vnode.0);
+        if let Some(current) = self.leaders.pop_if(|last| is_its(last)) {
+            return Some(current);
+        }
+        let (leader, mut permits) = match self.leaders.iter().position(is_its) {
+            Some(at) => self.leaders.remove(at),
+            None => (node.groups.of_vnode(vnode)?.serving_executor()?, Permits::default()),
+        };
+        std::mem::swap(&mut self.permits, &mut permits);
+        if let Some((_, of_previous)) = self.leaders.last_mut() {
+            *of_previous = permits;
+        }
+        // Each group commits on its own.
+        self.close_replies();
+        Some((leader, Permits::default()))
     }
 
     #[inline(never)]

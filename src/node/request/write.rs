@@ -22,6 +22,7 @@ use crate::storage::store::vnode_write::VnodeWrite;
 use crate::value::apply::ApplyError;
 use crate::value::entry::Entry;
 
+use super::group::slot_locks::wanted_slots;
 use super::invoke::Invocation;
 
 const NEEDS_HOME_ERROR: &str = "ERR blocking pops and XREADGROUP need a keyspace whose HOME is one \
@@ -248,6 +249,7 @@ impl LocalExecutor {
         batch.records.clear();
         let mut write = self.write_context(&[vnode], &mut batch.records, &mut batch.events);
         self.engine.store.write(vnode, batch.now, |keys| {
+            self.require_unlocked(|| wanted_slots(request))?;
             write.run(keys, (request.spec, request.args), (batch.now, &mut batch.random), out)
         })?;
         self.signal_changes(batch);

@@ -17,6 +17,7 @@ use crate::meta::change_plan::TopologyOp;
 use crate::meta::contract_change::ContractReport;
 use crate::meta::message::MetaRequest;
 use crate::meta::region_change::RegionOp;
+use crate::node::cluster::capabilities::Capability;
 use crate::node::topology::commands::{parse_home, parse_region};
 use crate::resp::reply::Reply;
 use crate::ring::contract::{ConsistencyLevel, Contract};
@@ -296,6 +297,17 @@ impl Node {
         };
         if contract.is_some_and(|contract| contract.linear_fsync().is_some())
             && let Some(node) = self.replication.member_without_linear()
+        {
+            return Err(MoveFailure::Unavailable(node).to_string());
+        }
+        let is_spread = matches!(
+            proposal,
+            MetaRequest::Create(.., Some(Layout::Spread))
+                | MetaRequest::CreateInRegions(_, _, Layout::Spread, _)
+        );
+        if is_spread
+            && contract.is_some_and(|contract| contract.linear_fsync().is_some())
+            && let Some(node) = self.replication.member_without(Capability::Shards)
         {
             return Err(MoveFailure::Unavailable(node).to_string());
         }

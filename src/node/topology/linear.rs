@@ -54,14 +54,18 @@ impl Node {
         Ok(())
     }
 
-    /// Replies with each recovered group's prefix and the member whose log it continues.
+    /// Replies with each recovered group's prefix, followed by `#` and its index if it is a shard,
+    /// and the member whose log it continues.
     async fn recover_groups(&self, groups: Vec<GroupView>, out: &mut Reply) -> Result<(), String> {
         let mut recovered = Vec::new();
         for group in groups.into_iter().filter(|group| group.leader.is_none()) {
-            let source = self.linear.recover(group.spec.id).await.map_err(|why| {
-                format!("{why} for keyspace \"{}\"", group.spec.prefix.escape_ascii())
-            })?;
-            recovered.push((group.spec.prefix, source));
+            let source = self
+                .linear
+                .recover(group.spec.id)
+                .await
+                .map_err(|why| format!("{why} for {}", group.spec.describe()))?;
+            let shard = group.spec.shard.map_or(String::new(), |index| format!("#{index}"));
+            recovered.push(([&group.spec.prefix, shard.as_bytes()].concat(), source));
         }
         if recovered.is_empty() {
             return Err("there is a leader, so no majority is lost; nothing was done".to_owned());

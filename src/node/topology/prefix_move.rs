@@ -9,12 +9,14 @@ use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
 use crate::meta::contract_change::PrefixCheck;
 use crate::node::common::clock;
+use crate::node::request::Executor;
 use crate::ring::contract::Contract;
 use crate::ring::database::{Database, name_of};
 use crate::ring::prefix_move::MovePhase;
 use crate::ring::topology::{Epoch, Topology};
 use crate::runtime::lock::Mutex;
 use crate::runtime::task::spawn_blocking;
+use crate::runtime::thread;
 use crate::runtime::time::{Instant, sleep};
 
 use crate::node::Node;
@@ -24,6 +26,9 @@ pub const PREFIX_MOVE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Interval between checks for completion.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How long the search waits for the locks of a shard.
+const LOCKS_WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// State of the local search for keys with the moving prefix.
 #[derive(Debug, Default)]
@@ -87,24 +92,20 @@ impl Node {
                 && Database::of(stored) != Database::INTERNAL
                 && keyspaces.of(name).is_none_or(|one| one.prefix.len() <= prefix.len())
         };
-        let vnodes = topology.vnodes_in(keyspaces.ring_of(prefix));
-        let group = self.executor.groups.of_vnode(VnodeId(vnodes.start));
-        let (executor, now) = match group.map(|group| (group.executor(), group.spec.id)) {
-            None => (self.executor.clone(), clock::now()),
-            // Only the group's own clock says what has expired.
-            Some((Some(executor), _)) => (executor, UnixMs(0)),
-            // A replica that is loading cannot tell.
-            Some((None, id)) => {
-                return self
-                    .linear
-                    .views()
-                    .iter()
-                    .any(|view| view.spec.id == id && view.role == "loading");
-            }
-        };
-        vnodes.into_iter().any(|vnode| {
-            let mut is_any = false;
-            executor.engine.store.read(VnodeId(vnode), now, |keys| {
+        topology.vnodes_in(keyspaces.ring_of(prefix)).map(VnodeId).any(|vnode| {
+            let group = self.executor.groups.of_vnode(vnode);
+            let (executor, now) = match group.map(|group| (group.executor(), group.spec.id)) {
+                None => (self.executor.clone(), clock::now()),
+                // Only the group's own clock says what has expired.
+                Some((Some(executor), _)) => (executor, UnixMs(0)),
+                // A replica that is loading cannot tell.
+                Some((None, id)) => {
+                    let views = self.linear.views();
+                    return views.iter().any(|view| view.spec.id == id && view.role == "loading");
+                }
+            };
+            let mut is_any = !outlasts_locks(&executor);
+            executor.engine.store.read(vnode, now, |keys| {
                 keys.scan(0..1 << 16, |key, _| is_any |= is_match(key));
             });
             is_any
@@ -136,4 +137,18 @@ impl Node {
         }
         Err("UNCERTAIN the change was started: check KV.KEYSPACE LIST for its result".to_owned())
     }
+}
+
+/// Waits until the locks that a replica has now are gone, since their requests may yet write any
+/// key. Returns `false` if that takes too long.
+fn outlasts_locks(replica: &Executor) -> bool {
+    let (deadline, earlier) = (Instant::now() + LOCKS_WAIT_MAX, replica.local.stored_locks());
+    while let (Ok(earlier), Ok(now)) = (&earlier, replica.local.stored_locks()) {
+        let is_over = !now.iter().any(|lock| earlier.contains(lock));
+        if is_over || Instant::now() >= deadline {
+            return is_over;
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+    false
 }

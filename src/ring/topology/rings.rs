@@ -12,6 +12,7 @@ use crate::ring::planner::{Assignment, plan};
 use crate::ring::prefix_move::{MovePhase, PrefixMove, decode_prefix_move, put_prefix_move};
 use crate::ring::region::RingScope;
 
+use super::groups::plan_shards;
 use super::main_ring::plan_together;
 use super::{Epoch, Placement, Topology, decode_placement, encode_placement};
 
@@ -69,6 +70,9 @@ impl Topology {
             let is_together = ring.is_none() && self.layout == Some(Layout::Together);
             let plan_region = |members: &[Member], n| match is_together {
                 true => plan_together(members, end, n, &previous.lists[0]),
+                false if self.is_sharded(ring) => {
+                    plan_shards(members, end - start, n, Some(&previous))
+                }
                 false => plan(members, end - start, n, Some(&previous)),
             };
             self.regions.plan(start, members, ring.map_or(n, KeyspaceRing::n), plan_region).lists
@@ -76,27 +80,32 @@ impl Topology {
         Assignment { lists: lists.collect() }
     }
 
-    /// The ring for a new keyspace. Spread rings are shared. `None` if no vnodes are left.
+    /// The ring for a new keyspace. Spread rings are shared, except at level `linear`. `None` if no
+    /// vnodes are left.
     pub fn keyspace_ring_for(
         &self,
-        n: usize,
+        contract: Contract,
         layout: Layout,
         scope: Option<&RingScope>,
     ) -> Option<KeyspaceRing> {
-        let fits = |keyspace_ring: &KeyspaceRing| {
-            (keyspace_ring.n(), keyspace_ring.layout()) == (n, layout)
-                && self.scope_of(Some(*keyspace_ring)) == scope
-                && (layout == Layout::Spread || !self.keyspaces.uses(*keyspace_ring))
+        let (n, is_linear) = (contract.n(), contract.linear_fsync().is_some());
+        let size = KeyspaceRing::size_for(self.main_vnodes(), layout, is_linear);
+        let fits = |&ring: &KeyspaceRing| {
+            let can_share = layout == Layout::Spread && !is_linear && !self.is_linear(Some(ring));
+            (ring.n(), ring.vnodes().len()) == (n, size.into())
+                && self.scope_of(Some(ring)) == scope
+                && (can_share || !self.keyspaces.uses(ring))
         };
-        self.keyspace_rings.iter().copied().find(fits).or_else(|| self.next_ring(n, layout))
+        self.keyspace_rings.iter().copied().find(fits).or_else(|| self.next_ring(n, size))
     }
 
-    fn next_ring(&self, n: usize, layout: Layout) -> Option<KeyspaceRing> {
-        KeyspaceRing::allocate(self.main_vnodes(), self.vnodes(), n, layout)
+    fn next_ring(&self, n: usize, size: u16) -> Option<KeyspaceRing> {
+        KeyspaceRing::allocate(self.main_vnodes(), self.vnodes(), n, size)
     }
 
-    fn is_next(&self, keyspace_ring: KeyspaceRing) -> bool {
-        self.next_ring(keyspace_ring.n(), keyspace_ring.layout()) == Some(keyspace_ring)
+    fn is_next(&self, ring: KeyspaceRing) -> bool {
+        let size = |is_linear| KeyspaceRing::size_for(self.main_vnodes(), ring.layout(), is_linear);
+        [false, true].into_iter().any(|it| self.next_ring(ring.n(), size(it)) == Some(ring))
     }
 
     /// The last prefix move, unless it has succeeded.

@@ -227,6 +227,8 @@ fn add_groups(groups: &[GroupView], set: &mut MetricSet) {
     let help = "Entries by which this replica is behind; on the leader, the slowest replica.";
     add("linear_lag_entries", Gauge, help, |group| group.lag);
     add("linear_elections", Counter, "Leaders that this node has seen.", |group| group.elections);
+    let help = "On a shard's leader, requests across shards whose node has left them unfinished.";
+    add("linear_requests_in_doubt", Gauge, help, |group| group.requests.in_doubt as u64);
 }
 
 fn add_commands(node: &Node, set: &mut MetricSet) {

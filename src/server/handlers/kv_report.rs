@@ -150,10 +150,12 @@ fn stats(server: &Server) -> RespValue {
     };
     let topology = node.cluster.topology();
     let vnode_keys = topology.vnodes_of(node.cluster.id()).filter_map(keys_in).collect();
+    let in_doubt: usize = node.linear.views().iter().map(|group| group.requests.in_doubt).sum();
     let waits_for = node.repair.unready_reason().map_or(RespValue::Null, RespValue::bulk);
     fields([
         ("version", RespValue::bulk(env!("CARGO_PKG_VERSION"))),
         ("waits-for", waits_for),
+        ("in-doubt", integer(in_doubt)),
         ("calls", integer(calls)),
         ("latency-bounds-ns", RespValue::array(BOUNDS_NS.map(integer))),
         ("latency-counts", RespValue::array(latencies.0.map(integer))),

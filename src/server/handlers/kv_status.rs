@@ -141,7 +141,11 @@ fn group_map(group: &GroupView) -> RespValue {
         ("voters", RespValue::array(group.voters.iter().map(name))),
         ("stalled", flag(group.is_stalled)),
     ];
-    RespValue::Map(rows.map(|(name, value)| (RespValue::bulk(name), value)).into())
+    let of_shard = group.spec.shard.into_iter().flat_map(|shard| {
+        [("shard", integer(shard)), ("in-doubt", integer(group.requests.in_doubt))]
+    });
+    let rows = rows.into_iter().chain(of_shard);
+    RespValue::Map(rows.map(|(name, value)| (RespValue::bulk(name), value)).collect())
 }
 
 /// A member's line in INFO: its name and its fields.

@@ -11,7 +11,7 @@ use crate::command::args::blocking::block_timeout;
 use crate::command::key::database::{KeyRewrite, is_stored_verbatim};
 use crate::command::spec::error::CommandError;
 use crate::command::spec::flags::Flag;
-use crate::command::spec::handler::{Kv, SessionCommand};
+use crate::command::spec::handler::{Kv, SessionCommand, Transaction};
 use crate::command::spec::parse::is_keyword;
 use crate::command::spec::{ExecKind, Spec};
 use crate::command::table::error;
@@ -27,6 +27,7 @@ use crate::node::request::run::{ReplyState, RunRequest};
 use crate::node::request::txn::TxnBody;
 use crate::resp::reply::Reply;
 use crate::ring::key_placement::KeyPlacement;
+use crate::ring::slot::slot_of;
 use crate::runtime::time::Instant;
 
 use super::flow_control::ExpectedReply;
@@ -444,6 +445,9 @@ impl Session {
     /// Records a request whose reply comes later, if later ones may have to wait for it.
     fn record_order(&mut self, server: &Server, request: &Request<'_>, routes_version: u64) {
         let Request { spec, args, slot, quorum_override: ordered, readonly, .. } = *request;
+        if std::mem::take(&mut self.batch.is_barrier) {
+            return self.order.record_barrier(self.pending);
+        }
         let cluster = &server.node.cluster;
         // A group's leader runs requests in the order of their arrival.
         let is_linear = server.node.executor.router.is_linear(request);
@@ -483,6 +487,9 @@ impl Session {
         if spec.name == "waitaof" && self.may_have_written_linear(server) {
             return true;
         }
+        if !spec.is_key_first && self.may_span_shards(server, spec, args) {
+            return true;
+        }
         if self.order.is_empty() && !self.multi.is_open() {
             return false;
         }
@@ -496,6 +503,33 @@ impl Session {
             return self.must_follow(server, spec, args, true);
         }
         self.must_follow(server, spec, args, self.quorum_override != QuorumOverride::default())
+    }
+
+    /// Whether a request may run in several steps, which could overtake earlier requests.
+    fn may_span_shards(&self, server: &Server, spec: &'static Spec, args: &[&[u8]]) -> bool {
+        let (cluster, has_shards) =
+            (&server.node.cluster, server.node.executor.groups.has_shards());
+        let (mut first, mut spans) = (None, false);
+        let mut add_keys = |spec: &Spec, args: &[&[u8]]| {
+            let keys = spec.key_positions(args).into_iter().flatten().map(|at| args[at]);
+            for slot in keys.filter(|name| cluster.is_spread(name)).map(slot_of) {
+                spans |= *first.get_or_insert(slot) != slot;
+            }
+        };
+        match (spec.run, self.multi.is_open()) {
+            (ExecKind::Session(SessionCommand::Transaction(Transaction::Exec)), true)
+                if has_shards =>
+            {
+                self.multi.commands().for_each(|queued| add_keys(queued.spec, &queued.args()));
+            }
+            (ExecKind::Session(SessionCommand::Kv(Kv::Quorum)), false) => {
+                kv::wrapped_command(args).into_iter().for_each(|(spec, args)| add_keys(spec, args));
+            }
+            (ExecKind::Slot(_), false) => add_keys(spec, args),
+            (ExecKind::PerKey { .. }, false) if has_shards => add_keys(spec, args),
+            _ => {}
+        }
+        spans
     }
 
     /// The same for one command. `is_unordered` means that no coordinator orders it with other

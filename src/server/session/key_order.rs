@@ -206,6 +206,12 @@ impl KeyOrder {
         }
     }
 
+    /// Records an in-flight request that all later ones wait for.
+    pub(in crate::server) fn record_barrier(&mut self, pending: usize) {
+        let position = Some(self.completed + pending as u64);
+        (self.any, self.last) = (position, position);
+    }
+
     /// Records that `count` replies were delivered and `pending` remain.
     pub(in crate::server) fn complete(&mut self, count: usize, pending: usize) {
         self.completed += count as u64;

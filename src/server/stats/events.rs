@@ -31,7 +31,7 @@ struct ClusterView {
     /// Whether each member is reachable; `None` while its link is being set up.
     members: BTreeMap<NodeId, Option<bool>>,
     /// The last known leader of each group of level `linear`, by prefix.
-    leaders: BTreeMap<Vec<u8>, Option<NodeId>>,
+    leaders: BTreeMap<String, Option<NodeId>>,
     /// The last known coordinator of all keys, in the layout `together`.
     coordinator: Option<NodeId>,
     is_rebalancing: bool,
@@ -50,8 +50,9 @@ impl ClusterView {
             (member.node, is_reachable)
         });
         let leaders = node.linear.views().into_iter().map(|group| {
-            let leader = group.leader.or(before.leaders.get(&group.spec.prefix).copied().flatten());
-            (group.spec.prefix, leader)
+            let name = group.spec.describe();
+            let leader = group.leader.or(before.leaders.get(&name).copied().flatten());
+            (name, leader)
         });
         let has_coordinator = cluster.layout() == Layout::Together && !topology.is_linear(None);
         let coordinator = || cluster.coordinator(VnodeId(0)).or(before.coordinator);
@@ -88,10 +89,9 @@ impl ClusterView {
         {
             add("election", format!("{new} coordinates all keys"));
         }
-        for (prefix, leader) in &self.leaders {
-            if let Some(node) = leader.filter(|_| before.leaders.get(prefix) != Some(leader)) {
-                let prefix = prefix.escape_ascii();
-                add("election", format!("{node} leads the linear keyspace \"{prefix}\""));
+        for (name, leader) in &self.leaders {
+            if let Some(node) = leader.filter(|_| before.leaders.get(name) != Some(leader)) {
+                add("election", format!("{node} leads the linear {name}"));
             }
         }
         events
@@ -139,7 +139,7 @@ mod tests {
     fn view(members: &[(u16, Option<bool>)], leader: u16) -> ClusterView {
         ClusterView {
             members: members.iter().map(|&(node, is_up)| (NodeId(node), is_up)).collect(),
-            leaders: [(b"bank:".to_vec(), Some(NodeId(leader)))].into(),
+            leaders: [("keyspace \"bank:\"".to_owned(), Some(NodeId(leader)))].into(),
             coordinator: Some(NodeId(leader)),
             is_rebalancing: members.len() > 3,
         }

@@ -45,11 +45,13 @@ pub(super) struct LaneCompaction {
     /// Average number of copies of a live frame. A crash duplicates frames that were moved before
     /// their old segment was removed, and only an overwrite makes both copies dead.
     copies: f64,
+    /// The bytes of those duplicates. Keys that are written later have none.
+    duplicates: u64,
 }
 
 impl LaneCompaction {
     pub(super) fn update_live(&mut self, stored: u64) {
-        self.live = (stored as f64 * self.copies.max(1.0)) as u64;
+        self.live = ((stored as f64 * self.copies.max(1.0)) as u64).min(stored + self.duplicates);
     }
 
     /// Updates and returns the smoothed live bytes that determine the rate.
@@ -87,6 +89,7 @@ impl LaneCompaction {
         if number >= self.pass.last {
             if self.pass.live > 0 {
                 self.copies = self.pass.moved as f64 / self.pass.live as f64;
+                self.duplicates = self.pass.moved.saturating_sub(self.pass.live);
             }
             self.pass = CompactionPass { last, live: stored, moved: 0 };
         }
@@ -110,6 +113,8 @@ mod tests {
         lane.record_removed(3, 70, 5, 100);
         lane.update_live(100);
         assert_eq!(lane.live, 150, "a hundred bytes were moved as a hundred and fifty");
+        lane.update_live(1_000);
+        assert_eq!(lane.live, 1_050, "new keys have one copy");
         lane.update_live(0);
         assert_eq!(lane.live, 0, "all copies of a deleted key are dead");
         lane.record_removed(4, 40, 6, 100);

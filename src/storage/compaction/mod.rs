@@ -80,6 +80,9 @@ const PANIC_MESSAGE: &str =
 /// Pause when there is nothing to do.
 const IDLE_PAUSE: Duration = Duration::from_millis(50);
 
+/// The same while nothing is written.
+const REST_PAUSE: Duration = Duration::from_secs(4);
+
 // ---- status and control ----
 
 /// A lane whose scan cannot proceed.
@@ -192,6 +195,7 @@ impl Drop for RemovalGuard<'_> {
 struct CompactionSignals {
     stop: bool,
     requested: bool,
+    is_resting: bool,
 }
 
 impl CompactionHandle {
@@ -210,6 +214,12 @@ impl CompactionHandle {
             self.wakeup.notify_all();
         }
         fresh
+    }
+
+    /// Says whether the writes to the log have stopped, so that it need hardly be looked at.
+    pub fn set_resting(&self, is_resting: bool) {
+        self.signals.lock().is_resting = is_resting;
+        self.wakeup.notify_all();
     }
 
     /// Enables or disables key files. Only a store with a memory budget benefits from them.
@@ -746,7 +756,10 @@ pub fn compaction_loop(mut compactor: Compactor) {
     let mut due = Instant::now();
     while !shared.is_stopped() {
         match compactor.step() {
-            CompactionStep::Idle => shared.sleep(IDLE_PAUSE),
+            CompactionStep::Idle => {
+                let is_resting = shared.signals.lock().is_resting;
+                shared.sleep(if is_resting { REST_PAUSE } else { IDLE_PAUSE });
+            }
             CompactionStep::Waiting => shared.sleep(DISK_RETRY_DELAY),
             // This step processed buffered frames, which were charged to the rate limit when read.
             CompactionStep::Progress { bytes: 0 } => {}

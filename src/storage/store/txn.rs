@@ -272,6 +272,12 @@ impl TxnGuard<'_> {
         self.locked.iter().map(|locked| locked.vnode)
     }
 
+    /// Reads the keys as of an earlier `time`. The caller has kept them from changing since.
+    pub fn rewind(&mut self, time: UnixMs) {
+        self.now = time;
+        self.locked.iter_mut().for_each(|locked| locked.now = time);
+    }
+
     /// Allows reading keys of any vnode. The caller then locks the [missing
     /// vnodes](Self::unlocked_reads) and retries.
     pub fn allow_any_key(&mut self) {

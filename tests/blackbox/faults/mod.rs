@@ -4,6 +4,7 @@
 mod degraded;
 mod linear;
 mod regions;
+mod shards;
 
 use std::env;
 use std::fmt;

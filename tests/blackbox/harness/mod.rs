@@ -17,7 +17,8 @@
 //! A feature that replicates anything adds its requests to [`workload`]. [`dynamo`] runs the levels
 //! `eventual` and `quorum`, and [`linear`] holds that level to its stronger promise. [`degraded`]
 //! runs all levels at their limits and without a member, and checks that they keep serving.
-//! [`regions`] runs them in regions that are far apart.
+//! [`regions`] runs them in regions that are far apart, and [`shards`] level `linear` in many
+//! groups.
 
 mod bulk_load;
 mod check;
@@ -32,6 +33,7 @@ mod liveness;
 pub(crate) mod nodes;
 pub(crate) mod regions;
 pub(crate) mod schedule;
+pub(crate) mod shards;
 mod workload;
 
 use std::collections::BTreeMap;

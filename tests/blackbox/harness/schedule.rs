@@ -168,7 +168,7 @@ pub(crate) trait Observer {
 /// The rounds of one run.
 #[derive(Debug)]
 pub(crate) struct Schedule {
-    /// Number of initial members.
+    /// The usual number of members.
     size: usize,
     kinds: Vec<Fault>,
     rng: Rng,
@@ -203,6 +203,12 @@ impl Schedule {
             deck,
             rounds_due: opening.len(),
         }
+    }
+
+    /// The same, after rounds in which so many nodes join.
+    pub(crate) fn growing_by(mut self, growth: usize) -> Schedule {
+        self.deck.extend(vec![Join; growth]);
+        Schedule { size: self.size + growth, rounds_due: self.rounds_due + growth, ..self }
     }
 
     /// Whether the run is incomplete, however long it has taken.

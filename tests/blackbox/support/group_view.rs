@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-/// One node's view of the cluster's only group.
+/// One node's view of a group.
 #[derive(Debug)]
 pub(crate) struct GroupView(BTreeMap<String, String>);
 
@@ -14,6 +14,20 @@ impl GroupView {
         }
         let fields = line.split(',').filter_map(|field| field.split_once('='));
         Ok(GroupView(fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()))
+    }
+
+    /// Parses all groups in a reply to `INFO linear`.
+    pub(crate) fn all(id: usize, info: &str) -> Result<Vec<GroupView>, String> {
+        let line_of = |number| {
+            info.lines().find_map(|line| line.strip_prefix(&format!("linear_group{number}:")))
+        };
+        let lines = [line_of(0).unwrap_or_default()].into_iter().chain((1..).map_while(line_of));
+        lines.map(|line| GroupView::parse(id, line)).collect()
+    }
+
+    /// Whether it has locks or decisions of requests across shards.
+    pub(crate) fn has_open_requests(&self) -> bool {
+        self.0.get("open").is_some_and(|count| count != "0")
     }
 
     pub(crate) fn text(&self, field: &str) -> &str {

@@ -26,7 +26,7 @@ use crate::runtime::task::yield_now;
 use super::LinearGroup;
 use super::gated::LEADER_CHANGED;
 
-const CROSS_GROUP: &str =
+pub(in crate::node::request) const CROSS_GROUP: &str =
     "CROSSSLOT Keys in request belong to different keyspaces, one of level linear";
 const NO_LEADER: &str =
     "CLUSTERDOWN no majority of this keyspace's replicas is reachable, nothing was done";
@@ -35,12 +35,21 @@ const STALLED: &str = "CLUSTERDOWN this keyspace's replicas have elected no lead
 const NOT_SERVING: &str =
     "TRYAGAIN this keyspace's leader is unreachable or overloaded, nothing was done";
 
+/// Why no one group can run a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::node) enum GroupConflict {
+    /// Its keys are in several keyspaces.
+    Keyspaces,
+    /// They are in several shards of one.
+    Shards,
+}
+
 impl Router {
-    /// The group whose keys a request names. `Err` says why its keys cannot be combined.
+    /// The group whose keys a request names.
     pub(in crate::node) fn group_for(
         &self,
         request: &Request<'_>,
-    ) -> Result<Option<Arc<LinearGroup>>, &'static str> {
+    ) -> Result<Option<Arc<LinearGroup>>, GroupConflict> {
         let mut vnodes = match request.spec.run {
             ExecKind::Slot(_) | ExecKind::PerKey { .. } | ExecKind::Atomic(_) => keys_of(request)
                 .map(|key| match request.slot {
@@ -59,7 +68,15 @@ impl Router {
             Some(group) => !group.spec.vnodes.contains(&vnode.0),
             None => self.groups.contains(vnode),
         };
-        if vnodes.any(is_apart) { Err(CROSS_GROUP) } else { Ok(group) }
+        let mut apart = vnodes.filter(|&vnode| is_apart(vnode)).peekable();
+        if apart.peek().is_none() {
+            return Ok(group);
+        }
+        let placement = self.cluster.key_placement();
+        match apart.all(|it| placement.ring_at(it) == placement.ring_at(first)) {
+            true => Err(GroupConflict::Shards),
+            false => Err(GroupConflict::Keyspaces),
+        }
     }
 
     /// Whether a request names a key of level `linear`.

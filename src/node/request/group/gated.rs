@@ -25,9 +25,11 @@ use crate::node::request::router::Router;
 use crate::node::request::txn::with_single_command_txn;
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::Reply;
+use crate::ring::database::txn_table_key;
 use crate::ring::topology::Topology;
 use crate::storage::store::expire::ExpireOutcome;
 
+use super::slot_locks::SharedTxnTable;
 use super::{GroupScope, LinearGroup};
 
 pub(in crate::node::request) const LEADER_CHANGED: &str =
@@ -65,6 +67,10 @@ impl Executor {
                 spec: group.spec.clone(),
                 gate,
                 topology_lock: Default::default(),
+                txns: group.spec.shard.map(|_| {
+                    let key = txn_table_key(group.spec.home(), cluster.routes.main_vnodes());
+                    Arc::new(SharedTxnTable::new(key, group.lock_waiters.clone()))
+                }),
             }),
         };
         Executor::around(local, &self.replication, &self.metrics, self.grace_periods.clone())
@@ -90,6 +96,13 @@ impl LocalExecutor {
     /// Whether requests wait for a cold value or a long script.
     pub(in crate::node) fn has_parked_requests(&self) -> bool {
         !self.parked.is_idle()
+    }
+
+    /// Whether a key may expire within this time.
+    pub(in crate::node) fn has_expiry_within(&self, ms: u64) -> bool {
+        let store = &self.engine.store;
+        let until = UnixMs(store.clamp_now(UnixMs(0)).0 + ms);
+        self.own_vnodes().any(|vnode| store.has_expiry_due(VnodeId(vnode), until))
     }
 
     /// As follower, drops from the expiry index the keys that the leader has deleted by `now`.
@@ -119,7 +132,7 @@ impl Router {
         let at = match batch.held.iter().position(|(permit, _)| permit.is_for(gate)) {
             Some(at) => at,
             None => {
-                let permit = gate.enter()?;
+                let permit = gate.enter().filter(|permit| self.local.load_txns(permit.term))?;
                 self.engine.store.advance_time(permit.now);
                 batch.held.push((permit, HeldOutput::default()));
                 batch.held.len() - 1
@@ -256,6 +269,10 @@ impl Router {
             let (later, actor) = (UnixMs(now.0 + EXPIRY_RETRY_MS), self.engine.actor());
             store.write(vnode, now, |locked| {
                 for key in &keys {
+                    if self.local.is_key_locked(key) {
+                        locked.defer_expiry(key, later);
+                        continue;
+                    }
                     self.local.blocked.signal_expiry(key);
                     let at = locked.expired_at(key).filter(|_| batch.events.is_enabled());
                     batch.records.clear();

@@ -11,10 +11,11 @@
 //! every command runs as it does on a single node, and replication streams, repair and hinted
 //! handoff never meet a group's keys.
 
-mod dispatch;
+pub(super) mod dispatch;
 pub(super) mod gated;
 mod instant;
 mod placement;
+pub(super) mod slot_locks;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -29,6 +30,9 @@ use crate::runtime::lock::{Mutex, RwLock};
 use crate::runtime::time::Instant;
 
 use super::Executor;
+use super::shard::HomeCache;
+
+use slot_locks::{LockWaiters, SharedTxnTable};
 
 /// The request side of one group on this node, whether or not the node is a replica.
 pub(crate) struct LinearGroup {
@@ -39,6 +43,11 @@ pub(crate) struct LinearGroup {
     pub(in crate::node) blocked: Arc<BlockedClients>,
     /// Whether it has no leader although a majority of its voters is reachable.
     pub(in crate::node) is_stalled: AtomicBool,
+    /// Whether its driver has had nothing to do for a while.
+    pub(in crate::node) is_idle: AtomicBool,
+    pub(in crate::node) lock_waiters: Arc<LockWaiters>,
+    /// What this node knows of it as the home of requests across groups.
+    pub(in crate::node) as_home: HomeCache,
     /// Where requests go, and the executor of the loaded store, if there is one.
     state: RwLock<(GroupRoute, Option<Arc<Executor>>)>,
 }
@@ -47,9 +56,13 @@ impl LinearGroup {
     /// Creates a group whose requests wait. `origin` is the zero of its monotonic clock.
     pub(in crate::node) fn new(spec: GroupSpec, origin: Instant) -> LinearGroup {
         let (batches, wake) = Default::default();
+        let queue = Arc::<WaitingQueue>::default();
         LinearGroup {
             inbox: Arc::new(HeldInbox { batches, wake, origin }),
-            queue: Arc::default(),
+            lock_waiters: Arc::new(LockWaiters::new(queue.clone())),
+            as_home: HomeCache::default(),
+            is_idle: AtomicBool::new(false),
+            queue,
             blocked: Arc::new(BlockedClients::of_group(spec.id)),
             is_stalled: AtomicBool::new(false),
             state: RwLock::new((GroupRoute::Wait, None)),
@@ -90,12 +103,15 @@ pub(in crate::node) struct GroupScope {
     pub(in crate::node) spec: GroupSpec,
     pub(in crate::node) gate: Arc<CommandGate>,
     topology_lock: Mutex<()>,
+    /// Set if the group is a shard.
+    txns: Option<Arc<SharedTxnTable>>,
 }
 
 /// The groups of the cluster.
 pub(crate) struct LinearGroups {
     all: RwLock<Vec<Arc<LinearGroup>>>,
     is_any: AtomicBool,
+    has_shards: AtomicBool,
     /// A bitmap of their vnodes.
     vnodes: [AtomicU64; VNODES_MAX as usize / 64],
 }
@@ -103,7 +119,8 @@ pub(crate) struct LinearGroups {
 impl Default for LinearGroups {
     fn default() -> LinearGroups {
         let vnodes = std::array::from_fn(|_| AtomicU64::new(0));
-        LinearGroups { all: RwLock::default(), is_any: AtomicBool::new(false), vnodes }
+        let (all, is_any, has_shards) = Default::default();
+        LinearGroups { all, is_any, has_shards, vnodes }
     }
 }
 
@@ -112,6 +129,11 @@ impl LinearGroups {
     #[inline]
     pub(crate) fn is_any(&self) -> bool {
         self.is_any.load(Ordering::Acquire)
+    }
+
+    /// Whether a keyspace has several groups.
+    pub(crate) fn has_shards(&self) -> bool {
+        self.has_shards.load(Ordering::Acquire)
     }
 
     /// Whether `vnode` belongs to a group.
@@ -126,10 +148,10 @@ impl LinearGroups {
         self.contains(vnode).then(|| self.find(|spec| spec.vnodes.contains(&vnode.0)))?
     }
 
-    /// The executor of the default keyspace, if that is a group which this node serves without
+    /// The executor of the default keyspace, if that is one group which this node serves without
     /// delay.
     pub(in crate::node) fn serving_leader(&self) -> Option<Arc<Executor>> {
-        self.of_vnode(VnodeId(0))?.serving_executor()
+        self.of_vnode(VnodeId(0)).filter(|group| group.spec.shard.is_none())?.serving_executor()
     }
 
     pub(in crate::node) fn by_id(&self, id: GroupId) -> Option<Arc<LinearGroup>> {
@@ -140,7 +162,7 @@ impl LinearGroups {
         self.all.read().iter().find(|group| is_wanted(&group.spec)).cloned()
     }
 
-    /// All groups, that of the default keyspace first.
+    /// All groups, by their numbers.
     pub(crate) fn all(&self) -> Vec<Arc<LinearGroup>> {
         if self.is_any() { self.all.read().clone() } else { Vec::new() }
     }
@@ -154,13 +176,17 @@ impl LinearGroups {
         }
         self.vnodes.iter().zip(words).for_each(|(word, bits)| word.store(bits, Ordering::Release));
         self.is_any.store(!groups.is_empty(), Ordering::Release);
+        self.has_shards.store(groups.iter().any(|it| it.spec.shard.is_some()), Ordering::Release);
         *all = groups;
     }
 
-    /// Why this node cannot serve the default keyspace, if that is a group.
+    /// Why this node cannot serve the default keyspace, if that is at level `linear`.
     pub(in crate::node) fn unready_reason(&self) -> Option<String> {
-        let group = self.of_vnode(VnodeId(0))?;
-        let is_ready = matches!(group.route(), GroupRoute::Serve | GroupRoute::Forward(_));
+        let is_ready = self
+            .all()
+            .iter()
+            .filter(|group| group.spec.prefix.is_empty())
+            .all(|group| matches!(group.route(), GroupRoute::Serve | GroupRoute::Forward(_)));
         (!is_ready)
             .then(|| "knows no leader that serves; a majority of the replicas must be up".into())
     }

@@ -64,7 +64,10 @@ impl TxnExecutor<'_, '_> {
     }
 
     fn lock_all(&mut self, vnodes: &[VnodeId], is_part: bool) -> Result<(), &'static str> {
-        if !self.owns_ring || !is_part && !self.executor.is_together() {
+        // A part has no keys, so it takes the locks in order.
+        if !(is_part && self.executor.scope.is_some()
+            || self.owns_ring && self.executor.is_together())
+        {
             return Err(
                 "ERR several nodes have the keys: a transaction or script cannot access all of \
                  them",

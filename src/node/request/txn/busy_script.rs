@@ -194,7 +194,12 @@ impl Scripting {
         spec: &Spec,
         keys: impl Iterator<Item = &'k [u8]>,
     ) -> Option<BusyStatus> {
-        if self.cluster.routes.is_together() && matches!(spec.run, ExecKind::Atomic(_)) {
+        let mut keys = keys.peekable();
+        let has_all_keys =
+            matches!(spec.run, ExecKind::Atomic(AtomicCommand::One)) && keys.peek().is_none();
+        if has_all_keys
+            || self.cluster.routes.is_together() && matches!(spec.run, ExecKind::Atomic(_))
+        {
             // Transactions run one at a time, even those that have locked no vnode.
             return self.busy_scripts.find_script(|_| true);
         }

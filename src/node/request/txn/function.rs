@@ -187,7 +187,8 @@ impl TxnExecutor<'_, '_> {
     /// the libraries, that node may have missed a change.
     fn is_current_library(&mut self, text: &[u8]) -> bool {
         let vnode = self.executor.engine.store.vnode_of(&LIBRARIES_KEY);
-        if !self.executor.scope.as_ref().is_some_and(|scope| scope.spec.vnodes.contains(&vnode.0)) {
+        let scope = self.executor.scope.as_ref().filter(|_| self.owns_ring);
+        if !scope.is_some_and(|scope| scope.spec.vnodes.contains(&vnode.0)) {
             return true;
         }
         if self.txn.read_vnode(vnode).is_none() {

@@ -14,6 +14,7 @@ pub(crate) mod busy_script;
 pub(super) mod function;
 pub mod function_library;
 mod function_repeat;
+mod part;
 pub(super) mod publish;
 pub(crate) mod script;
 
@@ -36,6 +37,7 @@ use crate::command::spec::{ExecKind, Spec};
 use crate::command::table::{lookup_internal, lookup_spec};
 use crate::command::txn::{self, TxnBuilder, TxnStep};
 use crate::coordinator::quorum::Quorum;
+use crate::linear::txn::slots::SlotSet;
 use crate::node::common::batch::{Batch, TakeReplyTo};
 use crate::node::common::command_trace::SlowCommand;
 use crate::node::common::hit_stats::{CountingViews, HitStats};
@@ -50,6 +52,7 @@ use crate::node::request::local::LocalExecutor;
 use crate::peer::message::{ForwardMode, FwdStatus};
 use crate::resp::reply::Reply;
 use crate::ring::keyspace_ring::Ring;
+use crate::ring::slot::slot_of;
 use crate::runtime::lock::MutexGuard;
 use crate::runtime::time::Instant;
 use crate::script::source::ScriptSource;
@@ -59,6 +62,7 @@ use crate::storage::store::txn::TxnGuard;
 use crate::storage::store::vnode_write::VnodeWrite;
 use crate::value::view::KeyReader;
 
+use super::group::slot_locks::wanted_slots;
 use super::invoke::Invocation;
 use super::router::{PART_REPLY_SIZE, Router};
 use super::slowlog::is_timed;
@@ -69,7 +73,7 @@ use super::write::{WriteContext, replace_reply};
 pub(super) const SIZE_MAX: usize = PEER_FRAME_SIZE_MAX / 4;
 
 /// The error for keys in several slots.
-const CROSSSLOT: &str = "CROSSSLOT Keys in request don't hash to the same slot";
+pub(super) const CROSSSLOT: &str = "CROSSSLOT Keys in request don't hash to the same slot";
 const TOPOLOGY_AWAITED: &str =
     "TRYAGAIN this node does not have the cluster's topology yet, nothing was done";
 
@@ -104,6 +108,8 @@ pub(super) struct TxnExecutor<'r, 'u> {
     keys: &'r [LocatedKey<'r>],
     /// Whether it may have taken a noticeable time.
     may_be_long: bool,
+    /// Whether it is a shard's part of a request, of which the others run in any case.
+    is_part: bool,
 }
 
 /// What a transaction runs.
@@ -140,9 +146,11 @@ impl LocalExecutor {
     }
 
     /// Checks that one node coordinates all of these sorted vnodes.
-    fn check_together(&self, vnodes: &[VnodeId]) -> Result<(), &'static str> {
+    pub(super) fn check_together(&self, vnodes: &[VnodeId]) -> Result<(), &'static str> {
         let homes = self.cluster.key_placement();
         match *vnodes {
+            // The node has routed only this shard's keys here.
+            _ if self.txns().is_some() => Ok(()),
             [first, .., last] if homes.ring_at(first) != homes.ring_at(last) => {
                 Err(CROSS_RING_ERROR)
             }
@@ -234,8 +242,11 @@ impl LocalExecutor {
     ) -> Result<(), ColdKeys> {
         let mut keys = Vec::new();
         self.cluster.locate_keys(&request.command(), &mut keys);
-        let (vnodes, quorum) =
-            (&sorted_vnodes(keys.iter().map(|one| one.vnode)), self.cluster.quorum_for(request));
+        let vnodes = &match self.txns().is_some() && wanted_slots(request) == SlotSet::All {
+            true => self.own_vnodes().map(VnodeId).collect(),
+            false => sorted_vnodes(keys.iter().map(|one| one.vnode)),
+        };
+        let quorum = self.cluster.quorum_for(request);
         LocalTxn { request, body: &TxnBody::Request, keys: &keys, vnodes, quorum }
             .run(self, batch, out)
     }
@@ -356,6 +367,10 @@ impl LocalTxn<'_> {
         let _one = (owns_ring && ring.is_none()).then(|| executor.lock_exclusive_txn());
         let (mut undeclared, mut may_be_long) = (Vec::new(), false);
         engine.store.txn(vnodes, now, |txn| {
+            executor.require_unlocked(|| match body {
+                TxnBody::Request => wanted_slots(request),
+                _ => SlotSet::Some(keys.iter().map(|one| one.slot).collect()),
+            })?;
             if unlikely!(what == AtomicCommand::Watch) {
                 return write_watch_digests(txn, request, &mut batch.random, out);
             }
@@ -382,6 +397,7 @@ impl LocalTxn<'_> {
                 slow: &mut batch.slow,
                 keys,
                 may_be_long: false,
+                is_part: false,
             };
             match body {
                 TxnBody::Commands { watched, commands } => running.exec(watched, commands, out),
@@ -435,7 +451,8 @@ pub(super) fn with_single_command_txn<T>(
 }
 
 /// Whether a request is a transaction of one MSET, DEL or UNLINK. Those rarely need the old values,
-/// which together may not fit in memory, so they are not loaded beforehand.
+/// which together may not fit in memory, so they are not loaded beforehand. Nor are those of a
+/// lock's holder, which must not be parked behind the requests that wait for it.
 pub(super) fn loads_on_demand(request: &Request<'_>) -> bool {
     let is_split = |step: &TxnStep<'_>| match step {
         TxnStep::Command(args) => {
@@ -443,8 +460,10 @@ pub(super) fn loads_on_demand(request: &Request<'_>) -> bool {
         }
         TxnStep::Replied(_) => false,
     };
-    matches!(request.spec.run, ExecKind::Atomic(AtomicCommand::One))
-        && txn::TxnRequest::decode(request.args).is_some_and(|txn| txn.steps.iter().all(is_split))
+    std::ptr::eq(request.spec, &txn::specs::PART_HELD)
+        || matches!(request.spec.run, ExecKind::Atomic(AtomicCommand::One))
+            && txn::TxnRequest::decode(request.args)
+                .is_some_and(|txn| txn.steps.iter().all(is_split))
 }
 
 /// Whether a request is a transaction of one command that only reads.
@@ -538,6 +557,9 @@ impl TxnExecutor<'_, '_> {
         let Some(txn::TxnRequest { watched, steps }) = txn::TxnRequest::decode(request.args) else {
             return out.error("ERR malformed internal transaction request, nothing was done");
         };
+        if txn::specs::is_part(request.spec) {
+            return self.run_part(request, &txn::TxnRequest { watched, steps }, out);
+        }
         if !watched.iter().all(|&(key, before)| self.is_unchanged(key, before)) {
             return out.null_array();
         }
@@ -610,7 +632,14 @@ impl TxnExecutor<'_, '_> {
                 }
             }
             self.check_contract(cluster.quorum_of(args[index]))?;
-            if self.txn.read(args[index]).is_some() {
+            // Any other slot of a shard may be locked.
+            let is_declared = || {
+                let slot = slot_of(args[index]);
+                self.keys.iter().any(|one| one.slot == slot)
+            };
+            if self.txn.read(args[index]).is_some()
+                && (self.executor.txns().is_none() || is_declared())
+            {
                 continue;
             }
             if !self.owns_ring {
@@ -649,7 +678,7 @@ impl TxnExecutor<'_, '_> {
     #[inline(never)]
     pub(super) fn run(&mut self, command: &ResolvedCommand<'_>, out: &mut Reply) {
         let ResolvedCommand { spec, args, slot } = *command;
-        let size_max = match spec.flags.has(Flag::Denyoom) {
+        let size_max = match spec.flags.has(Flag::Denyoom) && !self.is_part {
             true => self.executor.engine.script_memory_limit(SIZE_MAX),
             false => SIZE_MAX,
         };

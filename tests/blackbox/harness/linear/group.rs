@@ -1,28 +1,44 @@
-//! The leader and the health of the Raft group of a linear keyspace.
+//! The leaders and the health of the Raft groups of a linear keyspace.
+
+use std::collections::BTreeMap;
 
 use crate::harness::nodes::Nodes;
+use crate::support::client::text;
 use crate::support::group_view::GroupView;
 
-fn view_of(nodes: &Nodes, id: usize) -> Result<GroupView, String> {
-    GroupView::parse(id, &nodes.info(id, "linear", "linear_group0")?)
-}
-
-/// The node that leads in the highest term, among those that answer.
-pub(crate) fn leader(nodes: &Nodes) -> Option<usize> {
-    let views = nodes.ids().into_iter().filter_map(|id| Some((id, view_of(nodes, id).ok()?)));
+fn leader_among<'v>(views: impl Iterator<Item = (usize, &'v GroupView)>) -> Option<usize> {
     let leaders = views.filter(|(_, view)| view.text("role") == "leader");
     leaders.max_by_key(|(_, view)| view.number("term")).map(|(id, _)| id)
 }
 
-/// The group can take the next fault: all nodes follow one leader, and `n` members vote, have all
-/// committed entries and are not amnesiac.
+/// The node that leads the first group in the highest term, among those that answer.
+pub(crate) fn leader(nodes: &Nodes) -> Option<usize> {
+    let view_of = |id| GroupView::parse(id, &nodes.info(id, "linear", "linear_group0")?);
+    let views = nodes.ids().into_iter().filter_map(|id| Some((id, view_of(id).ok()?)));
+    leader_among(Vec::from_iter(views).iter().map(|(id, view)| (*id, view)))
+}
+
+/// Every group can take the next fault.
 pub(crate) fn check_health(nodes: &Nodes, n: usize) -> Result<(), String> {
-    let leader = leader(nodes).ok_or("there is no leader")?;
-    let leading = view_of(nodes, leader)?;
+    let mut groups = BTreeMap::<usize, BTreeMap<usize, GroupView>>::new();
+    for id in nodes.ids() {
+        let views = GroupView::all(id, &text(&nodes.request(id, "INFO linear")?))?;
+        for (number, view) in views.into_iter().enumerate() {
+            groups.entry(number).or_default().insert(id, view);
+        }
+    }
+    groups.values().try_for_each(|views| check_group(views, n))
+}
+
+/// All nodes follow one leader, which has no lock and no decision left; and `n` members vote, have
+/// all committed entries and are not amnesiac.
+fn check_group(views: &BTreeMap<usize, GroupView>, n: usize) -> Result<(), String> {
+    let leader = leader_among(views.iter().map(|(id, view)| (*id, view)));
+    let leader = leader.ok_or_else(|| format!("there is no leader: {views:?}"))?;
+    let leading = &views[&leader];
     let voters: Vec<&str> = leading.text("voters").split('+').collect();
     let mut healthy_voters = 0;
-    for id in nodes.ids() {
-        let view = view_of(nodes, id)?;
+    for (id, view) in views {
         let is_voter = voters.contains(&format!("n{id}").as_str());
         let is_healthy = match view.text("role") {
             "none" => !is_voter,
@@ -38,5 +54,6 @@ pub(crate) fn check_health(nodes: &Nodes, n: usize) -> Result<(), String> {
         }
         healthy_voters += usize::from(is_voter);
     }
-    if healthy_voters == n && voters.len() == n { Ok(()) } else { Err(format!("{leading:?}")) }
+    let is_healthy = healthy_voters == n && voters.len() == n && !leading.has_open_requests();
+    if is_healthy { Ok(()) } else { Err(format!("{leading:?}")) }
 }

@@ -37,6 +37,8 @@ pub(crate) enum Workload {
     /// One register with large values, which become cold and make the log grow.
     Blob,
     Bank,
+    /// A bank with an account in each sixteenth of the slots, and so in every shard.
+    WideBank,
     Counter,
     Lists,
     Lock,
@@ -51,9 +53,14 @@ impl Workload {
             Workload::Queue => 2,
             Workload::Registers | Workload::Lists => 3,
             Workload::Bank => 4,
+            Workload::WideBank => SHARD_TAGS.len(),
         }
     }
 }
+
+/// A hash tag for each sixteenth of the slots.
+pub(crate) const SHARD_TAGS: [u8; 16] =
+    [10, 3, 61, 43, 11, 2, 60, 42, 12, 1, 63, 41, 13, 0, 62, 40];
 
 /// An account's version is a unique number times this, plus its balance.
 pub(crate) const BALANCE_LIMIT: u64 = 1_000;
@@ -139,7 +146,10 @@ pub(crate) struct KeySet {
 
 impl KeySet {
     pub(crate) fn key(self, key: Key) -> String {
-        format!("{self}:{key}")
+        match self.workload {
+            Workload::WideBank => format!("{self}:{{{}}}", SHARD_TAGS[key]),
+            _ => format!("{self}:{key}"),
+        }
     }
 }
 

@@ -10,6 +10,7 @@
 //! checked. At the end of a run all keys are read and checked again. Further tests show that
 //! these clients, faults and checks tell a correct system from a broken one.
 
+mod backup;
 mod check;
 mod group;
 pub(crate) mod history;
@@ -62,6 +63,9 @@ pub(crate) struct Setup {
     regions: usize,
     n: usize,
     flags: &'static str,
+    is_sharded: bool,
+    /// How many nodes join in its first rounds.
+    pub(super) growth: usize,
     pub(crate) has_blobs: bool,
 }
 
@@ -72,6 +76,8 @@ const THREE: Setup = Setup {
     regions: 0,
     n: 3,
     flags: "",
+    is_sharded: false,
+    growth: 0,
     has_blobs: false,
 };
 
@@ -90,6 +96,23 @@ pub(super) const REGIONAL_SETUPS: [Setup; 2] = [
     Setup { name: "linear-keyspace-n3-3x2", scope: Scope::Keyspace, nodes: 6, regions: 3, ..THREE },
 ];
 
+pub(crate) const SHARDED_SETUPS: [Setup; 5] = {
+    let shards = Setup { is_sharded: true, ..THREE };
+    [
+        Setup { name: "shards-3to6", growth: 3, ..shards },
+        Setup { name: "shards-keyspace-4", scope: Scope::Keyspace, nodes: 4, ..shards },
+        Setup { name: "shards-5", nodes: 5, flags: "--uncertain-closes no", ..shards },
+        Setup { name: "shards-3", ..shards },
+        Setup {
+            name: "shards-keyspace-3x2",
+            scope: Scope::Keyspace,
+            nodes: 6,
+            regions: 3,
+            ..shards
+        },
+    ]
+};
+
 impl Setup {
     /// A cluster at the default level, with one coordinator.
     pub(crate) fn eventual(nodes: usize, flags: &'static str) -> Setup {
@@ -97,7 +120,11 @@ impl Setup {
     }
 
     pub(crate) fn launch(self) -> Launch {
-        let level = if self.scope == Scope::Cluster { "--level linear" } else { "" };
+        let level = match self.scope {
+            Scope::Cluster if self.is_sharded => "--level linear --layout spread",
+            Scope::Cluster => "--level linear",
+            _ => "",
+        };
         let flags = format!("--n {} {level} {}", self.n, self.flags);
         Launch {
             size: self.nodes,
@@ -117,7 +144,7 @@ impl fmt::Display for Setup {
 
 pub(crate) fn run(setup: Setup, plan: &Plan, seed: u64, totals: &Totals) -> Result<(), String> {
     let others = [POWER, CLOCK, [Fault::Outage, Fault::Transfer]].concat();
-    let schedule = plan.schedule(&setup.launch(), &others, seed);
+    let schedule = plan.schedule(&setup.launch(), &others, seed).growing_by(setup.growth);
     Run::new(setup, plan.launch(setup.launch())).complete(schedule, plan.duration, totals)
 }
 
@@ -207,7 +234,9 @@ impl Run {
         self.nodes.start()?;
         if self.setup.scope == Scope::Keyspace {
             self.nodes.await_convergence()?;
-            let create = format!("KV.KEYSPACE CREATE {PREFIX} LEVEL linear N {}", self.setup.n);
+            let (n, layout) =
+                (self.setup.n, if self.setup.is_sharded { " LAYOUT spread" } else { "" });
+            let create = format!("KV.KEYSPACE CREATE {PREFIX} LEVEL linear N {n}{layout}");
             eventually("the keyspace is created", WITHIN, || self.nodes.request(1, &create))?;
         }
         self.await_health()?;
@@ -304,6 +333,7 @@ impl Run {
             reply_within,
             may_shorten_ttls: may_evict_locks || round.is_some_and(Round::may_shorten_ttls),
             is_beside_eventual: self.setup.scope == Scope::Keyspace,
+            is_sharded: self.setup.is_sharded,
         }
     }
 
@@ -323,7 +353,10 @@ impl Run {
             for (nth, node) in nodes.client_addresses().into_iter().enumerate() {
                 let roles = [Role::Mixed, Role::Mixed, Role::Reader, Role::Consumer];
                 let blobs = (setup.has_blobs && nth < 2).then_some(Role::Blobs);
-                for role in roles.into_iter().chain(blobs) {
+                // The bulk load would make them slow.
+                let backups =
+                    (setup.is_sharded && load.is_none() && nth == 0).then_some(Role::Backups);
+                for role in roles.into_iter().chain(blobs).chain(backups) {
                     let worker = Worker::new(history, rules, node, rng.fork());
                     scope.spawn(move || worker.run(role, is_over));
                 }

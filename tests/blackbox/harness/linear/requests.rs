@@ -163,7 +163,7 @@ pub(crate) fn set_get(set: KeySet, key: Key, version: Version) -> Request {
 /// still had these versions.
 pub(crate) fn watched(key_set: KeySet, reads: Vec<Step>, writes: &[(Key, Version)]) -> Request {
     let parts = writes.iter().map(|&(key, version)| set(key_set, key, version)).collect();
-    let is_bank = key_set.workload == Workload::Bank;
+    let is_bank = matches!(key_set.workload, Workload::Bank | Workload::WideBank);
     let multi = Request::multi(if is_bank { "bank transfer" } else { "WATCH and MULTI" }, parts);
     let intent = [reads, multi.intent].concat();
     let steps = intent.clone();
@@ -178,6 +178,27 @@ pub(crate) fn swap(set: KeySet, key: Key, old: Version, new: Version) -> Request
         let found = decode(set, reply)?;
         Some(if found == old { swapped() } else { vec![Step::Read(key, found)] })
     })
+}
+
+/// Copies a register, which the checker cannot follow, to a key outside its set, and reads the copy
+/// and another register. It has two stages if the keys lie in several shards.
+pub(crate) fn read_through_copy(set: KeySet, keys: &[Key], scratch: &str) -> Request {
+    let step = |words: String, is_right: fn(&Value) -> bool| {
+        Request::new("", set, command(&words), vec![], move |it| is_right(it).then(Vec::new))
+    };
+    let is_count = |reply: &Value| count(reply).is_some();
+    let parts = vec![
+        get(set, keys[1]),
+        step(format!("COPY {} {scratch}", set.key(keys[0])), is_count),
+        Request { commands: vec![command(&format!("GETDEL {scratch}"))], ..get(set, keys[0]) },
+    ];
+    Request::multi("COPY in MULTI", parts)
+}
+
+/// A backup, as a read of all keys of a key set.
+pub(crate) fn backup(set: KeySet) -> Request {
+    let commands = vec![command("KV.BACKUP START")];
+    Request { name: "backup", commands, ..mget(set, (0..set.workload.keys()).collect()) }
 }
 
 pub(crate) fn increment(set: KeySet) -> Request {
@@ -206,6 +227,7 @@ pub(crate) fn list_access(set: KeySet, key: Key, element: Option<Version>) -> Re
 pub(crate) fn list_accesses(
     set: KeySet,
     accesses: &[(Key, Option<Version>)],
+    allows_scripts: bool,
     rng: &mut Rng,
 ) -> Request {
     let parts = accesses.iter().map(|&(key, element)| list_access(set, key, element)).collect();
@@ -216,6 +238,7 @@ pub(crate) fn list_accesses(
         words += &element.map_or(" read".to_owned(), |element| format!(" {element}"));
     }
     let (name, command) = match rng.u8(..3) {
+        _ if !allows_scripts => return multi,
         0 => return multi,
         1 => ("lists in EVAL", eval(LISTS_BODY, &words)),
         _ => ("lists in FCALL", command(&format!("FCALL lists {words}"))),

@@ -7,16 +7,21 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
+use crate::harness::PREFIX;
 use crate::harness::ledger::Outcome;
 use crate::harness::liveness::is_hang;
 use crate::platform::thread;
 use crate::support::client::{Client, Value, encode};
 
+use super::backup;
 use super::history::{BALANCE_LIMIT, History, Key, KeySet, Op, Step, Version, Workload, balance};
 use super::requests::{self, Command, Request, command};
 
 /// The mean pause between two steps of a client. Several clusters share the processors.
 const PACE_MS: u64 = 10;
+
+/// A tenth of the mean pause between two backups.
+const BACKUP_PACE: Duration = Duration::from_millis(40);
 
 /// Number of blobs. Together they exceed `maxmemory`.
 const BLOBS: usize = 96;
@@ -33,6 +38,7 @@ pub(crate) enum Role {
     /// Is blocked on an empty queue most of the time.
     Consumer,
     Blobs,
+    Backups,
 }
 
 /// What clients may expect in a round.
@@ -43,6 +49,8 @@ pub(crate) struct Rules {
     pub(crate) may_shorten_ttls: bool,
     /// Whether keys outside the prefix, and function libraries, are at level `eventual`.
     pub(crate) is_beside_eventual: bool,
+    /// Whether the keys lie in several groups, so that a script can have only one.
+    pub(crate) is_sharded: bool,
 }
 
 /// A client of one node. It reconnects after a failure and never repeats a request.
@@ -74,6 +82,8 @@ impl<'a> Worker<'a> {
             match (role, self.rng.u8(..10)) {
                 (Role::Mixed, 0) => drop(self.compare_and_set()),
                 (Role::Mixed, 1) => drop(self.transfer()),
+                (Role::Backups, 0) => drop(self.back_up()),
+                (Role::Backups, _) => thread::sleep(BACKUP_PACE),
                 (_, depth) => {
                     let depth = if depth == 2 && role != Role::Consumer { 6 } else { 1 };
                     let requests = (0..depth).map(|_| self.next_request(role)).collect();
@@ -84,6 +94,8 @@ impl<'a> Worker<'a> {
     }
 
     fn key_set(&mut self, workload: Workload) -> KeySet {
+        let is_wide = workload == Workload::Bank && self.rules.is_sharded && self.rng.bool();
+        let workload = if is_wide { Workload::WideBank } else { workload };
         let slots = match workload {
             Workload::Blob => BLOBS,
             // Consumers keep the first queue empty, while the second one grows.
@@ -107,6 +119,7 @@ impl<'a> Worker<'a> {
             Role::Mixed => &[Registers, Registers, Counter, Lists, Lists, Lock, Queue, Queue],
             Role::Reader => &[Registers, Bank, Counter, Lists, Lock],
             Role::Blobs => &[Blob],
+            Role::Backups => unreachable!("a backup is no single request"),
             Role::Consumer => {
                 return requests::take(self.history.key_set(Queue, 0), Some(0.5), self.rng.bool());
             }
@@ -118,6 +131,11 @@ impl<'a> Worker<'a> {
             (Registers | Counter | Lock | Blob, 0..2) => requests::get(set, key),
             (Lists, 0) => requests::list_access(set, key, None),
             _ if role == Role::Reader => requests::read_all(set),
+            (Registers, 2) if self.rules.is_sharded => requests::read_through_copy(
+                set,
+                &self.two_keys(set),
+                &format!("{PREFIX}copy{unique}"),
+            ),
             (Registers, 2..4) => requests::mget(set, self.two_keys(set)),
             (Registers, 4..7) => requests::mset(set, &self.two_keys(set), unique),
             (Registers, 7) => requests::set_get(set, key, unique),
@@ -129,7 +147,7 @@ impl<'a> Worker<'a> {
                 let access =
                     |_| (rng.usize(..Lists.keys()), rng.bool().then(|| self.history.unique()));
                 let accesses: Vec<_> = (0..count).map(access).collect();
-                requests::list_accesses(set, &accesses, rng)
+                requests::list_accesses(set, &accesses, !self.rules.is_sharded, rng)
             }
             // Half of the locks are left to expire.
             (Lock, choice) => match self.lock.take().filter(|_| choice < 6) {
@@ -143,7 +161,7 @@ impl<'a> Worker<'a> {
             },
             (Queue, 0..6) => requests::push(set, unique),
             (Queue, choice) => requests::take(set, (choice < 8).then_some(0.02), self.rng.bool()),
-            (Bank, _) => unreachable!("only readers draw the bank"),
+            (Bank | WideBank, _) => unreachable!("only readers draw the bank"),
         }
     }
 
@@ -174,6 +192,27 @@ impl<'a> Worker<'a> {
         let stamp = self.history.unique() * BALANCE_LIMIT;
         let writes = [(from, stamp + source - amount), (to, stamp + target + amount)];
         self.call(requests::watched(set, reads, &writes))
+    }
+
+    /// Takes a backup. It counts as one read of each bank.
+    fn back_up(&mut self) -> Option<()> {
+        let sets = [Workload::Bank, Workload::WideBank].map(|it| self.history.key_set(it, 0));
+        let (connection, sent) = (self.connect()?.0, self.history.now());
+        self.unrecorded(&command("KV.BACKUP START"))?.error_code().is_none().then_some(())?;
+        let read = backup::read_strings(&mut self.connection.as_mut()?.1);
+        let strings = read.map_err(|error| self.disconnect(&error, "KV.BACKUP NEXT")).ok()??;
+        for set in sets {
+            let value = |key| strings.get(set.key(key).as_bytes()).map_or(Value::Nil, Value::bulk);
+            let reply = Value::Array((0..set.workload.keys()).map(value).collect());
+            self.record(
+                requests::backup(set),
+                connection,
+                sent,
+                Some(vec![reply]),
+                "backup".into(),
+            );
+        }
+        Some(())
     }
 
     /// Watches keys and reads them. On success the connection is still the same.

@@ -43,7 +43,9 @@ impl fmt::Display for Anomaly {
 pub(crate) fn check(workload: Workload, ops: &[Op]) -> Result<(), Anomaly> {
     match workload {
         Workload::Registers | Workload::Blob => graph::check(ops),
-        Workload::Bank => check_totals(ops).and_then(|()| graph::check(ops)),
+        Workload::Bank | Workload::WideBank => {
+            check_totals(workload.keys(), ops).and_then(|()| graph::check(ops))
+        }
         Workload::Counter => graph::check(&counter_versions(ops)),
         Workload::Lists => graph::check(&list_versions(ops)?),
         Workload::Lock => locks::check(ops),
@@ -52,8 +54,7 @@ pub(crate) fn check(workload: Workload, ops: &[Op]) -> Result<(), Anomaly> {
 }
 
 /// Every read of all accounts finds the money that the bank opened with.
-fn check_totals(ops: &[Op]) -> Result<(), Anomaly> {
-    let accounts = Workload::Bank.keys();
+fn check_totals(accounts: usize, ops: &[Op]) -> Result<(), Anomaly> {
     for op in ops.iter().filter(|op| op.is_acknowledged()) {
         let read = |step: &Step| match *step {
             Step::Read(_, version) => Some(balance(version)),

@@ -1,0 +1,145 @@
+//! Fetches the [copies](crate::command::txn::copy) that a command needs of other shards' keys.
+//!
+//! ```text
+//!  small copies, and the sizes of the others ─► too much? refuse ─► wait for memory ─► the others
+//! ```
+
+use std::sync::Arc;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::command::txn::copy::{EncodedCopies, KeyCopies};
+use crate::command::txn::specs;
+use crate::linear::txn::message::{PartHeader, PartOp};
+use crate::node::common::clock;
+use crate::node::common::scatter_gather::{bulk, integer};
+use crate::node::request::invoke::Invocation;
+use crate::node::request::router::Router;
+use crate::resp::reply::Reply;
+use crate::runtime::task::spawn_blocking;
+
+use super::client::{ErrorLine, PartContent, ShardClient, error_line};
+use super::plan::{CopySource, GatheredStep, ShardCommand};
+
+/// The limit on the copies of one request, and on the large ones of all requests of a node
+/// together.
+const GATHER_SIZE_MAX: usize = 64 << 20;
+
+/// A copy up to this size is sent at the first request, if the request has few keys.
+const SMALL_SIZE_MAX: usize = 64 << 10;
+
+/// The limit is divided into so many shares.
+const SHARES: usize = 1_024;
+
+/// The shares that no request holds.
+pub(in crate::node::request) struct GatherBudget(Arc<Semaphore>);
+
+impl Default for GatherBudget {
+    fn default() -> GatherBudget {
+        GatherBudget(Arc::new(Semaphore::new(SHARES)))
+    }
+}
+
+/// What fetching has brought.
+pub(super) enum Gathered {
+    /// The copies for the shards that run the command, and the memory that they may take.
+    Copies(EncodedCopies, Option<OwnedSemaphorePermit>),
+    /// The reply of a command that no shard need run: it only reads, or would gather too much.
+    Reply(Vec<u8>),
+}
+
+impl Router {
+    /// The limit, which is lower under a small `maxmemory`.
+    pub(super) fn gather_size_max(&self) -> usize {
+        self.engine.script_memory_limit(GATHER_SIZE_MAX)
+    }
+
+    pub(super) fn too_large_error(&self) -> String {
+        format!(
+            "ERR the request would move more than {} bytes between shards: give its keys one hash \
+             tag, nothing was done",
+            self.gather_size_max()
+        )
+    }
+}
+
+impl ShardClient {
+    /// With a `holder`, the keys are locked by that request.
+    pub(super) async fn gather(
+        &mut self,
+        step: &GatheredStep,
+        holder: Option<&PartHeader>,
+    ) -> Result<Gathered, ErrorLine> {
+        let (limit, count) = (self.node.router.gather_size_max(), step.sources.len());
+        let small = (limit / 16 / count).min(SMALL_SIZE_MAX);
+        let mut replies =
+            self.fetch(step.sources.iter().map(|it| (it, small)).collect(), holder).await?;
+        let size_of = |reply: &[u8]| bulk(reply).map_or(integer(reply) as usize, <[u8]>::len);
+        let size = replies.iter().fold(0, |sum: usize, reply| sum.saturating_add(size_of(reply)));
+        let large: Vec<usize> = (0..count).filter(|&at| bulk(&replies[at]).is_none()).collect();
+        let mut memory = None;
+        if size <= limit && !large.is_empty() {
+            let budget = self.node.router.gather_budget.0.clone();
+            memory = budget.acquire_many_owned((size * SHARES).div_ceil(limit) as u32).await.ok();
+            let growth = (limit - size) / large.len();
+            let sized = large.iter().map(|&at| (&step.sources[at], size_of(&replies[at]) + growth));
+            let fetched = self.fetch(sized.collect(), holder).await?;
+            large.iter().zip(fetched).for_each(|(&at, reply)| replies[at] = reply);
+        }
+        let copy = |(source, reply): (&CopySource, Vec<u8>)| {
+            Some((source.key.clone(), bulk(&reply)?.to_vec()))
+        };
+        let Some(copies) = step.sources.iter().zip(replies).map(copy).collect() else {
+            return Ok(Gathered::Reply(error_line(&self.node.router.too_large_error())));
+        };
+        if !step.runners.is_empty() {
+            return Ok(Gathered::Copies(copies, memory));
+        }
+        let (command, seed) = (step.command.clone(), self.node.engine.store.seed());
+        let protocol = self.protocol();
+        let run = move || {
+            let mut out = Reply::new(protocol);
+            match KeyCopies::decode(copies.iter().map(|(key, copy)| (&key[..], &copy[..])), seed) {
+                Ok(copies) => Invocation::new(command.spec, &command.args(), clock::now(), 0)
+                    .run(&copies, &mut out),
+                Err(why) => out.error(format!("ERR a shard has sent a malformed copy: {why}")),
+            }
+            out.bytes.to_vec()
+        };
+        let reply = if size <= SMALL_SIZE_MAX { Ok(run()) } else { spawn_blocking(run).await };
+        reply
+            .map(Gathered::Reply)
+            .map_err(|why| error_line(&format!("ERR the command failed: {why}")))
+    }
+
+    /// The replies of `kv.copy` for these keys and size limits.
+    async fn fetch(
+        &mut self,
+        sources: Vec<(&CopySource, usize)>,
+        holder: Option<&PartHeader>,
+    ) -> Result<Vec<Vec<u8>>, ErrorLine> {
+        let request = |&(source, size_max): &(&CopySource, usize)| {
+            let mut copy =
+                ShardCommand::named(&specs::COPY, &[&source.key, size_max.to_string().as_bytes()]);
+            copy.args.extend(source.outline.clone());
+            let Some(holder) = holder else { return copy };
+            let (keys, commands) = (std::slice::from_ref(&source.key), vec![&copy]);
+            let header = PartHeader { op: PartOp::Peek, is_last: false, ..holder.clone() };
+            self.part(
+                Some(source.shard),
+                header,
+                &PartContent { keys, commands, ..PartContent::default() },
+            )
+        };
+        let requests: Vec<ShardCommand> = sources.iter().map(request).collect();
+        let lost = || error_line("TRYAGAIN the request has lost a lock, nothing was done");
+        let replies = match holder {
+            None => self.call_all(&requests).await,
+            Some(_) => {
+                let answers = self.send_all(&requests).await.into_iter();
+                answers.map(|it| it?.replies.pop().ok_or_else(lost)).collect::<Result<_, _>>()?
+            }
+        };
+        replies.into_iter().map(|it| if it.starts_with(b"-") { Err(it) } else { Ok(it) }).collect()
+    }
+}

@@ -1,0 +1,172 @@
+//! Ends the atomic requests that their nodes have left unfinished, and locks all shards for a
+//! backup.
+
+use std::sync::Arc;
+
+use tracing::{error, info};
+
+use crate::base::time::MonotonicMs;
+use crate::linear::txn::TxnRule;
+use crate::linear::txn::message::{PartHeader, PartOp, PartStatus, TxnId};
+use crate::linear::txn::table::OverdueTxn;
+use crate::node::request::Executor;
+use crate::node::request::group::LinearGroup;
+use crate::runtime::task::spawn;
+
+use super::atomic::{AtomicRun, Decision};
+use super::client::{PartContent, ShardClient};
+use super::plan::{Shard, TxnPlan};
+
+/// How long a finished decision waits for a part that takes its deletion along.
+const FORGET_AFTER_MS: u64 = 250;
+
+impl ShardClient {
+    /// Asks the home for the outcome of a request, and carries that out: a decision in all groups,
+    /// an abort in those that are `locked`. Returns how many locks an abort has removed.
+    pub(super) async fn resolve(&mut self, header: &PartHeader, locked: &[Shard]) -> usize {
+        let question = PartHeader { op: PartOp::Resolve, ..header.clone() };
+        let part = self.part(Some(header.home.0), question, &PartContent::default());
+        let Some(answer) = self.insist(&[part]).await.pop().flatten() else { return 0 };
+        self.fence_of(header.home, answer.fence);
+        if answer.status != PartStatus::Done {
+            return self.release(header, locked).await;
+        }
+        let planned = |(decision, request)| {
+            Some((decision, TxnPlan::of(request, &|key| self.node.router.group_shard(key))?))
+        };
+        match answer.replies.first().and_then(|it| Decision::decode(it)).and_then(planned) {
+            Some((decision, plan)) => {
+                AtomicRun::new(self, &plan, header.clone()).finish(decision).await
+            }
+            None => {
+                error!("cannot read the decision of a request across shards; its keys stay locked")
+            }
+        }
+        0
+    }
+
+    /// Sends a group the finished requests for which no other part has come.
+    async fn send_finished(&mut self, home: Shard) {
+        let part = self.part(Some(home), PartHeader::new(PartOp::Forget), &PartContent::default());
+        self.insist(&[part]).await;
+    }
+
+    /// Has the decision of a finished request deleted.
+    pub(super) fn forget(&self, header: &PartHeader) {
+        if let Some(group) = self.node.groups.of_vnode(header.home) {
+            group.as_home.finished.lock().0.push(header.id);
+            if group.is_idle.load(std::sync::atomic::Ordering::Relaxed) {
+                group.queue.wake.notify_one();
+            }
+        }
+    }
+}
+
+impl Executor {
+    /// Periodic work for a shard: deletes finished decisions, and as its leader resolves the
+    /// requests in doubt.
+    pub(in crate::node) fn finish_overdue(self: &Arc<Self>, group: &LinearGroup, now: MonotonicMs) {
+        let shard = group.spec.vnodes.start;
+        let is_due = {
+            let (finished, since) = &mut *group.as_home.finished.lock();
+            let is_late = |since: &mut MonotonicMs| now.since(*since) >= FORGET_AFTER_MS;
+            !finished.is_empty() && {
+                since.get_or_insert(now);
+                since.take_if(is_late).is_some()
+            }
+        };
+        if is_due {
+            let mut client = ShardClient::new(self.clone(), None);
+            spawn(async move { client.send_finished(shard).await });
+        }
+        // A new leader must find the locks even if it gets no command.
+        let is_loaded = |leader: &Arc<Executor>| {
+            let term = leader.local.scope.as_ref().and_then(|scope| scope.gate.term());
+            term.is_some_and(|term| leader.local.load_txns(term))
+        };
+        let leader = group.serving_executor().filter(is_loaded);
+        let Some(txns) = leader.and_then(|it| it.local.txns().cloned()) else { return };
+        let is_gone = |id: TxnId| self.replication.run_of(id.node) != Some(id.run);
+        let patience_ms = self.patience().as_millis() as u64;
+        for overdue in txns.update(|table| table.take_overdue(now, patience_ms, is_gone)) {
+            let OverdueTxn { id, lock } = overdue;
+            let (home, fence) = lock.unwrap_or((group.spec.home(), 0));
+            let header = PartHeader { id, home, fence, ..PartHeader::new(PartOp::Resolve) };
+            let (mut client, txns) = (ShardClient::new(self.clone(), None), txns.clone());
+            info!(group = group.spec.id.0, node = %id.node, "resolving a request across shards that its node has left unfinished");
+            spawn(async move {
+                let locked = Vec::from_iter(lock.map(|_| shard));
+                match lock.is_none() || TxnRule::NoTimeout.holds() {
+                    true => client.resolve(&header, &locked).await,
+                    false => client.release(&header, &locked).await,
+                };
+                if lock.is_none() {
+                    client.send_finished(shard).await;
+                }
+                txns.update(|table| table.on_resolved(overdue));
+            });
+        }
+    }
+
+    /// Locks every slot of every shard. No request is then half done, and none runs.
+    ///
+    /// # Errors
+    /// The line of the error reply.
+    pub(in crate::node) async fn lock_all_shards(self: &Arc<Self>) -> Result<ShardLocks, String> {
+        let groups = self.groups.all().into_iter().filter(|group| group.spec.shard.is_some());
+        let mut shards: Vec<Shard> = groups.map(|group| group.spec.vnodes.start).collect();
+        shards.sort_unstable();
+        let mut client = ShardClient::new(self.clone(), None);
+        let header = client.new_header(shards.last().copied().unwrap_or_default());
+        let mut locks = ShardLocks { node: self.clone(), header, shards: Vec::new() };
+        // In a task, so that no lock is granted after the caller has gone.
+        let locking = spawn(async move {
+            for shard in shards {
+                locks.shards.push(shard);
+                let part = client.part(Some(shard), locks.header.clone(), &PartContent::default());
+                client.send(&part).await?;
+            }
+            Ok(locks)
+        });
+        locking.await.map_err(|why| format!("ERR {why}"))?.map_err(|line: Vec<u8>| {
+            format!(
+                "TRYAGAIN a shard cannot be locked ({})",
+                String::from_utf8_lossy(&line[1..]).trim_end()
+            )
+        })
+    }
+}
+
+/// The locks on all shards, which end when this is dropped.
+pub(in crate::node) struct ShardLocks {
+    node: Arc<Executor>,
+    header: PartHeader,
+    shards: Vec<Shard>,
+}
+
+impl ShardLocks {
+    fn take_release(&mut self) -> crate::runtime::task::Task<bool> {
+        let (shards, header) = (std::mem::take(&mut self.shards), self.header.clone());
+        let mut client = ShardClient::new(self.node.clone(), None);
+        spawn(async move { client.release(&header, &shards).await == shards.len() })
+    }
+
+    /// Ends them.
+    ///
+    /// # Errors
+    /// One may have ended earlier; the line of the error reply.
+    pub(in crate::node) async fn release(mut self) -> Result<(), String> {
+        match self.shards.is_empty() || self.take_release().await.unwrap_or(false) {
+            true => Ok(()),
+            false => Err("TRYAGAIN a shard has changed while the backup began".to_owned()),
+        }
+    }
+}
+
+impl Drop for ShardLocks {
+    fn drop(&mut self) {
+        if !self.shards.is_empty() {
+            drop(self.take_release());
+        }
+    }
+}

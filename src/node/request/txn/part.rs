@@ -1,0 +1,187 @@
+//! Runs one shard's part of a [request across shards](crate::node::request::shard), as a
+//! transaction whose first two steps are a header and the copies of other shards' keys.
+
+use crate::base::events::EventClass;
+use crate::base::hash::Digest;
+use crate::base::time::UnixMs;
+use crate::command::spec::event::{KeyEvent, KeyEvents, NO_EVENTS};
+use crate::command::table::lookup_internal;
+use crate::command::txn::copy::{KeyCopies, decode_copies};
+use crate::command::txn::{TxnRequest, TxnStep};
+use crate::linear::txn::message::{PartHeader, PartOp, PartReply, PartStatus};
+use crate::linear::txn::table::{FieldChange, decision_field, stored_decision};
+use crate::node::common::{LocatedKey, Request, ResolvedCommand};
+use crate::node::request::group::slot_locks::wanted_slots;
+use crate::node::request::invoke::Invocation;
+use crate::node::request::write::replace_reply;
+use crate::resp::reply::Reply;
+use crate::value::mutation::{Edit, Mutation};
+use crate::value::view::{KeyReader, ValueKind};
+
+use super::{CROSSSLOT, TxnExecutor, watch_digest};
+
+const MALFORMED: &str = "ERR malformed internal request for a shard, nothing was done";
+const EXPIRED: KeyEvents = &[KeyEvent::new(EventClass::Expired, "expired")];
+
+impl TxnExecutor<'_, '_> {
+    /// Writes an encoded [`PartReply`], or an error if nothing was done.
+    #[cold]
+    pub(super) fn run_part(
+        &mut self,
+        request: &Request<'_>,
+        txn: &TxnRequest<'_>,
+        out: &mut Reply,
+    ) {
+        match self.try_part(request, txn) {
+            Ok(reply) => out.bulk(&reply.encode()),
+            Err(why) => out.error(why),
+        }
+    }
+
+    fn try_part(
+        &mut self,
+        request: &Request<'_>,
+        txn: &TxnRequest<'_>,
+    ) -> Result<PartReply, String> {
+        let [TxnStep::Replied(header), TxnStep::Replied(copies), steps @ ..] = &txn.steps[..]
+        else {
+            return Err(MALFORMED.into());
+        };
+        let (store, keys) = (&self.executor.engine.store, self.keys);
+        let mut header = PartHeader::decode(header).map_err(|_| MALFORMED)?;
+        let copies = decode_copies(copies).and_then(|all| KeyCopies::decode(all, store.seed()));
+        let copies = copies.map_err(|_| MALFORMED)?;
+        if self.txn.has_cold() {
+            let loaded = keys.iter().try_for_each(|one| self.txn.load(one.key));
+            loaded.map_err(|why| format!("ERR the value is on disk and cannot be read: {why}"))?;
+        }
+        let now = store.clamp_now(self.now);
+        self.set_time(now);
+        let mut reply =
+            PartReply { status: PartStatus::WatchFailed, fence: 0, replies: Vec::new() };
+        let has_table = !matches!(header.op, PartOp::Plain | PartOp::Read);
+        let is_unchanged = txn.watched.iter().all(|&(key, before)| self.is_unchanged(key, before));
+        if !is_unchanged {
+            header.op = PartOp::Forget;
+        }
+        let txns = self.executor.txns().filter(|txns| self.txn.read(&txns.key).is_some());
+        let mut changes = Vec::new();
+        let time = match txns {
+            _ if !has_table => Some(now),
+            None => return Err(MALFORMED.into()),
+            Some(txns) => txns.update(|table| {
+                let time = table.on_part(&header, wanted_slots(request), now, &mut changes);
+                reply.fence = table.fence();
+                time
+            }),
+        };
+        if is_unchanged {
+            reply.status = if time.is_some() { PartStatus::Done } else { PartStatus::Refused };
+        }
+        if let Some(time) = time.filter(|_| is_unchanged) {
+            self.set_time(time);
+            reply.replies = self.run_part_steps(request, steps, &copies);
+            if header.is_last && self.has_written() {
+                keys.iter().for_each(|one| self.finish_expiry(one.key, now));
+            }
+            if header.op == PartOp::Read {
+                reply.replies.push(keys.iter().flat_map(|one| self.digest_of(one)).collect());
+            }
+        }
+        if let Some(txns) = txns.filter(|_| has_table) {
+            self.store_fields(&txns.key, changes);
+            if header.op == PartOp::Resolve {
+                reply.replies.extend(self.stored_decision(&txns.key, &header));
+            }
+            txns.wake_waiters();
+        }
+        Ok(reply)
+    }
+
+    fn set_time(&mut self, time: UnixMs) {
+        self.now = time;
+        self.txn.rewind(time);
+    }
+
+    /// Only the first command of a part may have keys of other shards.
+    fn run_part_steps(
+        &mut self,
+        request: &Request<'_>,
+        steps: &[TxnStep<'_>],
+        copies: &KeyCopies,
+    ) -> Vec<Vec<u8>> {
+        self.is_part = true;
+        let mut out = Reply::new(request.protocol);
+        let mut run = |(nth, step): (usize, &TxnStep<'_>)| {
+            if let TxnStep::Command(args) = *step {
+                match lookup_internal(args).map(|spec| ResolvedCommand { spec, args, slot: None }) {
+                    Ok(command) if nth == 0 && !copies.is_empty() => {
+                        self.run_beside(&command, copies, &mut out)
+                    }
+                    Ok(command) => self.run_step(&command, false, &mut out),
+                    Err(error) => error.write(args, &mut out),
+                }
+            }
+            out.bytes.split().to_vec()
+        };
+        steps.iter().enumerate().map(&mut run).collect()
+    }
+
+    /// Runs a command on the local keys and the copies. Their own shards change the latter.
+    fn run_beside(&mut self, command: &ResolvedCommand<'_>, copies: &KeyCopies, out: &mut Reply) {
+        let mut call = Invocation::new(command.spec, command.args, self.now, self.random.u64(..));
+        call.run(&copies.beside(&*self.txn), out);
+        call.events.retain(|(key, _)| !copies.contains(key));
+        self.write.events.emit_all(&call.events);
+        let mut previous_key = None;
+        for mutation @ &(key, ..) in &call.mutations {
+            let previous_key = previous_key.replace(key);
+            if copies.contains(key) {
+                continue;
+            }
+            let Some(mut keys) = self.txn.write_key(key) else {
+                out.bytes.clear();
+                return out.error(CROSSSLOT);
+            };
+            if let Err(error) = self.write.apply(&mut keys, mutation, previous_key) {
+                return replace_reply(out, 0, error);
+            }
+        }
+    }
+
+    /// Deletes a key that has expired while it was locked. What was just written to it has a later
+    /// timestamp, and would outlive its TTL.
+    fn finish_expiry(&mut self, key: &[u8], now: UnixMs) {
+        if self.txn.peek(key).and_then(|view| view.expire_at).is_some_and(|at| at <= now) {
+            self.apply(&[(key, Mutation::Delete, EXPIRED)], 0, &mut Reply::default());
+        }
+    }
+
+    fn digest_of(&mut self, &LocatedKey { key, .. }: &LocatedKey<'_>) -> [u8; 16] {
+        let ticket = self.random.u64(..);
+        let digest = watch_digest(self.txn, key, |keys| Some(keys.watch_absence(key, ticket)));
+        digest.unwrap_or(Digest::NONE).0.to_le_bytes()
+    }
+
+    fn store_fields(&mut self, key: &[u8], changes: Vec<FieldChange>) {
+        let edit = |(field, value): FieldChange| match value {
+            Some(value) => Edit::field(field, value),
+            None => Edit::remove(field),
+        };
+        if !changes.is_empty() {
+            let mutation = Mutation::edit(ValueKind::Hash, changes.into_iter().map(edit));
+            let mut error = Reply::default();
+            self.apply(&[(key, mutation, NO_EVENTS)], 0, &mut error);
+            assert!(
+                error.bytes.is_empty(),
+                "the names and values of these fields are within the limits"
+            );
+        }
+    }
+
+    fn stored_decision(&self, key: &[u8], header: &PartHeader) -> Option<Vec<u8>> {
+        let view = self.txn.view(key)?;
+        let fields = view.collection(ValueKind::Hash).ok()?;
+        Some(stored_decision(&fields.get(&decision_field(header.id))?.value).ok()?.to_vec())
+    }
+}

@@ -1,0 +1,157 @@
+//! Atomic requests whose node or home is lost half way.
+
+use std::time::Duration;
+
+use crate::platform::thread;
+use crate::simulation::seeds::simulate;
+use crate::support::admin::WITHIN;
+use crate::support::client::Value;
+use crate::support::cluster::{Cluster, Options};
+use crate::support::poll::until;
+
+use super::{ask, await_reply, leaders, sharded, show, start, views};
+
+/// The sum of a field over the groups that these nodes lead.
+fn total(cluster: &Cluster, nodes: &[usize], field: &str) -> u64 {
+    nodes.iter().flat_map(|&node| views(cluster, node)).map(|view| view.number(field)).sum()
+}
+
+/// Four groups, each on a node of its own.
+fn single_replicas() -> Options {
+    Options { n: 1, r: 1, w: 1, ..sharded(4) }
+}
+
+fn await_no_locks(cluster: &Cluster, nodes: &[usize]) {
+    until("no lock and no decision is left", WITHIN, || match total(cluster, nodes, "open") {
+        0 => Ok(()),
+        open => Err(format!("{open} are")),
+    });
+}
+
+#[test]
+fn request_of_a_killed_node_is_done_everywhere_or_nowhere() {
+    simulate(|| {
+        let mut cluster = start(sharded(3));
+        for _ in 0..6 {
+            let victim = fastrand::usize(1..=3);
+            let others = Vec::from_iter((1..=3).filter(|node| *node != victim));
+            let mut client = cluster.client(victim);
+            thread::scope(|scope| {
+                scope.spawn(|| {
+                    // Two stages: `d` gets the new value of `b`.
+                    let commands =
+                        ["MULTI", "INCR a", "INCR b", "COPY b d REPLACE", "INCR c", "EXEC"];
+                    commands.iter().cycle().try_for_each(|command| client.run(command).map(drop))
+                });
+                thread::sleep(Duration::from_micros(fastrand::u64(100_000..200_000)));
+                cluster.kill(victim);
+            });
+            let values = until("the keys are free", WITHIN, || {
+                Some(ask(&mut cluster.client(others[0]), "MGET a b c d"))
+                    .filter(|it| it.starts_with('['))
+                    .ok_or(String::new())
+            });
+            let values: Vec<&str> = values.trim_matches(['[', ']']).split(' ').collect();
+            assert!(values[0] != "nil" && values == [values[0]; 4], "{values:?}");
+            await_no_locks(&cluster, &others);
+            cluster.restart(victim);
+            await_reply(&cluster, victim, "EXISTS a b c d", ":4");
+        }
+    });
+}
+
+#[test]
+fn lock_waits_for_its_home_while_other_keys_serve() {
+    simulate(|| {
+        let cluster = start(single_replicas());
+        await_reply(&cluster, 1, "MSET b 0 a 0", "+OK");
+        await_no_locks(&cluster, &[1, 2, 3, 4]);
+        let [first, _, _, home] = leaders(&cluster, 1)[..] else { panic!("four groups") };
+        let others = Vec::from_iter((1..=4).filter(|node| *node != home));
+        cluster.stall(&others, &[home]);
+        cluster.stall(&[home], &others);
+        let client = &mut cluster.client(first);
+        let reply = ask(client, "MSET b 1 a 1");
+        assert!(reply.starts_with("-UNCERTAIN"), "{reply}");
+        until("the request is in doubt", WITHIN, || match total(&cluster, &others, "in_doubt") {
+            1 => Ok(()),
+            other => Err(other.to_string()),
+        });
+        let status = cluster.tool(first, &["status"]).1;
+        assert!(
+            status.contains(&format!("in doubt in the shards that n{first} leads: 1")),
+            "{status}"
+        );
+        assert!(status.contains("(default) #3"), "{status}");
+        assert!(ask(client, "GET b").starts_with("-TRYAGAIN a key is locked"));
+        assert_eq!(ask(client, "SET f 1"), "+OK", "another slot of the same group");
+        cluster.heal();
+        await_no_locks(&cluster, &[1, 2, 3, 4]);
+        assert!(["[0 0]", "[1 1]"].contains(&ask(client, "MGET a b").as_str()));
+    });
+}
+
+#[test]
+fn decision_that_arrives_after_the_abort_is_refused() {
+    simulate(|| {
+        let cluster = start(single_replicas());
+        await_reply(&cluster, 1, "MSET b 0 a 0", "+OK");
+        await_no_locks(&cluster, &[1, 2, 3, 4]);
+        let [first, driver, _, home] = leaders(&cluster, 1)[..] else { panic!("four groups") };
+        cluster.stall(&[driver], &[home]);
+        let client = &mut cluster.client(driver);
+        client.send(&["MSET", "b", "1", "a", "1"]).expect("it is sent");
+        thread::sleep(Duration::from_millis(100));
+        assert_eq!(total(&cluster, &[first], "open"), 1);
+        // The first group takes the request's node for lost, and asks the home.
+        cluster.partition(&[driver], &[first]);
+        await_no_locks(&cluster, &[first]);
+        cluster.heal();
+        let expected =
+            if client.receive().expect("a reply") == Value::ok() { "[1 1]" } else { "[0 0]" };
+        await_reply(&cluster, first, "MGET a b", expected);
+    });
+}
+
+#[test]
+fn blocking_pops_do_not_time_out_while_their_elements_are_locked() {
+    simulate(|| {
+        let cluster = start(single_replicas());
+        await_reply(&cluster, 1, "RPUSH b x y", ":2");
+        let [first, driver, _, home] = leaders(&cluster, 1)[..] else { panic!("four groups") };
+        cluster.stall(&[driver], &[home]);
+        let requests =
+            [(driver, "LMOVE a b LEFT LEFT"), (first, "BLPOP b 0.01"), (first, "BLPOP b 0.01")];
+        let clients = requests.map(|(node, request)| {
+            let mut client = cluster.client(node);
+            client.send(&Vec::from_iter(request.split(' '))).expect("it is sent");
+            thread::sleep(Duration::from_millis(100));
+            client
+        });
+        cluster.heal();
+        let replies = clients.map(|mut client| show(&client.receive().expect("a reply")));
+        assert_eq!(replies, ["nil", "[b x]", "[b y]"]);
+    });
+}
+
+#[test]
+fn contended_requests_in_any_key_order_all_succeed() {
+    simulate(|| {
+        let cluster = start(sharded(3));
+        thread::scope(|scope| {
+            for (node, [x, y]) in
+                [(1, ["a", "b"]), (2, ["b", "a"]), (3, ["c", "a"]), (1, ["b", "c"])]
+            {
+                let mut client = cluster.client(node);
+                scope.spawn(move || {
+                    for _ in 0..25 {
+                        let reply =
+                            ask(&mut client, &format!("MULTI; INCR {x}; INCR {y}; INCR d; EXEC"));
+                        assert!(reply.starts_with("[:"), "{reply}");
+                    }
+                });
+            }
+        });
+        assert_eq!(ask(&mut cluster.client(2), "MGET a b c d"), "[75 75 50 100]");
+    });
+}
