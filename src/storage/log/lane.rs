@@ -719,12 +719,16 @@ impl Lane {
         }
     }
 
-    fn preallocate(&self, context: &LaneContext) {
+    pub(super) fn preallocate(&self, context: &LaneContext) {
         let mut next = self.next.lock();
         // A closed lane has no next segment.
         if next.number > 0 {
             let reserved = self.reserve_next(context, &mut next, self.next_size());
             let why = reserved.err().map(|error| reason(&error));
+            if why.is_some() {
+                // The request may have been for an earlier segment. No write will renew it now.
+                self.prealloc_requested_for.fetch_max(next.number - 1, Ordering::AcqRel);
+            }
             // Set under the lock, so that the result of a later reservation wins.
             context.set_fault(self.number, LogFault::Space, why.as_deref());
         }

@@ -381,6 +381,19 @@ fn reservation_by_writer_clears_space_fault() {
 }
 
 #[test]
+fn reservation_that_fails_early_in_a_segment_is_retried() {
+    let disk = SimDisk::default();
+    let log = started(&disk, FsyncPolicy::No);
+    put(&log, 0, b"little").unwrap();
+    disk.set_space(Some(100));
+    // As the maintenance thread does if it was asked during the previous segment.
+    log.core.lanes[0].preallocate(&log.core.context);
+    assert!(log.write_error().is_some());
+    disk.set_space(None);
+    eventually("room again", || log.write_error().is_none());
+}
+
+#[test]
 fn failed_sync_abandons_segment_and_reappends() {
     for fsync in [FsyncPolicy::Always, FsyncPolicy::Everysec] {
         let disk = SimDisk::default();
