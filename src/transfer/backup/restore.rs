@@ -177,7 +177,13 @@ impl<'a> Restore<'a> {
             ));
         }
         let mut epoch = 0;
-        if field("layout") != catalog.layout && !self.scope.keeps_layout {
+        let is_other = field("layout") != catalog.layout && !self.scope.keeps_layout;
+        if is_other && field("level") == b"linear" {
+            report.remark(format!(
+                "the layout stays {}: at level linear it is fixed",
+                printable(field("layout"))
+            ));
+        } else if is_other {
             let layout = printable(&catalog.layout);
             let change: [&[u8]; 4] = [b"KV.CLUSTER", b"COMMIT", b"LAYOUT", &catalog.layout];
             match successful(self.target.ask_until_answered(0, &change)?) {
