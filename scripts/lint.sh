@@ -14,13 +14,7 @@ case ${1-} in
   *) sed -n '2,7s/^# \{0,1\}//p' "$0"; [[ $1 == --help ]] && exit 0 || exit 2 ;;
 esac
 
-tools=$PWD/target/lint wanted=scripts/lint-requirements.txt
-if ! cmp -s "$wanted" "$tools/installed.txt"; then
-  python3 -c 'import ensurepip' 2>/dev/null || apt_install python3 python3-venv
-  python3 -m venv --clear "$tools"
-  "$tools/bin/pip" install --quiet --disable-pip-version-check -r "$wanted"
-  cp "$wanted" "$tools/installed.txt"
-fi
+tools=$PWD/target/lint
 
 check_types() {
   local listed file files=()
@@ -37,19 +31,38 @@ check_types() {
     --cache-dir "$tools/mypy-cache" "${files[@]}"
 }
 
-stage ruff "$tools/bin/ruff" check --no-cache
-stage mypy check_types
-[[ ${1-} != --python ]] || exit 0
+lint_python() {
+  local wanted=scripts/lint-requirements.txt
+  if ! cmp -s "$wanted" "$tools/installed.txt"; then
+    python3 -c 'import ensurepip' 2>/dev/null || apt_install python3 python3-venv
+    python3 -m venv --clear "$tools"
+    "$tools/bin/pip" install --quiet --disable-pip-version-check -r "$wanted"
+    cp "$wanted" "$tools/installed.txt"
+  fi
+  stage ruff "$tools/bin/ruff" check --no-cache
+  stage mypy check_types
+}
 
-command -v npm >/dev/null || apt_install nodejs npm
-js_tools=scripts/lint-js/node_modules
-if ! cmp -s scripts/lint-js/package-lock.json "$js_tools/installed.json"; then
-  npm ci --prefix scripts/lint-js --silent --no-audit --no-fund
-  cp scripts/lint-js/package-lock.json "$js_tools/installed.json"
-fi
-stage biome "$js_tools/.bin/biome" ci --error-on-warnings src/admin/console tests/console
-stage tsc "$js_tools/.bin/tsc" --project scripts/lint-js
+lint_javascript() {
+  command -v npm >/dev/null || apt_install nodejs npm
+  local js_tools=scripts/lint-js/node_modules
+  if ! cmp -s scripts/lint-js/package-lock.json "$js_tools/installed.json"; then
+    npm ci --prefix scripts/lint-js --silent --no-audit --no-fund
+    cp scripts/lint-js/package-lock.json "$js_tools/installed.json"
+  fi
+  stage biome "$js_tools/.bin/biome" ci --error-on-warnings src/admin/console tests/console
+  stage tsc "$js_tools/.bin/tsc" --project scripts/lint-js
+}
+
+[[ ${1-} != --python ]] || { lint_python; exit; }
+
+# These mostly wait for downloads, so they run beside clippy.
+{ lint_python; lint_javascript; } &
+others=$!
+trap 'wait "$others" || true' EXIT
 stage rustfmt cargo fmt --all --check
 stage clippy cargo clippy --quiet --locked --all-targets -- -D warnings
 # --all-targets leaves out a test with `test = false`.
 stage 'clippy on bless' cargo clippy --quiet --locked --test bless -- -D warnings
+trap - EXIT
+wait "$others"

@@ -163,7 +163,7 @@ fn keys_that_expire_behind_a_slow_wan_leave_no_growing_tombstones() {
             for _ in 0..env_or("WAN_SECONDS", 600) / 20 {
                 thread::sleep(Duration::from_secs(20));
                 let stored = [1, 2, 4, 5].map(|node| number(cluster, node, "memory", "hot_keys"));
-                println!("{stored:?}");
+
                 // 2,000 keys are alive, and a pass over all vnodes takes a minute or two.
                 assert!(stored.iter().all(|count| *count < 18_000), "{stored:?}");
             }

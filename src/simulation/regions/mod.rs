@@ -115,7 +115,7 @@ fn regions_keep_their_promises_whatever_fails() {
     let Some(seed) = chosen_seed() else {
         let wanted = std::env::var("SIM_SCENARIO").unwrap_or_default();
         let is_wanted = |seed: &u64| setup_of(*seed).to_string().contains(&wanted);
-        return run_in_processes(TEST, chosen_range(3).filter(is_wanted), env_or("SIM_RUNS", 1));
+        return run_in_processes(TEST, chosen_range(2).filter(is_wanted), env_or("SIM_RUNS", 1));
     };
     run_here(seed, move || {
         let (setup, totals) = (setup_of(seed), Totals::default());

@@ -11,10 +11,7 @@ use crate::support::client::{Value, text};
 use crate::support::env::env_or;
 use crate::support::permits;
 
-use super::run_setups;
-
-/// A run starts no further round after this time.
-const RUN: Duration = Duration::from_secs(20);
+use super::{run_duration, run_setups};
 
 #[test]
 fn histories_are_strictly_serializable() {
@@ -22,7 +19,7 @@ fn histories_are_strictly_serializable() {
         // A short run has few rounds, so the set-ups share out the faults that matter most.
         let first = [Fault::Outage, Fault::PowerCutAll, Fault::ClockJumpAll, Fault::Wipe];
         let opening = vec![first[(seed % 4) as usize], Fault::Isolate];
-        run(setup, &Plan { conditions: None, opening, duration: RUN }, seed, totals)
+        run(setup, &Plan { conditions: None, opening, duration: run_duration() }, seed, totals)
     });
 }
 

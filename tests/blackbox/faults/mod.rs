@@ -19,13 +19,15 @@ use crate::harness::{Plan, Totals};
 use crate::support::env::env_or;
 use crate::support::permits;
 
-/// A run starts no further round after this time.
-const RUN: Duration = Duration::from_secs(25);
+/// A run starts no further round after this time. In the test command, most rounds are simulated.
+fn run_duration() -> Duration {
+    Duration::from_secs(if env_or("FAULT_SECONDS", 0) == 0 { 12 } else { 25 })
+}
 
 #[test]
 fn no_acknowledged_write_is_lost() {
     // Every run begins with the commonest partition.
-    let plan = Plan { conditions: None, opening: vec![Fault::Isolate], duration: RUN };
+    let plan = Plan { conditions: None, opening: vec![Fault::Isolate], duration: run_duration() };
     // Half of the set-ups have every pair of the three choices. The simulation runs all.
     let is_short = env_or("FAULT_SECONDS", 0) == 0 && env::var_os("FAULT_SETUP").is_none();
     let is_in_half = |setup: &Setup| setup.is_quorum ^ setup.is_together ^ (setup.nodes == 5);

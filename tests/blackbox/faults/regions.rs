@@ -4,7 +4,7 @@ use crate::harness::Plan;
 use crate::harness::regions::{draw_plan, setups};
 use crate::support::env::env_or;
 
-use super::{RUN, run_setups};
+use super::{run_duration, run_setups};
 
 #[test]
 fn regions_keep_their_promises() {
@@ -12,7 +12,7 @@ fn regions_keep_their_promises() {
     let is_short = env_or("FAULT_SECONDS", 0) == 0 && std::env::var_os("FAULT_SETUP").is_none();
     let setups = setups().into_iter().take(if is_short { 1 } else { usize::MAX });
     run_setups(setups, |setup, seed, totals| {
-        let plan = match draw_plan(seed, RUN) {
+        let plan = match draw_plan(seed, run_duration()) {
             plan if is_short => Plan {
                 conditions: None,
                 opening: plan.opening[..1].to_vec(),

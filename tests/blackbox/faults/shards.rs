@@ -6,7 +6,7 @@ use crate::harness::schedule::Fault;
 use crate::harness::shards::draw_plan;
 use crate::support::env::env_or;
 
-use super::{RUN, run_setups};
+use super::{run_duration, run_setups};
 
 #[test]
 fn requests_across_shards_are_strictly_serializable() {
@@ -18,7 +18,7 @@ fn requests_across_shards_are_strictly_serializable() {
             true => {
                 Plan { conditions: None, opening: vec![Fault::Kill], duration: Default::default() }
             }
-            false => draw_plan(setup, seed, RUN),
+            false => draw_plan(setup, seed, run_duration()),
         };
         run(setup, &plan, seed, totals)
     });

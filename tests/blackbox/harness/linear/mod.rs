@@ -99,10 +99,10 @@ pub(super) const REGIONAL_SETUPS: [Setup; 2] = [
 pub(crate) const SHARDED_SETUPS: [Setup; 5] = {
     let shards = Setup { is_sharded: true, ..THREE };
     [
-        Setup { name: "shards-3to6", growth: 3, ..shards },
+        Setup { name: "shards-3", ..shards },
         Setup { name: "shards-keyspace-4", scope: Scope::Keyspace, nodes: 4, ..shards },
         Setup { name: "shards-5", nodes: 5, flags: "--uncertain-closes no", ..shards },
-        Setup { name: "shards-3", ..shards },
+        Setup { name: "shards-3to6", growth: 3, ..shards },
         Setup {
             name: "shards-keyspace-3x2",
             scope: Scope::Keyspace,
