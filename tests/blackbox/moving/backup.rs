@@ -118,6 +118,22 @@ fn backup_under_transfers_with_a_node_down_is_restored_into_five_nodes() {
 }
 
 #[test]
+fn level_linear_moves_to_shards_and_back_through_backups() {
+    let ((_dir, file), (_other_dir, of_shards)) = (place(), place());
+    let linear = Options::new(1, 1, 1, 1).args("--level linear --vnodes 4");
+    let first = Cluster::with(linear.clone().together());
+    let bank = Bank::open(&mut first.client(1), 50);
+    succeed(&first, &["backup", &file]);
+    let (sharded, last) = (Cluster::with(linear.clone()), Cluster::with(linear.together()));
+    succeed(&sharded, &["restore", &file]);
+    assert_eq!(sharded.client(1).info("linear", "linear_groups").unwrap(), "4");
+    bank.check(&sharded, &[1], "in shards");
+    succeed(&sharded, &["backup", &of_shards]);
+    succeed(&last, &["restore", &of_shards]);
+    bank.check(&last, &[1], "in one group again");
+}
+
+#[test]
 fn golden_file_is_restored() {
     let cluster = Cluster::start(1, 3, 1, 2);
     let mut client = cluster.client(1);
