@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::platform::thread;
 use crate::simulation::seeds::simulate;
 use crate::support::admin::WITHIN;
-use crate::support::client::Value;
+use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::poll::until;
 
@@ -19,6 +19,16 @@ fn total(cluster: &Cluster, nodes: &[usize], field: &str) -> u64 {
 /// Four groups, each on a node of its own.
 fn single_replicas() -> Options {
     Options { n: 1, r: 1, w: 1, ..sharded(4) }
+}
+
+/// Sends each request to its node, a tenth of a second after the one before.
+fn send_in_turn<const N: usize>(cluster: &Cluster, requests: [(usize, &str); N]) -> [Client; N] {
+    requests.map(|(node, request)| {
+        let mut client = cluster.client(node);
+        client.send(&Vec::from_iter(request.split(' '))).expect("it is sent");
+        thread::sleep(Duration::from_millis(100));
+        client
+    })
 }
 
 fn await_no_locks(cluster: &Cluster, nodes: &[usize]) {
@@ -122,15 +132,25 @@ fn blocking_pops_do_not_time_out_while_their_elements_are_locked() {
         cluster.stall(&[driver], &[home]);
         let requests =
             [(driver, "LMOVE a b LEFT LEFT"), (first, "BLPOP b 0.01"), (first, "BLPOP b 0.01")];
-        let clients = requests.map(|(node, request)| {
-            let mut client = cluster.client(node);
-            client.send(&Vec::from_iter(request.split(' '))).expect("it is sent");
-            thread::sleep(Duration::from_millis(100));
-            client
-        });
+        let clients = send_in_turn(&cluster, requests);
         cluster.heal();
         let replies = clients.map(|mut client| show(&client.receive().expect("a reply")));
         assert_eq!(replies, ["nil", "[b x]", "[b y]"]);
+    });
+}
+
+#[test]
+fn blocking_pop_that_waits_for_a_lock_gets_no_nil_from_a_deposed_leader() {
+    simulate(|| {
+        let cluster = start(sharded(4));
+        await_reply(&cluster, 1, "RPUSH b x", ":1");
+        thread::sleep(Duration::from_secs(10));
+        let [first, driver, _, home] = leaders(&cluster, 1)[..] else { panic!("four groups") };
+        cluster.stall(&[driver], &[home]);
+        let requests = [(driver, "LMOVE a b LEFT LEFT"), (first, "BLPOP b 0.01")];
+        let [_, mut popper] = send_in_turn(&cluster, requests);
+        assert_eq!(ask(&mut cluster.client(first), "KV.LINEAR TRANSFER"), "+OK");
+        assert_ne!(show(&popper.receive().expect("a reply")), "nil");
     });
 }
 

@@ -26,7 +26,7 @@ use crate::linear::txn::slots::{SlotCounts, SlotSet};
 use crate::linear::txn::table::{TxnCounts, TxnTable, is_lock_field};
 use crate::node::common::batch::{Batch, ReplyTo};
 use crate::node::common::held_output::{WaitingQueue, WaitingRequest};
-use crate::node::common::reply_queue::ReplyBytes;
+
 use crate::node::common::{ColdKeys, OwnedRequest, Request, RequestOutcome, VnodeRequest, keys_of};
 use crate::node::pubsub::monitor::RequestOrigin;
 use crate::node::request::inflight::error_reply;
@@ -292,17 +292,13 @@ impl Router {
     }
 }
 
-/// Returns a waiter if it can be routed again as it is, and answers it otherwise.
+/// Returns a waiter if it can be routed again as it is, and answers it otherwise. A blocked request
+/// may have timed out meanwhile, and must not take this for an attempt that found nothing.
 fn prepare_for_next_leader(batch: &mut Batch, waiting: WaitingRequest) -> Option<WaitingRequest> {
-    match waiting.reply_to {
-        // As an attempt that found nothing, it stays blocked, and is routed again like the others.
-        reply_to @ ReplyTo::Blocked { .. } => {
-            batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::from_slice(b"_\r\n"));
-        }
-        reply_to if waiting.request.with(|request| keys_of(request).next().is_none()) => {
-            batch.complete(reply_to, FwdStatus::NotRun, error_reply(LEADER_CHANGED));
-        }
-        _ => return Some(waiting),
+    let has_keys = waiting.request.with(|request| keys_of(request).next().is_some());
+    if has_keys && !matches!(waiting.reply_to, ReplyTo::Blocked { .. }) {
+        return Some(waiting);
     }
+    batch.complete(waiting.reply_to, FwdStatus::NotRun, error_reply(LEADER_CHANGED));
     None
 }
