@@ -225,7 +225,6 @@ impl Settings {
     /// Rejects settings that contradict `--level`.
     fn check_level(&self, sources: &SettingSources) -> Result<(), ConfigError> {
         let (Some(level), Some(given)) = (self.level, sources.get("level")) else { return Ok(()) };
-
         let has_majorities =
             (self.r, self.w) == level.quorums(self.n) && self.contract_also().is_none();
         let why = match level {

@@ -54,7 +54,7 @@ pub fn is_part(spec: &Spec) -> bool {
 
 const READ_KEY: &[KeySpec] = &[KeySpec::at(1, &[Access::Ro])];
 
-/// Reads the [copy](super::copy) of a key.
+/// Reads the [copy] of a key.
 pub static COPY: Spec =
     Spec::new("kv.copy", -3, ExecKind::Slot(copy::copy)).flags(&[Readonly], &[]).keys(READ_KEY);
 

@@ -172,7 +172,6 @@ impl ReplyQueue {
         if ring.blocked_at == Some(BlockedAt::Task) {
             self.unblock.notify_one();
         }
-
         ring.blocked_at
     }
 

@@ -163,7 +163,6 @@ impl Router {
         }
         batch.has_lock_turn = false;
         let (requester, writes) = (batch.origin, request.writes());
-
         if requester.is_some() && self.engine.store.is_script_running() {
             self.local.wait_for_starting_script(task);
         }

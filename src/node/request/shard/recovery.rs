@@ -93,7 +93,8 @@ impl Executor {
             let (home, fence) = lock.unwrap_or((group.spec.home(), 0));
             let header = PartHeader { id, home, fence, ..PartHeader::new(PartOp::Resolve) };
             let (mut client, txns) = (ShardClient::new(self.clone(), None), txns.clone());
-            info!(group = group.spec.id.0, node = %id.node, "resolving a request across shards that its node has left unfinished");
+            let (group, node) = (group.spec.id.0, id.node);
+            info!(group, %node, "resolving a request across shards that is in doubt");
             spawn(async move {
                 let locked = Vec::from_iter(lock.map(|_| shard));
                 match lock.is_none() || TxnRule::NoTimeout.holds() {
