@@ -355,8 +355,9 @@ pub fn respond_to_root(
     }
 }
 
-/// Answers a key list. `ours` must begin where that list does.
-pub fn respond_to_keys(message: &Message, ours: &KeyList, out: &mut Vec<Effect>) {
+/// Answers a key list. `ours` must begin where that list does. Unless the responder `can_store`, it
+/// offers its entries but asks for none: it would drop them, in every exchange again.
+pub fn respond_to_keys(message: &Message, ours: &KeyList, can_store: bool, out: &mut Vec<Effect>) {
     let ExchangeBody::Keys { scope, list } = &message.body else { return };
     debug_assert_eq!(ours.span().from, list.span().from, "both lists must begin at the same hash");
     let mut divergence = Divergence::default();
@@ -386,6 +387,9 @@ pub fn respond_to_keys(message: &Message, ours: &KeyList, out: &mut Vec<Effect>)
         }
         if !stored.is_empty() {
             out.push(Effect::SendEntries(stored));
+        }
+        if !can_store {
+            hashes.clone_from(&deferred);
         }
         if !deferred.is_empty() {
             out.push(reply(ExchangeBody::Deferred(deferred)));

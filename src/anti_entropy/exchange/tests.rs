@@ -119,6 +119,7 @@ impl Side<'_> {
                 respond_to_keys(
                     message,
                     &self.replica.list(scope, span, self.limit).with_watermark(WATERMARK.into()),
+                    true,
                     &mut out,
                 );
             }

@@ -169,7 +169,8 @@ impl RepairService {
     ) {
         let Some((scope, span)) = message.listed_span() else { return };
         let mut effects = Vec::new();
-        respond_to_keys(message, &self.list_keys(session.peer, vnode, scope, span), &mut effects);
+        let ours = self.list_keys(session.peer, vnode, scope, span);
+        respond_to_keys(message, &ours, !self.engine.is_ignoring_changes(), &mut effects);
         self.apply_exchange_effects(session, vnode, None, effects);
     }
 

@@ -7,7 +7,7 @@ use crate::support::hosts::Backup;
 use crate::support::poll::until;
 
 use super::{
-    EVENTUAL, QUORUM, WITHIN, assert_never_wrong, await_equal, run, run_each, settle,
+    EVENTUAL, FILLERS, QUORUM, WITHIN, assert_never_wrong, await_equal, run, run_each, settle,
     slow_down_links, start, try_run,
 };
 
@@ -171,6 +171,27 @@ fn replica_whose_disk_fills_up_acknowledges_only_what_it_stores() {
                 assert_ne!(client.receive().expect("a reply"), Value::ok(), "key:{nth}");
             }
         }
+    });
+}
+
+#[test]
+fn exchange_sends_no_entries_to_a_full_disk() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "--segment-size 1mb");
+        let count = |cluster: &Cluster, field| -> u64 {
+            cluster.client(2).info("peers", field).expect("INFO").parse().expect("a number")
+        };
+        fill_disk(cluster, 3, 1);
+        settle();
+        run_each(cluster, 1, 0..FILLERS, "SET key:# 1");
+        let before = ["exchanges", "exchange_entries_sent"].map(|field| count(cluster, field));
+        cluster.kill(1);
+        settle();
+        assert!(count(cluster, "exchanges") > before[0], "n3 may have the last writes of n1");
+        assert_eq!(count(cluster, "exchange_entries_sent"), before[1]);
+        cluster.set_disk_full(3, false);
+        cluster.restart(1);
+        await_equal(cluster);
     });
 }
 
