@@ -31,6 +31,12 @@ const ONE_WRITTEN: &[(&str, &str)] = &[
     ("LMPOP 3 a c b LEFT COUNT 5", "[c [3]]"),
     ("BRPOP a c 0.05", "nil"),
     ("DEL b d; XADD a 1-1 f v; XADD b 2-1 f w; XREAD STREAMS a d b 1 0 5", "[[a [[1-1 [f v]]]]]"),
+    ("SET d x; XREAD BLOCK 1 STREAMS d a 0 x", WRONGTYPE),
+    (
+        "XREAD BLOCK 1 STREAMS a d x 0",
+        "-ERR Invalid stream ID specified as stream command argument",
+    ),
+    ("DEL d; XREAD BLOCK x STREAMS a d 0 0", "-ERR timeout is not an integer or out of range"),
     ("DEL a b; EVAL return(1) 2 a b", CROSSSLOT),
 ];
 

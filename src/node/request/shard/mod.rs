@@ -25,6 +25,7 @@ use crate::command::args::blocking::is_null_reply;
 use crate::command::spec::ExecKind;
 use crate::command::spec::error::EXEC_ABORT_PREFIX;
 use crate::command::spec::handler::AtomicCommand;
+use crate::command::spec::stream_layout::StreamReadLayout;
 use crate::command::txn::{TxnBuilder, specs};
 use crate::linear::txn::message::{PartHeader, PartOp, TxnId};
 use crate::node::cluster::capabilities::Capability;
@@ -176,9 +177,11 @@ impl Router {
         let Some(node) = self.executor.upgrade() else { return reply_error(out, CROSSSLOT) };
         let blocked = request.can_block().then(|| ShardCommand::new(request.spec, request.args));
         if blocked.is_some() {
-            // Its attempts may lack some of the arguments.
-            let mark = out.bytes.len();
-            run_keyless(batch, request, out);
+            // Its attempts may lack the timeout. They check the ids, each after its key's type.
+            let (mark, mut args) = (out.bytes.len(), request.args.to_vec());
+            let layout = StreamReadLayout::of(&args).filter(|_| request.spec.is_stream_read());
+            layout.into_iter().for_each(|layout| args[layout.keys.end..].fill(b"0"));
+            run_keyless(batch, &Request { args: &args, ..*request }, out);
             if !is_null_reply(&out.bytes[mark..]) {
                 return RequestOutcome::Replied(crate::peer::message::FwdStatus::NotRun);
             }
