@@ -16,7 +16,7 @@ use crate::resp::reply::Protocol;
 use crate::resp::value::RespValue;
 use crate::ring::contract::majority;
 use crate::runtime::task::{Task, spawn};
-use crate::runtime::time::sleep;
+use crate::runtime::time::{Instant, sleep};
 use crate::transfer::backup::records::KeyBlock;
 
 use super::REPORT_KIND;
@@ -44,10 +44,14 @@ impl BackupRun {
     /// Takes the instants. With `allows_stale`, a reason why writes may be missing is only a warning.
     pub(crate) async fn start(node: Arc<Node>, allows_stale: bool) -> Result<BackupRun, String> {
         let (id, began_at, mut warnings) = (fastrand::u64(..), clock::now(), BTreeSet::new());
-        let plan = node.plan_backup(allows_stale, &mut warnings)?;
+        let (asked_at, plan) = (Instant::now(), node.plan_backup(allows_stale, &mut warnings)?);
         let sources: Vec<NodeId> = plan.keys().copied().collect();
-        let drain = |member| (member, BackupRequest::Drain(sources.clone()));
-        for (_, drained) in node.ask_each(node.reachable_members().into_iter().map(drain)).await {
+        let is_streamed = |vnode: &VnodeId| !node.executor.groups.contains(*vnode);
+        let streamed = plan.iter().filter(|(_, vnodes)| vnodes.iter().any(is_streamed));
+        let streamed: Vec<NodeId> = streamed.map(|(source, _)| *source).collect();
+        let members = node.reachable_members().into_iter().filter(|_| !streamed.is_empty());
+        let drain = |member| (member, BackupRequest::Drain(streamed.clone()));
+        for (_, drained) in node.ask_each(members.map(drain)).await {
             match drained {
                 Err(why) if allows_stale => _ = warnings.insert(without_code(&why).to_owned()),
                 drained => _ = drained?,
@@ -69,10 +73,8 @@ impl BackupRun {
         let sources = sources.into();
         let mut run = BackupRun { node, id, began_at, sources, keepalive, keys: 0, warnings };
         let begin = |(source, vnodes)| (source, BackupRequest::Begin { id, vnodes, allows_stale });
-        let locks = run.node.executor.lock_all_shards().await?;
-        let begun = run.node.ask_each(plan.into_iter().map(begin)).await;
-        locks.release().await?;
-        for (_, keys) in begun {
+        let begun = run.node.ask_each(plan.into_iter().map(begin));
+        for (_, keys) in run.node.executor.with_shards_locked(asked_at, begun).await? {
             run.keys = run.keys.saturating_add(Cursor::new(&keys?).varint().unwrap_or(0));
         }
         Ok(run)

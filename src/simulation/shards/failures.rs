@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::platform::thread;
+use crate::platform::{Instant, thread};
 use crate::simulation::seeds::simulate;
 use crate::support::admin::WITHIN;
 use crate::support::client::{Client, Value};
@@ -151,6 +151,21 @@ fn blocking_pop_that_waits_for_a_lock_gets_no_nil_from_a_deposed_leader() {
         let [_, mut popper] = send_in_turn(&cluster, requests);
         assert_eq!(ask(&mut cluster.client(first), "KV.LINEAR TRANSFER"), "+OK");
         assert_ne!(show(&popper.receive().expect("a reply")), "nil");
+    });
+}
+
+#[test]
+fn backup_of_slow_shards_gives_up_its_locks_in_the_time_of_a_request() {
+    simulate(|| {
+        let cluster = start(single_replicas());
+        (1..=4).for_each(|node| cluster.set_sync_delay_ms(node, 1_500));
+        let (client, asked_at) = (&mut cluster.client(1), Instant::now());
+        let reply = ask(client, "KV.BACKUP START");
+        assert!(reply.starts_with("-TRYAGAIN the shards could not be locked in time"), "{reply}");
+        assert!(asked_at.elapsed() < Duration::from_secs(5));
+        (1..=4).for_each(|node| cluster.set_sync_delay_ms(node, 1));
+        await_no_locks(&cluster, &[1, 2, 3, 4]);
+        assert!(ask(client, "KV.BACKUP START").starts_with('['));
     });
 }
 

@@ -28,10 +28,6 @@ const NOT_DONE: &str = "TRYAGAIN a shard of the request did not answer in time, 
 const UNCERTAIN: &str =
     "UNCERTAIN a shard of the request did not answer, it is done in all of them or in none";
 
-/// A request may take this part of a request timeout longer for each group, since it locks one
-/// after the other.
-const TIMEOUT_PER_GROUP_DIVISOR: u32 = 32;
-
 /// What the task of a request shares with the one that answers the client.
 struct AtomicProgress {
     /// When the client gets an error. The request itself goes on until its locks are gone.
@@ -112,9 +108,7 @@ impl ShardClient {
 
     /// Runs a request and returns its reply.
     pub(super) async fn run_atomic(&self, plan: &Arc<TxnPlan>) -> Vec<u8> {
-        let timeout = self.node.request_timeout();
-        let for_locks = timeout / TIMEOUT_PER_GROUP_DIVISOR * plan.groups.len() as u32;
-        let reply_by = Instant::after(2 * timeout + for_locks);
+        let reply_by = Instant::after(self.node.time_for_locks(plan.groups.len()));
         let progress = AtomicProgress { reply_by, is_given_up: false, may_be_decided: false };
         let progress = Arc::new(Mutex::new(progress));
         let (mut client, own_plan, shared) = (self.fork(), plan.clone(), progress.clone());

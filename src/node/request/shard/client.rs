@@ -28,6 +28,10 @@ pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(25);
 /// So many request timeouts after its last progress, a request is left to its groups.
 const PATIENCE_TIMEOUTS: u32 = 4;
 
+/// A request may take this part of a request timeout longer for each group, since it locks one
+/// after the other.
+const TIMEOUT_PER_GROUP_DIVISOR: u32 = 32;
+
 /// An error reply.
 pub(super) type ErrorLine = Vec<u8>;
 
@@ -57,6 +61,12 @@ pub(super) struct ShardClient {
 impl Executor {
     pub(super) fn request_timeout(&self) -> Duration {
         Duration::from_millis(self.local.request_timeout_ms.into())
+    }
+
+    /// How long a request that locks so many groups may take.
+    pub(super) fn time_for_locks(&self, groups: usize) -> Duration {
+        let timeout = self.request_timeout();
+        2 * timeout + timeout / TIMEOUT_PER_GROUP_DIVISOR * groups as u32
     }
 
     /// How long a lock or a decision may wait for its node.

@@ -14,6 +14,7 @@ mod atomic;
 mod blocking;
 mod client;
 pub(super) mod gather;
+mod lock_all;
 mod plan;
 mod recovery;
 

@@ -1,5 +1,4 @@
-//! Ends the atomic requests that their nodes have left unfinished, and locks all shards for a
-//! backup.
+//! Ends the atomic requests that their nodes have left unfinished.
 
 use std::sync::Arc;
 
@@ -106,68 +105,6 @@ impl Executor {
                 }
                 txns.update(|table| table.on_resolved(overdue));
             });
-        }
-    }
-
-    /// Locks every slot of every shard. No request is then half done, and none runs.
-    ///
-    /// # Errors
-    /// The line of the error reply.
-    pub(in crate::node) async fn lock_all_shards(self: &Arc<Self>) -> Result<ShardLocks, String> {
-        let groups = self.groups.all().into_iter().filter(|group| group.spec.shard.is_some());
-        let mut shards: Vec<Shard> = groups.map(|group| group.spec.vnodes.start).collect();
-        shards.sort_unstable();
-        let mut client = ShardClient::new(self.clone(), None);
-        let header = client.new_header(shards.last().copied().unwrap_or_default());
-        let mut locks = ShardLocks { node: self.clone(), header, shards: Vec::new() };
-        // In a task, so that no lock is granted after the caller has gone.
-        let locking = spawn(async move {
-            for shard in shards {
-                locks.shards.push(shard);
-                let part = client.part(Some(shard), locks.header.clone(), &PartContent::default());
-                client.send(&part).await?;
-            }
-            Ok(locks)
-        });
-        locking.await.map_err(|why| format!("ERR {why}"))?.map_err(|line: Vec<u8>| {
-            format!(
-                "TRYAGAIN a shard cannot be locked ({})",
-                String::from_utf8_lossy(&line[1..]).trim_end()
-            )
-        })
-    }
-}
-
-/// The locks on all shards, which end when this is dropped.
-pub(in crate::node) struct ShardLocks {
-    node: Arc<Executor>,
-    header: PartHeader,
-    shards: Vec<Shard>,
-}
-
-impl ShardLocks {
-    fn take_release(&mut self) -> crate::runtime::task::Task<bool> {
-        let (shards, header) = (std::mem::take(&mut self.shards), self.header.clone());
-        let mut client = ShardClient::new(self.node.clone(), None);
-        spawn(async move { client.release(&header, &shards).await == shards.len() })
-    }
-
-    /// Ends them.
-    ///
-    /// # Errors
-    /// One may have ended earlier; the line of the error reply.
-    pub(in crate::node) async fn release(mut self) -> Result<(), String> {
-        match self.shards.is_empty() || self.take_release().await.unwrap_or(false) {
-            true => Ok(()),
-            false => Err("TRYAGAIN a shard has changed while the backup began".to_owned()),
-        }
-    }
-}
-
-impl Drop for ShardLocks {
-    fn drop(&mut self) {
-        if !self.shards.is_empty() {
-            drop(self.take_release());
         }
     }
 }

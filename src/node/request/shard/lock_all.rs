@@ -1,0 +1,86 @@
+//! Locks every slot of every shard, so that a backup finds no request half done.
+//!
+//! All clients of the shards wait meanwhile, so it has no more time than their own requests.
+
+use std::sync::Arc;
+
+use crate::linear::txn::message::PartHeader;
+use crate::node::request::Executor;
+use crate::runtime::task::{Task, spawn};
+use crate::runtime::time::{Instant, timeout_at};
+
+use super::client::{PartContent, ShardClient};
+use super::plan::Shard;
+
+const TOO_SLOW: &str = "TRYAGAIN the shards could not be locked in time; ask a node near their \
+    leaders, or raise --request-timeout-ms";
+const LOCK_LOST: &str = "TRYAGAIN a shard has changed while the backup began";
+
+impl Executor {
+    /// Runs `work` while all shards are locked, for a request that arrived at `asked_at`.
+    ///
+    /// # Errors
+    /// The line of the error reply. `work` may have run in part, or without the locks.
+    pub(in crate::node) async fn with_shards_locked<T>(
+        self: &Arc<Self>,
+        asked_at: Instant,
+        work: impl Future<Output = T>,
+    ) -> Result<T, String> {
+        let groups = self.groups.all().into_iter().filter(|group| group.spec.shard.is_some());
+        let mut shards: Vec<Shard> = groups.map(|group| group.spec.vnodes.start).collect();
+        shards.sort_unstable();
+        let Some(&home) = shards.last() else { return Ok(work.await) };
+        let deadline = asked_at + self.time_for_locks(shards.len());
+        let header = ShardClient::new(self.clone(), None).new_header(home);
+        let locks = ShardLocks { node: self.clone(), header, shards: Vec::new() };
+        let locked = async {
+            // In a task, so that no lock is granted after its release.
+            let locking = spawn(locks.acquire(shards, deadline));
+            let mut locks = locking.await.map_err(|why| format!("ERR {why}"))??;
+            let done = work.await;
+            let were_held = locks.release().await.unwrap_or(false);
+            were_held.then_some(done).ok_or_else(|| LOCK_LOST.to_owned())
+        };
+        timeout_at(deadline, locked).await.unwrap_or_else(|_| Err(TOO_SLOW.to_owned()))
+    }
+}
+
+/// The locks on whole shards, which end when this is dropped.
+struct ShardLocks {
+    node: Arc<Executor>,
+    header: PartHeader,
+    shards: Vec<Shard>,
+}
+
+impl ShardLocks {
+    async fn acquire(mut self, shards: Vec<Shard>, deadline: Instant) -> Result<Self, String> {
+        let mut client = ShardClient::new(self.node.clone(), None);
+        for shard in shards {
+            if Instant::now() >= deadline {
+                return Err(TOO_SLOW.to_owned());
+            }
+            self.shards.push(shard);
+            let part = client.part(Some(shard), self.header.clone(), &PartContent::default());
+            if let Err(line) = client.send(&part).await {
+                let why = String::from_utf8_lossy(&line[1..]);
+                return Err(format!("TRYAGAIN a shard cannot be locked ({})", why.trim_end()));
+            }
+        }
+        Ok(self)
+    }
+
+    /// The task returns whether all were still there.
+    fn release(&mut self) -> Task<bool> {
+        let (shards, header) = (std::mem::take(&mut self.shards), self.header.clone());
+        let mut client = ShardClient::new(self.node.clone(), None);
+        spawn(async move { client.release(&header, &shards).await == shards.len() })
+    }
+}
+
+impl Drop for ShardLocks {
+    fn drop(&mut self) {
+        if !self.shards.is_empty() {
+            drop(self.release());
+        }
+    }
+}
