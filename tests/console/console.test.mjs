@@ -198,6 +198,20 @@ test("regions are shown with their lag", async (t) => {
   assert.deepEqual(problems, []);
 });
 
+test("shards are shown with their leaders", async (t) => {
+  const cluster = await Cluster.start(3, ["--level=linear", "--layout=spread"]);
+  t.after(() => cluster.stop());
+  const { page, problems } = await open(t, cluster.url(1));
+  await page.goto(`${cluster.url(1)}#data`);
+  await shows(page, "#keyspaces", /^16 shards/);
+  await shows(page, "#keyspaces", /^n1: [56], n2: [56], n3: [56]$/);
+  await photograph(page, "shards");
+  for (const id of [2, 3]) await cluster.kill(id);
+  await shows(page, "#keyspaces", "none in 16 shards");
+  await photograph(page, "shards-lost");
+  assert.deepEqual(problems, []);
+});
+
 test("a node with a password shows nothing without a login", async (t) => {
   const cluster = await Cluster.start(1, ["--requirepass=sésame"]);
   t.after(() => cluster.stop());
