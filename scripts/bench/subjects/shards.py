@@ -9,7 +9,7 @@ from bench.options import Options
 from bench.replay import Load, Player
 from bench.servers import Servers, kvorum, lineup, running
 
-NODES, DEPTH = 6, 16
+NODES, DEPTH, BULK_DEPTH = 6, 16, 1_000
 
 # Without a common hash tag, 15 of 16 pairs lie in two groups.
 TRANSFERS = {
@@ -26,9 +26,10 @@ def run(options: Options) -> Rows:
     unpipelined = copy(options)
     unpipelined.pipeline = 1
 
-    def write(servers: Servers, sharded_depth: int) -> Sample:
-        depth = DEPTH if servers is single else sharded_depth
-        count = requests if depth > DEPTH or servers is single else requests // 4
+    def write(servers: Servers, sharded_depth: int, single_depth: int = DEPTH) -> Sample:
+        depth = single_depth if servers is single else sharded_depth
+        count = {DEPTH: requests // 4, BULK_DEPTH: requests * 4}.get(sharded_depth, requests)
+        count = max(count, requests) if servers is single else count
         arguments = f"--ports {servers.port} --clients {CLIENTS} --pipeline {depth} --size 64"
         arguments += f" --requests {count} --keyspace {KEYS} --cluster"
         per_cpu, output = run_counted(servers, options.programs["wait_load"], arguments, count)
@@ -53,8 +54,9 @@ def run(options: Options) -> Rows:
         single.place_clients()
         compare = Comparison(options, group)
         yield from sharded.row("the busiest node", measure_shares)
+        yield from compare.row(f"SET, {DEPTH} at a time", write, DEPTH)
         yield from compare.row(f"SET, {DEPTH} at a time to each leader", write, NODES * DEPTH)
-        yield from compare.row(f"SET, {DEPTH} at a time in all", write, DEPTH)
+        yield from compare.row(f"SET, {BULK_DEPTH:,} at a time", write, BULK_DEPTH, BULK_DEPTH)
         for name, (source, target) in TRANSFERS.items():
             commands = [["MULTI"], ["DECRBY", source, "1"], ["INCRBY", target, "1"], ["EXEC"]]
             yield from sharded.row(name, transfer, Load(name, [commands]))
