@@ -26,10 +26,12 @@ def run(options: Options) -> Rows:
     unpipelined = copy(options)
     unpipelined.pipeline = 1
 
-    def write(servers: Servers, sharded_depth: int, single_depth: int = DEPTH) -> Sample:
-        depth = single_depth if servers is single else sharded_depth
-        count = {DEPTH: requests // 4, BULK_DEPTH: requests * 4}.get(sharded_depth, requests)
-        count = max(count, requests) if servers is single else count
+    # Each is a pipeline depth and a number of requests.
+    short, brief = (DEPTH, requests), (DEPTH, requests // 4)
+    wide, bulk = (NODES * DEPTH, requests), (BULK_DEPTH, requests * 4)
+
+    def write(servers: Servers, of_shards: tuple[int, int], of_single: tuple[int, int]) -> Sample:
+        depth, count = of_single if servers is single else of_shards
         arguments = f"--ports {servers.port} --clients {CLIENTS} --pipeline {depth} --size 64"
         arguments += f" --requests {count} --keyspace {KEYS} --cluster"
         per_cpu, output = run_counted(servers, options.programs["wait_load"], arguments, count)
@@ -37,7 +39,7 @@ def run(options: Options) -> Rows:
 
     def measure_shares(servers: Servers) -> Sample:
         before = servers.cpu_seconds_by_node()
-        write(servers, NODES * DEPTH)
+        write(servers, wide, short)
         used = [now - then for now, then in zip(servers.cpu_seconds_by_node(), before, strict=True)]
         keys = max(read_info(port, "hot_keys") for port in servers.ports)
         return {
@@ -54,9 +56,9 @@ def run(options: Options) -> Rows:
         single.place_clients()
         compare = Comparison(options, group)
         yield from sharded.row("the busiest node", measure_shares)
-        yield from compare.row(f"SET, {DEPTH} at a time", write, DEPTH)
-        yield from compare.row(f"SET, {DEPTH} at a time to each leader", write, NODES * DEPTH)
-        yield from compare.row(f"SET, {BULK_DEPTH:,} at a time", write, BULK_DEPTH, BULK_DEPTH)
+        yield from compare.row(f"SET, {DEPTH} at a time", write, brief, short)
+        yield from compare.row(f"SET, {DEPTH} at a time to each leader", write, wide, short)
+        yield from compare.row(f"SET, {BULK_DEPTH:,} at a time", write, bulk, bulk)
         for name, (source, target) in TRANSFERS.items():
             commands = [["MULTI"], ["DECRBY", source, "1"], ["INCRBY", target, "1"], ["EXEC"]]
             yield from sharded.row(name, transfer, Load(name, [commands]))

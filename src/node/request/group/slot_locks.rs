@@ -26,7 +26,6 @@ use crate::linear::txn::slots::{SlotCounts, SlotSet};
 use crate::linear::txn::table::{TxnCounts, TxnTable, is_lock_field};
 use crate::node::common::batch::{Batch, ReplyTo};
 use crate::node::common::held_output::{WaitingQueue, WaitingRequest};
-
 use crate::node::common::{ColdKeys, OwnedRequest, Request, RequestOutcome, VnodeRequest, keys_of};
 use crate::node::pubsub::monitor::RequestOrigin;
 use crate::node::request::inflight::error_reply;
