@@ -48,6 +48,11 @@ impl SlotCounts {
         }
     }
 
+    /// Whether one of them is [`SlotSet::All`].
+    pub const fn has_all(&self) -> bool {
+        self.all > 0
+    }
+
     /// Whether `set` has a slot in common with any of them.
     pub fn overlaps(&self, set: &SlotSet) -> bool {
         match set {

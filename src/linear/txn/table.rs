@@ -159,6 +159,11 @@ impl TxnTable {
         self.locked.overlaps(slots)
     }
 
+    /// Whether one lock covers all slots.
+    pub const fn has_lock_on_all(&self) -> bool {
+        self.locked.has_all()
+    }
+
     /// How many locks and decisions there are.
     pub fn counts(&self) -> TxnCounts {
         let ages = self.locks.values().map(|lock| lock.age);

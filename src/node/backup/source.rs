@@ -95,16 +95,20 @@ impl Node {
         mut vnodes: Vec<VnodeId>,
         allows_stale: bool,
     ) -> Result<Vec<PointInTime>, String> {
-        let (me, mut parts) = (self.cluster.id(), Vec::new());
+        let (me, mut reads, mut parts) = (self.cluster.id(), Vec::new(), Vec::new());
         vnodes.sort_unstable();
         vnodes.dedup();
         for group in self.executor.groups.all() {
             let own: Vec<_> =
                 vnodes.extract_if(.., |vnode| group.spec.vnodes.contains(&vnode.0)).collect();
             if !own.is_empty() {
-                let part = self.executor.read_group_instant(&group, own).await;
-                parts.push(part.ok_or_else(|| format!("TRYAGAIN {me} has lost a leadership"))?);
+                let executor = self.executor.clone();
+                reads.push(spawn(async move { executor.read_group_instant(&group, own).await }));
             }
+        }
+        for read in reads {
+            let part = read.await.ok().flatten();
+            parts.push(part.ok_or_else(|| format!("TRYAGAIN {me} has lost a leadership"))?);
         }
         let node = self.clone();
         let part = spawn_blocking(move || {

@@ -1,5 +1,6 @@
 //! Atomic requests whose node or home is lost half way.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::platform::{Instant, thread};
@@ -158,7 +159,7 @@ fn blocking_pop_that_waits_for_a_lock_gets_no_nil_from_a_deposed_leader() {
 fn backup_of_slow_shards_gives_up_its_locks_in_the_time_of_a_request() {
     simulate(|| {
         let cluster = start(single_replicas());
-        (1..=4).for_each(|node| cluster.set_sync_delay_ms(node, 1_500));
+        (1..=4).for_each(|node| cluster.set_sync_delay_ms(node, 1_800));
         let (client, asked_at) = (&mut cluster.client(1), Instant::now());
         let reply = ask(client, "KV.BACKUP START");
         assert!(reply.starts_with("-TRYAGAIN the shards could not be locked in time"), "{reply}");
@@ -166,6 +167,34 @@ fn backup_of_slow_shards_gives_up_its_locks_in_the_time_of_a_request() {
         (1..=4).for_each(|node| cluster.set_sync_delay_ms(node, 1));
         await_no_locks(&cluster, &[1, 2, 3, 4]);
         assert!(ask(client, "KV.BACKUP START").starts_with('['));
+    });
+}
+
+#[test]
+fn backups_of_many_slow_shards_succeed_beside_requests_across_them() {
+    simulate(|| {
+        let cluster = start(Options::new(3, 3, 2, 2).args("--level linear --vnodes 16"));
+        // One commit after the other, the locks would take longer than a request may.
+        (1..=3).for_each(|node| cluster.set_sync_delay_ms(node, 200));
+        let is_done = AtomicBool::new(false);
+        thread::scope(|scope| {
+            for node in [1, 2, 3, 1, 2, 3] {
+                let (mut client, is_done) = (cluster.client(node), &is_done);
+                scope.spawn(move || {
+                    while !is_done.load(Ordering::Relaxed) {
+                        let [x, y, z] = [(); 3].map(|()| fastrand::u16(..));
+                        let reply = ask(&mut client, &format!("MSET {x} 1 {y} 1 {z} 1"));
+                        assert!(reply == "+OK" || reply.starts_with("-TRYAGAIN"), "{reply}");
+                    }
+                });
+            }
+            let replies = [1, 2, 3].map(|node| {
+                thread::sleep(Duration::from_millis(fastrand::u64(1_000..2_000)));
+                ask(&mut cluster.client(node), "KV.BACKUP START")
+            });
+            is_done.store(true, Ordering::Relaxed);
+            assert!(replies.iter().all(|reply| reply.starts_with('[')), "{replies:?}");
+        });
     });
 }
 

@@ -6,8 +6,11 @@
 //!                 └ no ─► vnode lock ─► locked meanwhile? ─ yes ─► parked, and tried again
 //! ```
 //!
-//! Invariant: a slot is locked under its vnode's lock, and no other command touches its keys
-//! without having checked that under the same lock.
+//! Invariants:
+//! * A slot is locked under its vnode's lock, and no other command touches its keys without having
+//!   checked that under the same lock.
+//! * A request to lock some slots never waits behind one for all slots. It fails and starts again,
+//!   so a backup can lock its shards in any order without a deadlock.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -92,6 +95,8 @@ struct LockWaiter {
     waiting: WaitingRequest,
     vnode: VnodeId,
     slots: SlotSet,
+    /// Whether it would lock some slots, and so may hold locks in other groups.
+    locks_some: bool,
 }
 
 /// The requests that wait for locked slots of a group. They outlive a reload of its store.
@@ -224,7 +229,8 @@ impl Router {
             WaitingRequest { request: OwnedRequest::of(request), reply_to, routing_deadline };
         let (slots, mut state) = (wanted_slots(request), waiters.state.lock());
         state.1.add(&slots);
-        state.0.push_back(LockWaiter { waiting, vnode, slots });
+        let locks_some = slots != SlotSet::All && keys_of(request).any(is_txn_table_key);
+        state.0.push_back(LockWaiter { waiting, vnode, slots, locks_some });
         waiters.count.fetch_add(1, Ordering::SeqCst);
         // The lock may have gone since it was seen.
         waiters.queue.wake.notify_one();
@@ -245,11 +251,19 @@ impl Router {
                 !earlier.overlaps(&waiter.slots)
                     && local.require_unlocked(|| waiter.slots.clone()).is_ok()
             };
+            let must_yield = |local: &LocalExecutor| {
+                let is_all_locked =
+                    |txns: &Arc<SharedTxnTable>| txns.table.lock().has_lock_on_all();
+                waiter.locks_some && (earlier.has_all() || local.txns().is_some_and(is_all_locked))
+            };
             match leader {
                 Some(leader) if is_free(&leader.local) => {
                     leader.router.take_turn(batch, waiter.waiting, waiter.vnode);
                 }
-                Some(_) if batch.monotonic < waiter.waiting.routing_deadline => {
+                Some(leader)
+                    if batch.monotonic < waiter.waiting.routing_deadline
+                        && !must_yield(&leader.local) =>
+                {
                     earlier.add(&waiter.slots);
                     kept.push_back(waiter);
                     continue;

@@ -18,9 +18,9 @@ use crate::linear::txn::message::{PartHeader, PartOp, PartReply, PartStatus, Txn
 use crate::resp::reply::Reply;
 use crate::runtime::lock::Mutex;
 use crate::runtime::task::spawn;
-use crate::runtime::time::{Instant, timeout_at};
+use crate::runtime::time::{Instant, sleep, timeout_at};
 
-use super::client::{ErrorLine, PartContent, ShardClient, error_line};
+use super::client::{ErrorLine, PartContent, RETRY_PAUSE, ShardClient, error_line};
 use super::gather::Gathered;
 use super::plan::{GroupKeys, Shard, ShardCommand, StepReplies, TxnPlan};
 
@@ -139,7 +139,11 @@ impl ShardClient {
                     let reply = plan.reply(&run.replies, run.client.protocol());
                     return reply.unwrap_or_else(|| error_line(UNCERTAIN));
                 }
-                Err(Abort::Retry(_)) if Instant::now() < retry_until => needs_locks = true,
+                Err(Abort::Retry(_)) if Instant::now() < retry_until => {
+                    if std::mem::replace(&mut needs_locks, true) {
+                        sleep(RETRY_PAUSE).await;
+                    }
+                }
                 Err(Abort::Retry(reply) | Abort::Reply(reply)) => return reply,
             }
         }

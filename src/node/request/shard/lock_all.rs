@@ -1,6 +1,8 @@
 //! Locks every slot of every shard, so that a backup finds no request half done.
 //!
-//! All clients of the shards wait meanwhile, so it has no more time than their own requests.
+//! The first shard's lock orders the backups among themselves. The other shards are locked at once:
+//! a request that meets such a lock [gives up its own](crate::node::request::group::slot_locks).
+//! All clients of the shards wait meanwhile, so a backup has no more time than their requests.
 
 use std::sync::Arc;
 
@@ -12,8 +14,7 @@ use crate::runtime::time::{Instant, timeout_at};
 use super::client::{PartContent, ShardClient};
 use super::plan::Shard;
 
-const TOO_SLOW: &str = "TRYAGAIN the shards could not be locked in time; ask a node near their \
-    leaders, or raise --request-timeout-ms";
+const TOO_SLOW: &str = "TRYAGAIN the shards could not be locked in time";
 const LOCK_LOST: &str = "TRYAGAIN a shard has changed while the backup began";
 
 impl Executor {
@@ -55,13 +56,15 @@ struct ShardLocks {
 impl ShardLocks {
     async fn acquire(mut self, shards: Vec<Shard>, deadline: Instant) -> Result<Self, String> {
         let mut client = ShardClient::new(self.node.clone(), None);
-        for shard in shards {
+        for round in [&shards[..1], &shards[1..]] {
             if Instant::now() >= deadline {
                 return Err(TOO_SLOW.to_owned());
             }
-            self.shards.push(shard);
-            let part = client.part(Some(shard), self.header.clone(), &PartContent::default());
-            if let Err(line) = client.send(&part).await {
+            self.shards.extend(round);
+            let lock =
+                |&shard| client.part(Some(shard), self.header.clone(), &PartContent::default());
+            let answers = client.send_all(&Vec::from_iter(round.iter().map(lock))).await;
+            if let Some(line) = answers.into_iter().find_map(Result::err) {
                 let why = String::from_utf8_lossy(&line[1..]);
                 return Err(format!("TRYAGAIN a shard cannot be locked ({})", why.trim_end()));
             }
