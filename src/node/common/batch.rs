@@ -31,7 +31,7 @@ use super::hit_stats::HitStats;
 use super::keyspace_events::KeyspaceEvents;
 use super::publish_batch::{PendingMessage, PublishBatch};
 use super::reply_queue::{BatchReplies, ReplyBytes, ReplyQueue};
-use super::run_replies::RunReplies;
+use super::run_replies::{RunPart, RunReplies};
 use super::scatter_gather::ScatterGather;
 use super::script_cache::PeerLookup;
 use super::slab::SlabKey;
@@ -48,6 +48,8 @@ pub(in crate::node) enum ReplyTo {
     Session { replies: Arc<ReplyQueue>, position: u64 },
     /// The same for a run of requests, which has its replies already.
     Run(Box<RunReplies>),
+    /// The same for the requests of a run that are for one shard.
+    RunPart(Box<RunPart>),
     /// The peer that forwarded the request, and its request id there.
     Peer { peer: MemberIndex, id: u64 },
     /// One part of a scatter-gather request.
@@ -84,7 +86,11 @@ impl ReplyTo {
 
     /// How many requests share the outcome.
     pub(in crate::node) fn request_count(&self) -> u64 {
-        if let ReplyTo::Run(run) = self { run.unconfirmed_count() as u64 } else { 1 }
+        match self {
+            ReplyTo::Run(run) => run.unconfirmed_count() as u64,
+            ReplyTo::RunPart(part) => part.unconfirmed_count() as u64,
+            _ => 1,
+        }
     }
 
     /// The peer that forwarded the request, if any.
@@ -377,6 +383,18 @@ impl Batch {
         }
     }
 
+    /// A part of the run at `position` that is the last held reply of its shard.
+    pub(in crate::node) fn any_run_part(&mut self, position: u64) -> Option<&mut RunPart> {
+        self.held.iter_mut().find_map(|(_, output)| output.last_run_part(position))
+    }
+
+    /// The same in the current shard, if that part fails as the current request would.
+    pub(in crate::node) fn own_run_part(&mut self, position: u64) -> Option<&mut RunPart> {
+        let output = &mut self.held[self.holding?].1;
+        let is_alike = output.replies.last()?.is_write == output.is_writing;
+        output.last_run_part(position).filter(|_| is_alike)
+    }
+
     /// Lets the last pending write wait for the acknowledgements of the next one instead of its
     /// own, if both wait for the same `peers` peers. Returns whether it does.
     pub(in crate::node) fn join_ack_waits(&mut self, peers: usize, deadline: MonotonicMs) -> bool {
@@ -417,6 +435,9 @@ impl Batch {
             ReplyTo::Session { replies, position } => self.replies.fill(replies, position, reply),
             ReplyTo::Run(run) => {
                 self.replies.fill_run(run, (status != FwdStatus::Ok).then_some(reply))
+            }
+            ReplyTo::RunPart(part) => {
+                self.replies.fill_run_part(*part, (status != FwdStatus::Ok).then_some(reply))
             }
             ReplyTo::Peer { peer, id } => {
                 let reply = if reply.len() > FORWARD_SIZE_MAX { TOO_LONG_REPLY } else { &reply };

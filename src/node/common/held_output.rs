@@ -25,6 +25,7 @@ use super::batch::ReplyTo;
 use super::keyspace_events::Invalidation;
 use super::publish_batch::PendingMessage;
 use super::reply_queue::ReplyBytes;
+use super::run_replies::RunPart;
 
 /// The batches that wait for a group's driver, and its monotonic clock.
 #[derive(Debug)]
@@ -145,6 +146,13 @@ pub(in crate::node) struct HeldOutput {
 impl HeldOutput {
     fn is_empty(&self) -> bool {
         self.replies.is_empty() && self.events.is_empty() && self.invalidations.is_empty()
+    }
+
+    pub(super) fn last_run_part(&mut self, position: u64) -> Option<&mut RunPart> {
+        match &mut self.replies.last_mut()?.reply_to {
+            ReplyTo::RunPart(part) if part.position == position => Some(part),
+            _ => None,
+        }
     }
 
     pub(super) fn push(&mut self, reply_to: ReplyTo, status: FwdStatus, reply: ReplyBytes) {

@@ -24,7 +24,7 @@ use crate::runtime::lock::Mutex;
 use super::blocked_clients::BlockedAt;
 use super::command_trace::{SlowCommand, SlowCommandSink};
 use super::push_queue::PushQueue;
-use super::run_replies::RunReplies;
+use super::run_replies::{RunPart, RunReplies};
 
 /// Pushes stay queued while the connection has this many bytes to write.
 const PUSH_WRITE_SIZE: usize = 256 << 10;
@@ -398,6 +398,15 @@ impl BatchReplies {
             self.failures.extend(std::iter::repeat_n(error, run.unconfirmed_count()));
         }
         self.runs.push(run);
+    }
+
+    /// The same for a part of a run.
+    pub(super) fn fill_run_part(&mut self, part: RunPart, error: Option<ReplyBytes>) {
+        if let Some(error) = error {
+            part.fail(&error);
+            self.failures.extend(std::iter::repeat_n(error, part.unconfirmed_count()));
+        }
+        self.runs.extend(part.end());
     }
 
     /// Fills the positions, and wakes each connection whose front has become ready.

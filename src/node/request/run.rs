@@ -9,10 +9,11 @@
 //! split a pipeline. A request that would have to wait before it runs is declined, and is
 //! [routed](super::router) instead.
 //!
-//! A run is confirmed at once, by the commit of its `linear` group, or by the acknowledgements of
+//! A run is confirmed at once, by the commits of its `linear` groups, or by the acknowledgements of
 //! its last write: a replica that acknowledges a write has all earlier ones. Only a large or
 //! dependent record may be overtaken, so no write joins a run after one.
 
+use std::mem;
 use std::sync::Arc;
 
 use crate::base::id::VnodeId;
@@ -25,7 +26,7 @@ use crate::coordinator::quorum::QuorumOverride;
 use crate::linear::txn::slots::SlotSet;
 use crate::node::common::batch::{AckWaiter, Batch, ReplyTo};
 use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
-use crate::node::common::run_replies::RunReplies;
+use crate::node::common::run_replies::{RunPart, RunReplies};
 use crate::node::common::{LocatedKey, Request, VnodeRequest};
 use crate::node::pubsub::monitor::RequestOrigin;
 use crate::node::replication::backpressure::LARGE;
@@ -41,8 +42,7 @@ use super::txn::{LocalTxn, TxnBody, sorted_vnodes};
 #[derive(Default)]
 pub(crate) struct Run {
     permits: Permits,
-    /// The groups of the default keyspace that this node leads and the run has used, the last one
-    /// last. That one's permits are in `permits`.
+    /// The groups of the default keyspace that this node leads and the run has used.
     leaders: Vec<(Arc<Executor>, Permits)>,
     waiting: Option<WaitingReplies>,
 }
@@ -69,6 +69,8 @@ enum Confirmation {
     Acks { w: u8, peers: usize },
     /// The group's commit. Reads and writes fail with different errors.
     Commit { writes: bool },
+    /// The commits of several shards.
+    Shards,
 }
 
 /// A request that is offered to a run. Its reads count as accesses.
@@ -106,7 +108,7 @@ impl Run {
     /// Whether a request has been admitted by itself since the last call.
     #[inline]
     pub(crate) fn take_new_permit(&mut self) -> bool {
-        std::mem::take(&mut self.permits.is_new)
+        mem::take(&mut self.permits.is_new)
     }
 
     /// Keeps later replies from joining those that wait.
@@ -117,8 +119,16 @@ impl Run {
 
     /// Adds a reply that needs no confirmation to those that wait. Returns `false` if none do.
     pub(crate) fn append_reply(&self, batch: &mut Batch, reply: &[u8]) -> bool {
-        let replies = self.waiting.and_then(|waiting| batch.run_replies(waiting.position));
-        replies.map(|replies| replies.push(reply, false)).is_some()
+        let Some(WaitingReplies { position, confirmation, .. }) = self.waiting else {
+            return false;
+        };
+        match confirmation {
+            Confirmation::Shards => {
+                batch.any_run_part(position).map(|part| part.push(reply, false))
+            }
+            _ => batch.run_replies(position).map(|replies| replies.push(reply, false)),
+        }
+        .is_some()
     }
 
     /// Whether a write of one key could run after a precheck, and only then.
@@ -174,35 +184,31 @@ impl Run {
         {
             return None;
         }
-        let (leader, permits) = self.take_leader(node, keys[0].vnode)?;
+        let at = self.find_leader(node, keys[0].vnode)?;
+        let mut leaders = mem::take(&mut self.leaders);
+        let (leader, permits) = &mut leaders[at];
         let (vnodes, slots) = (leader.local.own_vnodes(), keys.iter().map(|one| one.slot));
+        mem::swap(&mut self.permits, permits);
         let run = |batch: &mut Batch| {
             let can_run = keys.iter().all(|one| vnodes.contains(&one.vnode.0))
                 && !leader.local.is_contended(|| SlotSet::Some(slots.clone().collect()));
             can_run.then(|| self.execute_on(&leader.router, batch, offered, keys, out))?
         };
         let outcome = leader.router.run_gated(batch, offered.request.writes(), run);
-        self.leaders.push((leader, permits));
+        mem::swap(&mut self.permits, permits);
+        self.permits.is_new |= mem::take(&mut permits.is_new);
+        self.leaders = leaders;
         outcome?
     }
 
-    /// Makes the group of `vnode` the current one, and takes it off the list.
-    fn take_leader(&mut self, node: &Router, vnode: VnodeId) -> Option<(Arc<Executor>, Permits)> {
+    /// The index of the group of `vnode` among the leaders.
+    fn find_leader(&mut self, node: &Router, vnode: VnodeId) -> Option<usize> {
         let is_its = |(it, _): &(Arc<Executor>, Permits)| it.local.own_vnodes().contains(&vnode.0);
-        if let Some(current) = self.leaders.pop_if(|last| is_its(last)) {
-            return Some(current);
-        }
-        let (leader, mut permits) = match self.leaders.iter().position(is_its) {
-            Some(at) => self.leaders.remove(at),
-            None => (node.groups.of_vnode(vnode)?.serving_executor()?, Permits::default()),
-        };
-        std::mem::swap(&mut self.permits, &mut permits);
-        if let Some((_, of_previous)) = self.leaders.last_mut() {
-            *of_previous = permits;
-        }
-        // Each group commits on its own.
-        self.close_replies();
-        Some((leader, Permits::default()))
+        self.leaders.iter().position(is_its).or_else(|| {
+            let leader = node.groups.of_vnode(vnode)?.serving_executor()?;
+            self.leaders.push((leader, Permits::default()));
+            Some(self.leaders.len() - 1)
+        })
     }
 
     #[inline(never)]
@@ -298,6 +304,9 @@ impl Run {
         offered: &RunRequest<'_>,
         reply: &[u8],
     ) -> ReplyState {
+        if router.local.txns().is_some() && batch.txn_messages.is_empty() {
+            return self.await_shard(batch, offered, reply);
+        }
         let confirmation = Confirmation::Commit { writes: offered.request.writes() };
         if self.can_join(batch, confirmation) {
             return self.join(batch, reply, 0);
@@ -306,6 +315,30 @@ impl Run {
         let reply_to = router.local.attach_publishes(batch, reply_to);
         batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::new());
         ReplyState::Waiting
+    }
+
+    /// Holds a reply until its shard has committed. Those of all shards share one position.
+    fn await_shard(
+        &mut self,
+        batch: &mut Batch,
+        offered: &RunRequest<'_>,
+        reply: &[u8],
+    ) -> ReplyState {
+        let confirmation = Confirmation::Shards;
+        let position =
+            self.waiting.filter(|it| it.confirmation == confirmation).map(|it| it.position);
+        if let Some(part) = position.and_then(|position| batch.own_run_part(position)) {
+            part.push(reply, true);
+            return ReplyState::Joined;
+        }
+        let (mut part, state) = match position.and_then(|position| batch.any_run_part(position)) {
+            Some(other) => (other.fork(), ReplyState::Joined),
+            None => (RunPart::new(offered.replies), ReplyState::Waiting),
+        };
+        part.push(reply, true);
+        self.waiting = Some(WaitingReplies { position: part.position, confirmation, size: 0 });
+        batch.complete(ReplyTo::RunPart(part), FwdStatus::Ok, ReplyBytes::new());
+        state
     }
 
     fn can_join(&self, batch: &mut Batch, confirmation: Confirmation) -> bool {
