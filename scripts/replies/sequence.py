@@ -1,5 +1,6 @@
 """Runs one random sequence of commands on two servers, and finds the first difference."""
 
+from collections.abc import Container
 from contextlib import closing
 from dataclasses import dataclass
 from random import Random
@@ -44,16 +45,16 @@ class ObservedServer:
         self.client.call("HELLO", str(setup.protocol))
         self.client.call("SELECT", str(database))
         self.client.call("FLUSHALL")
-        # Across shards, each missing key is a miss, also where Redis does not look or report.
-        classes = "EAn" if setup.is_sharded else "EAmn"
-        self.client.call("CONFIG", "SET", "notify-keyspace-events", classes)
+        self.client.call("CONFIG", "SET", "notify-keyspace-events", "EAmn")
         self.subscriber.call("PSUBSCRIBE", "__keyevent@*")
 
     def close(self) -> None:
         self.client.close()
         self.subscriber.close()
 
-    def run(self, requests: list[Command], events_min: int = 0) -> tuple[Reply, list[str]]:
+    def run(
+        self, requests: list[Command], events_min: int = 0, ignored: Container[str] = ()
+    ) -> tuple[Reply, list[str]]:
         """Returns the reply to the last request, or the only one inside EXEC's, and the events."""
         reply = self.client.pipeline(requests)[-1]
         if requests[-1] == ["EXEC"] and len(reply.items) == 1:
@@ -72,7 +73,7 @@ class ObservedServer:
             if key == MARKER_KEY:
                 is_marked |= channel.endswith(":set")
             # Redis reports a miss for each time that it looks a key up.
-            elif not (channel.endswith(":keymiss") and event in events):
+            elif not (channel.endswith(":keymiss") and (event in events or event in ignored)):
                 events.append(event)
         return reply, events
 
@@ -124,6 +125,15 @@ def is_equivalent(family: Family, requests: list[Command], expected: Reply, actu
     return all(map(family.is_equivalent, queued, expected.items, actual.items))
 
 
+def possible_misses(requests: list[Command], reply: Reply, database: int) -> set[str]:
+    """The misses that shards may report before another one makes an XREAD or a WATCH fail."""
+    has_error = any(one.kind == "-" for one in (reply, *reply.items))
+    has_xread = any(request[0].upper() == "XREAD" for request in requests)
+    if has_error and has_xread or reply.is_null and requests[0][0] == "WATCH":
+        return {f"@{database}__:keymiss {word}" for request in requests for word in request}
+    return set()
+
+
 def compare_sequence(family: Family, setup: Setup, seed: int, length: int) -> Difference | None:
     """Stops at the first difference."""
     rng = Random(seed)
@@ -136,6 +146,8 @@ def compare_sequence(family: Family, setup: Setup, seed: int, length: int) -> Di
     ):
         sent: list[Command] = []
         intact: list[Command] = []
+        # Misses of the previous request, which its shards may still repeat or report.
+        late: set[str] = set()
         command, count = next(commands), 0
         while count < length:
             is_corrupted = rng.random() < CORRUPTED_SHARE
@@ -149,8 +161,11 @@ def compare_sequence(family: Family, setup: Setup, seed: int, length: int) -> Di
             sent += requests
             count += 1
             expected, expected_events = reference.run(requests)
-            actual, actual_events = kvorum.run(requests, len(expected_events))
+            extra = possible_misses(requests, expected, database) if setup.is_sharded else set()
+            ignored = (late | extra).difference(expected_events)
+            actual, actual_events = kvorum.run(requests, len(expected_events), ignored)
             if setup.is_sharded:
+                late = extra.union(expected_events)
                 expected_events, actual_events = sorted(expected_events), sorted(actual_events)
             shown = sent[:-1] if requests[-1] == ["EXEC"] else sent
             if not is_equivalent(family, requests, expected, actual):

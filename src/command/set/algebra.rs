@@ -1,4 +1,4 @@
-//! Set algebra within one slot: SINTER, SUNION, SDIFF and their STORE variants.
+//! Set algebra: SINTER, SUNION, SDIFF and their STORE variants.
 //!
 //! A stored result replaces the destination key and has no TTL. An empty result deletes the key.
 
@@ -74,13 +74,22 @@ fn difference<'s>(sets: &'s SetOperands<'_, '_>) -> Box<dyn Iterator<Item = Cow<
     Box::new(names.filter(move |name| others.iter_mut().all(|set| !set.contains(name))))
 }
 
-fn views_of<'r>(call: &CommandContext<'_, 'r>, keys: &[&[u8]]) -> Vec<Option<KeyView<'r>>> {
-    keys.iter().map(|key| call.views.view(key)).collect()
+/// Reads `keys` in order, up to the first that is of none of these `kinds`.
+pub(in crate::command) fn views_of<'a, 'r>(
+    call: &mut CommandContext<'a, 'r>,
+    keys: &[&'a [u8]],
+    kinds: &[ValueKind],
+) -> Result<Vec<Option<KeyView<'r>>>, WrongType> {
+    let read = |&key: &&'a [u8]| match call.read(key) {
+        Some(view) if !kinds.contains(&view.kind) => Err(WrongType),
+        view => Ok(view),
+    };
+    keys.iter().map(read).collect()
 }
 
 fn reply_result(call: &mut CommandContext<'_, '_>, operation: SetOperation) {
     reply_or_error(call, |call| {
-        let views = views_of(call, &call.args[1..]);
+        let views = views_of(call, &call.args[1..], &[ValueKind::Set])?;
         let sets = operands(&views)?;
         let members: Vec<Cow<'_, [u8]>> = operation(&sets).collect();
         call.reply.set(members.len());
@@ -92,7 +101,7 @@ fn reply_result(call: &mut CommandContext<'_, '_>, operation: SetOperation) {
 fn store_result(call: &mut CommandContext<'_, '_>, operation: SetOperation, events: KeyEvents) {
     reply_or_error(call, |call| {
         let target = call.args[1];
-        let views: Vec<_> = call.args[2..].iter().map(|key| call.read(key)).collect();
+        let views = views_of(call, &call.args[2..], &[ValueKind::Set])?;
         let sets = operands(&views)?;
         let members: Vec<Element<'_>> =
             operation(&sets).map(|name| Element::member(name.into_owned())).collect();
@@ -160,7 +169,7 @@ pub fn sintercard(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let (keys, words) = split_numkeys(&call.args[1..])?;
         let limit = parse_limit(words)?;
-        let views = views_of(call, keys);
+        let views = views_of(call, keys, &[ValueKind::Set])?;
         let sets = operands(&views)?;
         let max_count = if limit == 0 { usize::MAX } else { limit };
         call.reply.integer(intersection(&sets).take(max_count).count() as i64);

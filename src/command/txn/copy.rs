@@ -36,9 +36,9 @@ pub fn copy(call: &mut CommandContext<'_, '_>) {
         return call.reply.error("ERR malformed internal request for a copy");
     };
     let size_max = parse_strict_integer(size_max).unwrap_or(0) as usize;
-    let view = if member.is_empty() { call.views.view(key) } else { call.views.peek(key) };
     let mut bytes = Vec::new();
-    let size = match (view, member) {
+    // The command that reads the copy reports a miss, if it looks that far.
+    let size = match (call.views.peek(key), member) {
         (None, _) => 0,
         (Some(view), [member, ..]) => {
             encode_outline(&view, member, &mut bytes);

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 
 use crate::base::events::EventClass;
-use crate::command::set::algebra::parse_limit;
+use crate::command::set::algebra::{parse_limit, views_of};
 use crate::command::spec::CommandContext;
 use crate::command::spec::error::{CommandError, reply_or_error};
 use crate::command::spec::event::{KeyEvent, KeyEvents};
@@ -216,9 +216,7 @@ fn split_numkeys<'c, 'a>(
     args[at + 1..].split_at_checked(number).ok_or(CommandError::Syntax)
 }
 
-fn views_of<'r>(call: &CommandContext<'_, 'r>, keys: &[&[u8]]) -> Vec<Option<KeyView<'r>>> {
-    keys.iter().map(|key| call.views.view(key)).collect()
-}
+const INPUT_KINDS: &[ValueKind] = &[ValueKind::Zset, ValueKind::Set];
 
 fn inputs_of<'v, 'a>(
     views: &'v [Option<KeyView<'a>>],
@@ -236,11 +234,7 @@ fn combine(
     reply_or_error(call, |call| {
         let at = if stores.is_some() { 2 } else { 1 };
         let (keys, words) = split_numkeys(call.args, at, command)?;
-        let views = if stores.is_some() {
-            keys.iter().map(|key| call.read(key)).collect()
-        } else {
-            views_of(call, keys)
-        };
+        let views = views_of(call, keys, INPUT_KINDS)?;
         let options =
             CombineOptions::parse(inputs_of(&views)?, operation, stores.is_some(), words)?;
         let mut members = options.inputs.result();
@@ -292,7 +286,7 @@ pub fn zdiffstore(call: &mut CommandContext<'_, '_>) {
 pub fn zintercard(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let (keys, words) = split_numkeys(call.args, 1, "zintercard")?;
-        let views = views_of(call, keys);
+        let views = views_of(call, keys, INPUT_KINDS)?;
         let inputs = inputs_of(&views)?;
         let limit = parse_limit(words)?;
         let max_count = if limit == 0 { usize::MAX } else { limit };

@@ -11,7 +11,7 @@ use crate::support::cluster::{Cluster, Options};
 
 use crate::support::poll::until;
 
-use super::{ask, await_reply, sharded, start};
+use super::{ask, await_reply, sharded, show, start};
 
 const CROSSSLOT: &str = "-CROSSSLOT Keys in request don't hash to the same slot";
 const WRONGTYPE: &str = "-WRONGTYPE Operation against a key holding the wrong kind of value";
@@ -92,6 +92,44 @@ fn all_commands_take_any_shards_at_level_linear() {
         let cluster = start(sharded(5));
         check_replies(&cluster, 5, ONE_WRITTEN);
         check_replies(&cluster, 5, SEVERAL_WRITTEN);
+    });
+}
+
+#[test]
+fn pipeline_over_the_shards_of_one_leader_is_answered_in_order() {
+    simulate(|| {
+        let cluster = start(Options { n: 1, r: 1, w: 1, ..sharded(1) });
+        let client = &mut cluster.client(1);
+        let commands = "SET a 1; INCR b; GET a; PING; INCR a; MULTI; INCR c; PUBLISH c 1; EXEC; \
+            LPUSH b 1; MULTI; INCR d; INCR d; EXEC; MGET a d; GET c; INCR b";
+        let commands = commands.split("; ").map(|it| Vec::from_iter(it.split(' ')));
+        let replies = client.pipeline(commands).expect("the replies");
+        assert_eq!(
+            Vec::from_iter(replies.iter().map(show)).join(" "),
+            format!(
+                "+OK :1 1 +PONG :2 +OK +QUEUED +QUEUED [:1 :0] {WRONGTYPE} +OK +QUEUED +QUEUED [:1 :2] [2 2] 1 :2"
+            )
+        );
+    });
+}
+
+#[test]
+fn keymiss_is_announced_for_the_keys_that_a_command_reads() {
+    simulate(|| {
+        for is_linear in [false, true] {
+            let cluster = if is_linear { start(sharded(3)) } else { spread("") };
+            let (client, subscriber) = (&mut cluster.client(1), &mut cluster.client(2));
+            ask(subscriber, "SUBSCRIBE __keyevent@0__:keymiss");
+            await_reply(&cluster, 1, "PUBLISH __keyevent@0__:keymiss start", ":1");
+            assert!(show(&subscriber.receive().expect("a message")).ends_with(" start]"));
+            ask(client, "CONFIG SET notify-keyspace-events Em; SET a x; SADD d 1");
+            // The wrong type of `a` ends the first command before it reads `b`.
+            for (command, missed) in [("SUNION a b; SUNION d c", "c"), ("COPY b c", "b")] {
+                ask(client, command);
+                let event = show(&subscriber.receive().expect("an event"));
+                assert_eq!(event, format!("[message __keyevent@0__:keymiss {missed}]"));
+            }
+        }
     });
 }
 

@@ -142,6 +142,15 @@ impl ShardClient {
         self.call_all([command]).await.pop().unwrap_or_default()
     }
 
+    /// Publishes `keymiss` for the keys that a read of copies did not find.
+    pub(super) async fn publish_misses(&mut self, absent: &[Vec<u8>]) {
+        if !absent.is_empty() {
+            self.node.begin(&mut self.batch);
+            self.batch.events.emit_misses(absent);
+            let _ = self.node.commit_batch(&mut self.batch).await;
+        }
+    }
+
     /// Answers the client.
     pub(super) async fn deliver(mut self, reply_to: ReplyTo, reply: &[u8]) {
         self.node.begin(&mut self.batch);

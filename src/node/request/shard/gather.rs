@@ -12,6 +12,7 @@ use crate::command::txn::copy::{EncodedCopies, KeyCopies};
 use crate::command::txn::specs;
 use crate::linear::txn::message::{PartHeader, PartOp};
 use crate::node::common::clock;
+use crate::node::common::hit_stats::{CountingViews, HitStats};
 use crate::node::common::scatter_gather::{bulk, integer};
 use crate::node::request::invoke::Invocation;
 use crate::node::request::router::Router;
@@ -98,18 +99,20 @@ impl ShardClient {
         let (command, seed) = (step.command.clone(), self.node.engine.store.seed());
         let protocol = self.protocol();
         let run = move || {
+            let copies = copies.iter().map(|(key, copy)| (&key[..], &copy[..]));
+            let copies = KeyCopies::decode(copies, seed).map_err(|why| {
+                error_line(&format!("ERR a shard has sent a malformed copy: {why}"))
+            })?;
+            let counted = CountingViews::new(&copies, HitStats::default(), true);
             let mut out = Reply::new(protocol);
-            match KeyCopies::decode(copies.iter().map(|(key, copy)| (&key[..], &copy[..])), seed) {
-                Ok(copies) => Invocation::new(command.spec, &command.args(), clock::now(), 0)
-                    .run(&copies, &mut out),
-                Err(why) => out.error(format!("ERR a shard has sent a malformed copy: {why}")),
-            }
-            out.bytes.to_vec()
+            Invocation::new(command.spec, &command.args(), clock::now(), 0).run(&counted, &mut out);
+            Ok::<_, ErrorLine>((out.bytes.to_vec(), counted.missing()))
         };
-        let reply = if size <= SMALL_SIZE_MAX { Ok(run()) } else { spawn_blocking(run).await };
-        reply
-            .map(Gathered::Reply)
-            .map_err(|why| error_line(&format!("ERR the command failed: {why}")))
+        let ran = if size <= SMALL_SIZE_MAX { Ok(run()) } else { spawn_blocking(run).await };
+        let (reply, absent) =
+            ran.map_err(|why| error_line(&format!("ERR the command failed: {why}")))??;
+        self.publish_misses(&absent).await;
+        Ok(Gathered::Reply(reply))
     }
 
     /// The replies of `kv.copy` for these keys and size limits.

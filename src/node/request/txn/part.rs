@@ -4,7 +4,7 @@
 use crate::base::events::EventClass;
 use crate::base::hash::Digest;
 use crate::base::time::UnixMs;
-use crate::command::spec::event::{KeyEvent, KeyEvents, NO_EVENTS};
+use crate::command::spec::event::{KeyEvent, KeyEvents, MISS, NO_EVENTS};
 use crate::command::table::lookup_internal;
 use crate::command::txn::copy::{KeyCopies, decode_copies};
 use crate::command::txn::{TxnRequest, TxnStep};
@@ -131,7 +131,7 @@ impl TxnExecutor<'_, '_> {
     fn run_beside(&mut self, command: &ResolvedCommand<'_>, copies: &KeyCopies, out: &mut Reply) {
         let mut call = Invocation::new(command.spec, command.args, self.now, self.random.u64(..));
         call.run(&copies.beside(&*self.txn), out);
-        call.events.retain(|(key, _)| !copies.contains(key));
+        call.events.retain(|(key, events)| *events == MISS || !copies.contains(key));
         self.write.events.emit_all(&call.events);
         let mut previous_key = None;
         for mutation @ &(key, ..) in &call.mutations {
