@@ -21,6 +21,12 @@ impl MonotonicMs {
     pub(crate) const fn since(self, earlier: MonotonicMs) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
+
+    /// The next multiple of `period_ms`. Periodic work that is due at such times shares its wake-ups
+    /// and writes.
+    pub(crate) const fn next_tick(self, period_ms: u64) -> MonotonicMs {
+        MonotonicMs((self.0 / period_ms + 1) * period_ms)
+    }
 }
 
 /// A hybrid logical timestamp: `milliseconds << 16 | count`. Zero is before every write.

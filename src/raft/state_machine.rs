@@ -366,7 +366,7 @@ impl Raft {
             self.become_follower(None, now, out);
             return;
         }
-        self.timer_at = MonotonicMs(now.0 + self.timing.heartbeat_ms);
+        self.timer_at = now.next_tick(self.timing.heartbeat_ms);
         self.schedule_heartbeat();
     }
 

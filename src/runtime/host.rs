@@ -1,5 +1,6 @@
 //! Facts about the machine and the process, its output, and the signals that stop it.
 
+use std::cell::Cell;
 use std::fmt::Display;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -10,6 +11,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 #[cfg(test)]
 use super::simulator;
+use super::time::Instant;
 
 /// A file below `/proc`; empty if the system has none.
 pub fn read_proc(name: &str) -> String {
@@ -44,6 +46,30 @@ pub fn process_cpu_time() -> Duration {
 pub fn thread_cpu_time() -> Duration {
     if_simulated!(Duration::ZERO);
     clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+}
+
+/// For how much of the recent time this thread was ready to run, but had no CPU. It is 0 if the
+/// system does not say.
+pub fn cpu_wait_percent() -> u64 {
+    const SAMPLE_INTERVAL: Duration = Duration::from_millis(90);
+    thread_local! {
+        /// The time of the last sample, the total wait by then, and the moving average.
+        static LAST: Cell<Option<(Instant, u64, u64)>> = const { Cell::new(None) };
+    }
+    if_simulated!(0);
+    let (now, last) = (Instant::now(), LAST.get());
+    if let Some((_, _, percent)) = last.filter(|(at, ..)| now.duration_since(*at) < SAMPLE_INTERVAL)
+    {
+        return percent;
+    }
+    let stats = read_proc("thread-self/schedstat");
+    let wait_ns: u64 = stats.split(' ').nth(1).and_then(|ns| ns.parse().ok()).unwrap_or(0);
+    let percent = last.map_or(0, |(at, before_ns, average)| {
+        let elapsed_ns = now.duration_since(at).as_nanos() as u64;
+        average.midpoint(wait_ns.saturating_sub(before_ns) * 100 / elapsed_ns)
+    });
+    LAST.set(Some((now, wait_ns, percent)));
+    percent
 }
 
 /// A key that nobody can guess.
@@ -106,5 +132,24 @@ impl StopSignals {
             StopSignals::Simulated => simulator::current_process().stop_request().notified().await,
         }
         "received SIGTERM"
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn threads_that_outnumber_the_cores_wait_for_a_cpu() {
+        let deadline = Instant::after(Duration::from_secs(10));
+        let has_waited = || {
+            while cpu_wait_percent() < 10 && Instant::now() < deadline {}
+            cpu_wait_percent() >= 10
+        };
+        let any_has_waited = std::thread::scope(|scope| {
+            let threads = Vec::from_iter((0..4 * cpu_count()).map(|_| scope.spawn(has_waited)));
+            threads.into_iter().any(|thread| thread.join().unwrap())
+        });
+        assert_eq!(any_has_waited, !read_proc("thread-self/schedstat").is_empty());
     }
 }

@@ -31,12 +31,12 @@ impl<T> Replica<T> {
     /// The latest time at which a quiet member must be given the signs of life, and be flushed. It
     /// is the same for all groups of a node, which therefore share their wake-ups and writes.
     pub fn idle_deadline(&self, now: MonotonicMs) -> MonotonicMs {
-        let (timing, next) = (self.options.timing, |ms| MonotonicMs((now.0 / ms + 1) * ms));
+        let timing = self.options.timing;
         match self.leadership {
-            Some(_) => next(HEARTBEAT_TIMEOUTS * timing.election_timeout_ms),
-            None => {
-                next(timing.election_timeout_ms - timing.heartbeat_ms).min(self.raft.deadline())
-            }
+            Some(_) => now.next_tick(HEARTBEAT_TIMEOUTS * timing.election_timeout_ms),
+            None => now
+                .next_tick(timing.election_timeout_ms - timing.heartbeat_ms)
+                .min(self.raft.deadline()),
         }
     }
 }

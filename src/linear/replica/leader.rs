@@ -16,6 +16,7 @@ use crate::raft::log::{LogEntry, LogId, LogIndex, Term};
 use crate::raft::message::RaftRpc;
 use crate::raft::progress::FollowerProgress;
 
+use super::pacing::EntryPacer;
 use super::{Environment, Replica};
 
 /// No command starts while this many bytes are uncommitted.
@@ -64,6 +65,10 @@ pub(super) struct Leadership<T> {
     uncommitted_size: usize,
     open_size: usize,
     committed_at: MonotonicMs,
+    pacer: EntryPacer,
+    /// Set while only the pacer keeps the open entry from being sealed.
+    seal_at: Option<MonotonicMs>,
+
     /// For each amnesiac follower, its nonce and the entry that admits it.
     pub(super) admissions: BTreeMap<NodeId, (NonZeroU64, LogIndex)>,
     next_plan_at: MonotonicMs,
@@ -80,7 +85,7 @@ impl<T> Leadership<T> {
         match self.service {
             Service::Starting(at) | Service::Transferring(at) => Some(at),
             Service::Draining(_) => Some(MonotonicMs(now.0 + 1)),
-            Service::Serving => None,
+            Service::Serving => self.seal_at,
         }
     }
 }
@@ -95,6 +100,11 @@ impl<T> Replica<T> {
     pub fn follower_lag(&self) -> Option<u64> {
         let slowest = self.raft.followers().map(|(_, follower)| follower.matched).min()?;
         Some(self.last_seal.id.index.0 - slowest.0)
+    }
+
+    /// As leader, sets the percentage of the time for which its thread waits for a CPU.
+    pub fn set_cpu_wait(&mut self, percent: u64) {
+        self.leadership.iter_mut().for_each(|own| own.pacer.set_cpu_wait(percent));
     }
 
     /// Whether a message may wait briefly for the next ones to `to`, because no reply needs it.
@@ -123,6 +133,8 @@ impl<T> Replica<T> {
             uncommitted_size: uncommitted.iter().take(inherited).map(LogEntry::size).sum(),
             open_size: 0,
             committed_at: now,
+            pacer: EntryPacer::default(),
+            seal_at: None,
             admissions: BTreeMap::new(),
             next_plan_at: now,
             yields_at: MonotonicMs(now.0 + YIELD_AFTER_MS),
@@ -274,9 +286,11 @@ impl<T> Replica<T> {
         let Some(leadership) = &mut self.leadership else { return };
         leadership.open_size = env.lane.open_size();
         let is_wanted = leadership.must_seal || leadership.open_size > 0;
-        if is_wanted && uncommitted < UNCOMMITTED_ENTRIES_MAX
-            || leadership.open_size > ENTRY_SIZE_MAX
-        {
+        let is_due = is_wanted && uncommitted < UNCOMMITTED_ENTRIES_MAX;
+        leadership.seal_at =
+            leadership.pacer.pause_end(env.now, leadership.open_size).filter(|_| is_due);
+        if is_due && leadership.seal_at.is_none() || leadership.open_size > ENTRY_SIZE_MAX {
+            leadership.pacer.on_sealed(env.now, leadership.held.len());
             self.drive(env, |raft, now, out| _ = raft.propose(Bytes::new(), now, out));
         }
     }

@@ -18,6 +18,7 @@ pub mod amnesia;
 pub mod disk_space;
 mod idle;
 mod leader;
+mod pacing;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -632,7 +633,7 @@ impl<T> Replica<T> {
         let is_leaderless = self.leader().is_none();
         self.leaderless_since = self.leaderless_since.or(Some(now)).filter(|_| is_leaderless);
         if now >= self.next_status_at {
-            self.next_status_at = MonotonicMs(now.0 + timing.heartbeat_ms);
+            self.next_status_at = now.next_tick(timing.heartbeat_ms);
             let awaits_lane = self.phase == LanePhase::Loading || self.is_vacant();
             if is_leaderless || self.leadership.is_some() || awaits_lane {
                 self.broadcast(&GroupRpc::Status(self.status()), env);

@@ -1,4 +1,5 @@
-//! A leader that cannot commit: the bound on uncommitted bytes, and the timeout of their writes.
+//! A leader that cannot keep up: the bound on uncommitted bytes, the timeout of their writes, and
+//! the pause between entries.
 
 use crate::base::id::NodeId;
 use crate::base::time::{MonotonicMs, UnixMs};
@@ -75,4 +76,34 @@ fn commands_wait_while_16_mib_are_uncommitted() {
     let end = lane.files.end();
     replica.on_progress(end, end, &mut Environment { now, wall, lane: &mut lane });
     assert_eq!(replica.route(now), GroupRoute::Serve);
+}
+
+/// How long an entry with so many bytes stays open, right after one that `batches` have shared.
+fn pause_ms(cpu_wait_percent: u64, batches: usize, size: usize) -> u64 {
+    let (me, mut now, wall) = (NodeId(1), MonotonicMs(1_000), UnixMs(1_000));
+    let (mut replica, mut lane) = loaded_replica(Seal::first(Term(0), RaftConfig::of([me])), now);
+    replica.flush(&mut Environment { now, wall, lane: &mut lane });
+    replica.set_cpu_wait(cpu_wait_percent);
+    for (batches, size) in [(batches, 1), (1, size)] {
+        let (end, first) = (lane.files.end(), replica.status().last.index.next());
+        replica.on_progress(end, end, &mut Environment { now, wall, lane: &mut lane });
+        (0..size.div_ceil(Frame::SIZE)).for_each(|_| lane.write(Frame::Set(0, 1)));
+        let ticket = Ticket { term: replica.term(), first, time: UnixMs(0), has_writes: true };
+        let env = &mut Environment { now, wall, lane: &mut lane };
+        (0..batches).for_each(|_| replica.hold(ticket, (), env));
+        replica.flush(env);
+        if replica.status().last.index < first {
+            (now, env.now) = (replica.deadline(now), replica.deadline(now));
+            replica.flush(env);
+        }
+        assert_eq!(replica.status().last.index, first);
+    }
+    now.0 - 1_000
+}
+
+#[test]
+fn only_small_entries_of_several_clients_pause_while_the_cpu_is_short() {
+    assert_eq!([0, 33, 43, 100].map(|percent| pause_ms(percent, 2, 1)), [0, 0, 15, 50]);
+    assert_eq!(pause_ms(100, 1, 1), 0, "a lone client");
+    assert_eq!(pause_ms(100, 2, 32 << 10), 0, "a large entry");
 }

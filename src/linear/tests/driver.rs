@@ -215,6 +215,8 @@ impl Cluster {
         let (written, removal) = (mem::replace(&mut tasks.written, end), tasks.removal);
         let (effects, released, deadline_ms) = self.call(at, |replica, env| {
             replica.set_disk_health(health);
+            // The second node paces its entries.
+            replica.set_cpu_wait(if at == 1 { 36 } else { 0 });
             if written != end {
                 replica.on_progress(end, synced, env);
             }

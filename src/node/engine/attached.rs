@@ -42,9 +42,9 @@ impl Engine {
         self.attached.read().iter().any(|other| Arc::ptr_eq(other, group))
     }
 
-    /// Says whether this engine's group is idle.
-    pub(in crate::node) fn set_idle(&self, is_idle: bool) {
-        self.maintenance.compaction().set_resting(is_idle);
+    /// Has compaction look at the WAL of this group.
+    pub(in crate::node) fn wake_compaction(&self) {
+        self.maintenance.compaction().wake_if_idle();
     }
 
     /// Writes the WAL of this group to the new directory `into`. Blocks on the disk.

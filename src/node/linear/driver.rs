@@ -31,6 +31,7 @@ use crate::node::common::clock;
 use crate::node::common::held_output::HeldOutput;
 use crate::raft::log::Term;
 use crate::raft::state_machine::RaftTiming;
+use crate::runtime::host::cpu_wait_percent;
 use crate::runtime::lock::Mutex;
 use crate::runtime::task::{Task, consume_budget, spawn, spawn_blocking};
 use crate::runtime::time::{Instant, sleep, sleep_until};
@@ -51,7 +52,12 @@ pub(super) const TIMING: RaftTiming = RaftTiming { heartbeat_ms: 100, election_t
 const RESERVE_MS: u64 = 100;
 
 /// Interval of the work that need not be done in every turn.
-const TICK_MS: u64 = 25;
+pub(super) const TICK_MS: u64 = 50;
+
+/// Compaction looks at the WAL of an active group when it has grown by so many bytes, and at this
+/// interval.
+const COMPACTION_CHECK_BYTES: u64 = 1 << 20;
+const COMPACTION_CHECK_MS: u64 = 500;
 
 /// A group is idle once it has been quiet for this long, which leaves time to spread the commit
 /// index.
@@ -146,6 +152,9 @@ struct GroupDriver {
     next_tick_at: MonotonicMs,
     /// When something last happened, other than a heartbeat.
     active_at: MonotonicMs,
+    /// The time and the end of the WAL at which compaction is woken next.
+    compaction_due: (MonotonicMs, u64),
+
     batch: Batch,
 }
 
@@ -181,6 +190,7 @@ pub(super) async fn drive_group(handle: Arc<DriverHandle>, links: Arc<GroupLinks
         route: group.route(),
         next_tick_at: MonotonicMs(0),
         active_at: MonotonicMs(0),
+        compaction_due: (MonotonicMs(0), 0),
         batch: node.batch(),
     };
     // The state must say that entries may be unsynced before any is acknowledged.
@@ -253,7 +263,6 @@ impl GroupDriver {
         if group.is_idle.load(Ordering::Relaxed) != is_idle {
             group.is_idle.store(is_idle, Ordering::Relaxed);
             group.queue.wake.notify_one();
-            self.store.iter().for_each(|store| store.executor.engine.set_idle(is_idle));
         }
         match is_idle {
             true => self.replica.idle_deadline(now),
@@ -314,7 +323,7 @@ impl GroupDriver {
         }
         events.into_iter().for_each(|event| self.on_event(event, now));
         if is_tick {
-            self.next_tick_at = MonotonicMs(now.0.0 + TICK_MS);
+            self.next_tick_at = now.0.next_tick(TICK_MS);
             self.tick(now);
         }
         self.feed(now, Replica::flush);
@@ -415,8 +424,19 @@ impl GroupDriver {
         if is_retaining && store.is_some_and(|store| store.is_too_large(node)) {
             self.replica.on_lane_too_large();
         }
-        // Seal copies soon, also so that few of them are read back as part of the next entry.
-        if let Some(end) = self.store.as_ref().map(|store| store.log.end_position()) {
+        let is_active = !self.handle.loader.group.is_idle.load(Ordering::Relaxed);
+        if is_active && self.route == GroupRoute::Serve {
+            self.replica.set_cpu_wait(cpu_wait_percent());
+        }
+        if let Some(store) = &self.store {
+            let (end, (due_at, due_end)) = (store.log.end_position(), self.compaction_due);
+            if end >= due_end || is_active && now.0 >= due_at {
+                self.compaction_due =
+                    (now.0.next_tick(COMPACTION_CHECK_MS), end + COMPACTION_CHECK_BYTES);
+                store.executor.engine.wake_compaction();
+            }
+            // Seal copies soon, also so that few of them are read back as part of the next entry.
+
             self.feed(now, |replica, env| replica.request_stable(end, env));
         }
         self.update_view(now);

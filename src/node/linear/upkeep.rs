@@ -12,16 +12,13 @@ use crate::linear::replica::GroupRoute;
 use crate::node::common::batch::Batch;
 use crate::node::request::Executor;
 use crate::runtime::task::yield_now;
-use crate::runtime::time::{Instant, timeout};
+use crate::runtime::time::{Instant, timeout_at};
 
-use super::driver::{DriverHandle, TIMING};
+use super::driver::{DriverHandle, TICK_MS, TIMING};
 use super::link::GroupLinks;
 use super::store::StoreLoader;
 
-/// Interval between checks of deadlines and expiry times.
-const TICK: Duration = Duration::from_millis(50);
-
-/// The same while the group is idle, and no key expires.
+/// Interval between checks while the group is idle, and no key expires.
 const IDLE_TICK_MS: u64 = 4_000;
 
 /// How long one tick may delete expired keys.
@@ -30,7 +27,7 @@ const EXPIRY_WORK_MAX: Duration = Duration::from_millis(20);
 /// Runs until the group is stopped and its requests are answered.
 pub(super) async fn keep_up(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
     let StoreLoader { node, group, .. } = &handle.loader;
-    let (mut batch, mut served_term, mut next_tick) = (node.batch(), None, Instant::now());
+    let (mut batch, mut served_term, mut next_tick) = (node.batch(), None, links.now());
     let (mut last_route, mut handed_over) = (group.route(), None);
     loop {
         let is_stopped =
@@ -65,8 +62,8 @@ pub(super) async fn keep_up(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
         if is_stopped {
             return;
         }
-        if Instant::now() >= next_tick {
-            next_tick = Instant::now() + TICK;
+        if now >= next_tick {
+            next_tick = now.next_tick(TICK_MS);
             group.blocked.renew_promised();
             expire(&handle.loader, &mut batch).await;
             node.finish_overdue(group, now);
@@ -80,9 +77,9 @@ pub(super) async fn keep_up(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
             && !group.queue.is_active()
             && !group.as_home.has_finished()
             && !group.executor().is_some_and(has_work);
-        let pause_ms = IDLE_TICK_MS - now.0 % IDLE_TICK_MS;
-        let pause = if is_idle { Duration::from_millis(pause_ms) } else { TICK };
-        let _ = timeout(pause, group.queue.wake.notified()).await;
+        let until = links.now().next_tick(if is_idle { IDLE_TICK_MS } else { TICK_MS });
+        let until = links.origin + Duration::from_millis(until.0);
+        let _ = timeout_at(until, group.queue.wake.notified()).await;
     }
 }
 

@@ -80,8 +80,9 @@ const PANIC_MESSAGE: &str =
 /// Pause when there is nothing to do.
 const IDLE_PAUSE: Duration = Duration::from_millis(50);
 
-/// The same while nothing is written.
-const REST_PAUSE: Duration = Duration::from_secs(4);
+/// The same for the log of a group, whose driver [wakes](CompactionHandle::wake_if_idle) the thread.
+/// A node may have dozens of groups.
+const GROUP_IDLE_PAUSE: Duration = Duration::from_secs(4);
 
 // ---- status and control ----
 
@@ -195,7 +196,7 @@ impl Drop for RemovalGuard<'_> {
 struct CompactionSignals {
     stop: bool,
     requested: bool,
-    is_resting: bool,
+    is_idle: bool,
 }
 
 impl CompactionHandle {
@@ -216,10 +217,11 @@ impl CompactionHandle {
         fresh
     }
 
-    /// Says whether the writes to the log have stopped, so that it need hardly be looked at.
-    pub fn set_resting(&self, is_resting: bool) {
-        self.signals.lock().is_resting = is_resting;
-        self.wakeup.notify_all();
+    /// Has the thread look at the log now, if it had nothing to do.
+    pub fn wake_if_idle(&self) {
+        if self.signals.lock().is_idle {
+            self.wakeup.notify_all();
+        }
     }
 
     /// Enables or disables key files. Only a store with a memory budget benefits from them.
@@ -757,8 +759,13 @@ pub fn compaction_loop(mut compactor: Compactor) {
     while !shared.is_stopped() {
         match compactor.step() {
             CompactionStep::Idle => {
-                let is_resting = shared.signals.lock().is_resting;
-                shared.sleep(if is_resting { REST_PAUSE } else { IDLE_PAUSE });
+                shared.signals.lock().is_idle = true;
+                shared.sleep(if compactor.log.has_entries() {
+                    GROUP_IDLE_PAUSE
+                } else {
+                    IDLE_PAUSE
+                });
+                shared.signals.lock().is_idle = false;
             }
             CompactionStep::Waiting => shared.sleep(DISK_RETRY_DELAY),
             // This step processed buffered frames, which were charged to the rate limit when read.

@@ -101,12 +101,18 @@ pub(super) struct AccessTable {
     shards: Box<[CacheAligned<RwLock<Vec<CellSet>>>]>,
     /// Whether a full set drops its least frequently used key, not its least recently used one.
     prefers_frequent: AtomicBool,
+    /// Whether any shard has more than the smallest size.
+    has_grown: AtomicBool,
 }
 
 impl Default for AccessTable {
     fn default() -> AccessTable {
         let shards = (0..SHARDS).map(|_| CacheAligned::default()).collect();
-        AccessTable { shards, prefers_frequent: AtomicBool::new(true) }
+        AccessTable {
+            shards,
+            prefers_frequent: AtomicBool::new(true),
+            has_grown: AtomicBool::new(false),
+        }
     }
 }
 
@@ -177,6 +183,9 @@ impl AccessTable {
     /// beyond the smallest size.
     pub(super) fn fit(&self, keys: usize, prefers_frequent: bool) -> usize {
         self.prefers_frequent.store(prefers_frequent, Relaxed);
+        if keys == 0 && !self.has_grown.load(Relaxed) {
+            return 0;
+        }
         let wanted = keys.div_ceil(SHARDS * WAYS).next_power_of_two().max(SETS_MIN);
         let mut extra_sets = 0;
         for shard in &self.shards {
@@ -190,6 +199,7 @@ impl AccessTable {
             }
             extra_sets += shard.read().len().saturating_sub(SETS_MIN);
         }
+        self.has_grown.store(extra_sets > 0, Relaxed);
         extra_sets * size_of::<CellSet>()
     }
 }
