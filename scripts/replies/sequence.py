@@ -47,6 +47,8 @@ class ObservedServer:
         self.client.call("FLUSHALL")
         self.client.call("CONFIG", "SET", "notify-keyspace-events", "EAmn")
         self.subscriber.call("PSUBSCRIBE", "__keyevent@*")
+        # Those to the last requests.
+        self.replies: list[Reply] = []
 
     def close(self) -> None:
         self.client.close()
@@ -56,7 +58,8 @@ class ObservedServer:
         self, requests: list[Command], events_min: int = 0, ignored: Container[str] = ()
     ) -> tuple[Reply, list[str]]:
         """Returns the reply to the last request, or the only one inside EXEC's, and the events."""
-        reply = self.client.pipeline(requests)[-1]
+        self.replies = self.client.pipeline(requests)
+        reply = self.replies[-1]
         if requests[-1] == ["EXEC"] and len(reply.items) == 1:
             reply = reply.items[0]
         self.client.call("SET", MARKER_KEY, "")
@@ -125,11 +128,11 @@ def is_equivalent(family: Family, requests: list[Command], expected: Reply, actu
     return all(map(family.is_equivalent, queued, expected.items, actual.items))
 
 
-def possible_misses(requests: list[Command], reply: Reply, database: int) -> set[str]:
+def possible_misses(requests: list[Command], replies: list[Reply], database: int) -> set[str]:
     """The misses that shards may report before another one makes an XREAD or a WATCH fail."""
-    has_error = any(one.kind == "-" for one in (reply, *reply.items))
+    has_error = any(one.kind == "-" for reply in replies for one in (reply, *reply.items))
     has_xread = any(request[0].upper() == "XREAD" for request in requests)
-    if has_error and has_xread or reply.is_null and requests[0][0] == "WATCH":
+    if has_error and has_xread or replies[-1].is_null and requests[0][0] == "WATCH":
         return {f"@{database}__:keymiss {word}" for request in requests for word in request}
     return set()
 
@@ -161,8 +164,8 @@ def compare_sequence(family: Family, setup: Setup, seed: int, length: int) -> Di
             sent += requests
             count += 1
             expected, expected_events = reference.run(requests)
-            extra = possible_misses(requests, expected, database) if setup.is_sharded else set()
-            ignored = (late | extra).difference(expected_events)
+            extra = possible_misses(requests, reference.replies, database)
+            ignored = (late | extra).difference(expected_events) if setup.is_sharded else set()
             actual, actual_events = kvorum.run(requests, len(expected_events), ignored)
             if setup.is_sharded:
                 late = extra.union(expected_events)
