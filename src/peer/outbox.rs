@@ -409,8 +409,8 @@ impl Outbox {
         self.with_stream(|stream| stream.is_caught_up()).unwrap_or(false)
     }
 
-    /// Waits until everything appended so far has been handed to the kernel, where it outlives this
-    /// process, or never will be. Does not wait while a backlog is being resent.
+    /// Waits until everything appended so far has been handed to the kernel, or never will be.
+    /// Does not wait while a backlog is being resent.
     pub async fn wait_until_sent(&self) {
         let upto = self.queue.lock().runs.appended;
         loop {

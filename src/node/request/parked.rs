@@ -43,7 +43,7 @@ use crate::peer::message::FwdStatus;
 use crate::resp::reply::Reply;
 use crate::runtime::lock::Mutex;
 use crate::runtime::task::{spawn, spawn_blocking};
-use crate::runtime::time::sleep;
+use crate::runtime::time::{Instant, sleep};
 use crate::storage::store::vnode_write::VnodeWrite;
 use crate::value::mutation::Mutation;
 
@@ -69,8 +69,8 @@ struct ParkedRequest {
     routing_ms: u64,
     /// The error to reply with instead, because a script has held its keys for too long.
     busy_error: Mutex<Option<&'static str>>,
-    /// How often it has found a slot locked.
-    locked_runs: AtomicUsize,
+    /// Its wait for a locked slot counts from here, or each request in a queue would wait in turn.
+    parked_at: Instant,
     pub(in crate::node) reply_to: Mutex<Option<ReplyTo>>,
 }
 
@@ -221,7 +221,7 @@ impl Router {
             size: request.size(),
             routing_ms: self.local.routing_deadline(batch, request.size()).since(batch.monotonic),
             busy_error: Mutex::new(None),
-            locked_runs: AtomicUsize::new(0),
+            parked_at: Instant::now(),
             reply_to: Mutex::new(Some(reply_to)),
         });
         if self.local.parked.enqueue(&parked) {
@@ -305,8 +305,7 @@ impl Router {
                 match ran {
                     Ok(outcome) => return outcome,
                     Err(more) if more.is_empty() => {
-                        let runs = parked.locked_runs.fetch_add(1, Ordering::Relaxed) as u64;
-                        if runs * LOCKED_PAUSE_MS >= parked.routing_ms {
+                        if parked.parked_at.elapsed() >= Duration::from_millis(parked.routing_ms) {
                             return reply_error(out, SLOT_LOCKED);
                         }
                         *parked.reply_to.lock() = Some(take());

@@ -125,6 +125,26 @@ fn decision_that_arrives_after_the_abort_is_refused() {
 }
 
 #[test]
+fn parked_requests_share_their_wait_for_a_lock() {
+    simulate(|| {
+        let cluster = start(single_replicas());
+        let [first, slow, _, home] = leaders(&cluster, 1)[..] else { panic!("four groups") };
+        cluster.set_sync_delay_ms(slow, 1_000);
+        cluster.stall(&[first], &[home]);
+        // When the first lock ends, the large command is parked, and all others behind it.
+        let large = format!("SUNIONSTORE b {0} {0}", "{b}".repeat(15_000));
+        let requests = ["DEL b c", &large, "DEL b a", "INCR b", "INCR b", "INCR b"];
+        let mut clients = send_in_turn(&cluster, requests.map(|request| (first, request)));
+        let sent_at = Instant::now();
+        for client in &mut clients[3..] {
+            let reply = show(&client.receive().expect("a reply"));
+            assert!(reply.starts_with("-TRYAGAIN a key is locked"), "{reply}");
+        }
+        assert!(sent_at.elapsed() < Duration::from_millis(2_500), "{:?}", sent_at.elapsed());
+    });
+}
+
+#[test]
 fn blocking_pops_do_not_time_out_while_their_elements_are_locked() {
     simulate(|| {
         let cluster = start(single_replicas());

@@ -289,14 +289,16 @@ impl Router {
 
     /// Runs a waiter, in a batch that has passed the gate.
     fn take_turn(&self, batch: &mut Batch, waiting: WaitingRequest, vnode: VnodeId) {
-        let WaitingRequest { request: owned, reply_to, .. } = waiting;
+        let WaitingRequest { request: owned, reply_to, routing_deadline } = waiting;
         let origin = RequestOrigin::of(&reply_to);
         owned.with(|request| {
             let run = |batch: &mut Batch| {
                 run_detached(batch, request.protocol, reply_to, |batch, out, take| {
                     self.local.run_timed(batch, origin.as_ref(), request, |batch| {
                         batch.has_lock_turn = true;
-                        self.coordinate_now(batch, VnodeRequest { request, vnode }, out, take)
+                        batch.with_routing_deadline(routing_deadline, |batch| {
+                            self.coordinate_now(batch, VnodeRequest { request, vnode }, out, take)
+                        })
                     })
                 });
             };
