@@ -24,6 +24,7 @@ mod healing;
 mod linear;
 mod log;
 pub(crate) mod platform;
+mod pubsub;
 mod regions;
 mod replication;
 mod rules;

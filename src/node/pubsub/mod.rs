@@ -161,8 +161,8 @@ impl PubSub {
         result
     }
 
-    /// Waits until the batch's messages have been sent to all peers with subscribers, so that the
-    /// publisher can rely on its reply even if this node dies.
+    /// Waits until the batch's events have been sent to all peers with subscribers, so that a
+    /// client causes them no faster than the links carry them.
     pub async fn wait_until_sent(&self, batch: &mut Batch) {
         for peer in std::mem::take(&mut batch.publish_peers) {
             // The link to another region may be far behind.

@@ -10,6 +10,7 @@
 //! ```
 //!
 //! The full state is sent when a link comes up. A peer's state is dropped when its link closes.
+//! An empty change serves as a barrier: its acknowledgement confirms the messages sent before it.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -37,7 +38,7 @@ const SLOWER_THAN: u8 = 6;
 /// Approximate size of one frame's body.
 const BODY_SIZE: usize = 256 << 10;
 
-/// How long a subscribing client waits for unresponsive peers.
+/// How long a subscribing or publishing client waits for unresponsive peers.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Subscription sync state of one peer.
@@ -47,6 +48,19 @@ pub(super) struct PeerSubscriptionSync {
     is_active: AtomicBool,
     /// The last change that it has acknowledged.
     acknowledged: AtomicU64,
+    /// The last barrier that a publisher has stopped waiting for.
+    past_barrier: AtomicU64,
+}
+
+impl PeerSubscriptionSync {
+    fn has_acknowledged(&self, change: u64) -> bool {
+        self.acknowledged.load(Ordering::Acquire) >= change
+    }
+
+    /// Whether it has missed a publisher's deadline, and has not caught up since.
+    fn is_overdue(&self) -> bool {
+        !self.has_acknowledged(self.past_barrier.load(Ordering::Acquire))
+    }
 }
 
 /// Changes not yet sent to the peers.
@@ -54,6 +68,8 @@ pub(super) struct PeerSubscriptionSync {
 pub(super) struct UnsentChanges {
     /// The number of the latest change.
     sequence: u64,
+    /// The number of the latest change that all peers were sent. A barrier goes to some only.
+    last_broadcast: u64,
     body: Vec<u8>,
 }
 
@@ -99,14 +115,21 @@ impl PubSub {
     /// Sends the unsent changes to all peers and returns the change number.
     pub(super) fn broadcast(&self, unsent: &mut UnsentChanges) -> u64 {
         if unsent.body.is_empty() {
-            return unsent.sequence;
+            return unsent.last_broadcast;
         }
+        unsent.last_broadcast = self.send_change(unsent, self.active_peers());
+        unsent.last_broadcast
+    }
+
+    fn send_change(
+        &self,
+        unsent: &mut UnsentChanges,
+        peers: impl Iterator<Item = MemberIndex>,
+    ) -> u64 {
         unsent.sequence += 1;
         let mut frames = BytesMut::new();
         unsent.encode(&mut frames);
-        for peer in self.active_peers() {
-            self.send(peer, &frames);
-        }
+        peers.for_each(|peer| self.send(peer, &frames));
         unsent.sequence
     }
 
@@ -161,6 +184,7 @@ impl PubSub {
         unsent.record_monitors(own.monitors.load(Ordering::Relaxed));
         unsent.record_slowlog_threshold(own.slowlog_threshold_us.load(Ordering::Relaxed));
         unsent.encode(&mut frames);
+        self.peer_sync(peer).past_barrier.store(0, Ordering::Release);
         self.peer_sync(peer).acknowledged.store(0, Ordering::Release);
         self.peer_sync(peer).is_active.store(true, Ordering::Release);
         self.send(peer, &frames);
@@ -234,29 +258,46 @@ impl PubSub {
         self.confirmed.notify_waiters();
     }
 
-    fn is_synced(&self, change: u64) -> bool {
-        let has_acked =
-            |peer: MemberIndex| self.peer_sync(peer).acknowledged.load(Ordering::Acquire) >= change;
-        let is_down = |peer| self.cluster.routes.reachability(peer) == Reachability::Down;
-        self.active_peers().all(|peer| has_acked(peer) || is_down(peer))
-    }
-
     /// Waits until all responsive peers have applied `change`, so that messages published there
     /// from then on respect it.
     pub async fn wait_until_synced(&self, change: u64) {
-        let synced = async {
+        self.wait_for_acks(change, |_| true).await;
+    }
+
+    /// Waits until the responsive peers with subscribers have received the batch's messages. The
+    /// kernel drops what it has not sent when a process is killed, so a write is not enough.
+    pub async fn wait_until_received(&self, batch: &mut Batch) {
+        let mut peers = std::mem::take(&mut batch.publish_peers);
+        // The link to another region may be far behind.
+        peers.retain(|&mut peer| {
+            !self.cluster.routes.is_async(peer) && !self.peer_sync(peer).is_overdue()
+        });
+        let barrier = self.send_change(&mut self.unsent.lock(), peers.iter().copied());
+        self.wait_for_acks(barrier, |peer| peers.contains(&peer)).await;
+        for &peer in &peers {
+            self.peer_sync(peer).past_barrier.fetch_max(barrier, Ordering::AcqRel);
+        }
+    }
+
+    async fn wait_for_acks(&self, change: u64, is_awaited: impl Fn(MemberIndex) -> bool) {
+        let is_down = |peer| self.cluster.routes.reachability(peer) == Reachability::Down;
+        let is_acknowledged = || {
+            let mut awaited = self.active_peers().filter(|&peer| is_awaited(peer));
+            awaited.all(|peer| self.peer_sync(peer).has_acknowledged(change) || is_down(peer))
+        };
+        let acknowledged = async {
             loop {
                 let mut more = std::pin::pin!(self.confirmed.notified());
                 more.as_mut().enable();
-                if self.is_synced(change) {
+                if is_acknowledged() {
                     return;
                 }
                 more.await;
             }
         };
-        if !self.is_synced(change) {
+        if !is_acknowledged() {
             // A peer that does not respond in time is about to be declared dead.
-            let _ = timeout(SYNC_TIMEOUT, synced).await;
+            let _ = timeout(SYNC_TIMEOUT, acknowledged).await;
         }
     }
 }

@@ -138,6 +138,7 @@ impl Session {
         }
         let delivery = server.node.pubsub.publish(&mut self.batch, kind, args[1], args[2]);
         self.publishes_remotely |= delivery.has_remote;
+        self.subscriptions.has_unconfirmed_messages |= delivery.has_remote;
         out.integer(delivery.count as i64);
     }
 }

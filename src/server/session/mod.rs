@@ -398,6 +398,9 @@ impl Session {
                     .commit_batch(&mut self.batch)
                     .await
                     .map_err(io::Error::other)?;
+                if std::mem::take(&mut self.subscriptions.has_unconfirmed_messages) {
+                    server.node.pubsub.wait_until_received(&mut self.batch).await;
+                }
                 server.node.pubsub.wait_until_sent(&mut self.batch).await;
                 if let Some(change) = self.subscriptions.unconfirmed_change.take() {
                     server.node.pubsub.wait_until_synced(change).await;
