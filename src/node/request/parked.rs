@@ -28,7 +28,6 @@ use smallvec::SmallVec;
 use super::local::LocalExecutor;
 use crate::base::id::VnodeId;
 use crate::base::time::MonotonicMs;
-use crate::command::txn::specs;
 use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::node::common::{
     ColdKeys, OwnedRequest, Request, RequestOutcome, VnodeRequest, keys_of, reply_error,
@@ -36,7 +35,9 @@ use crate::node::common::{
 use crate::node::pubsub::monitor::RequestOrigin;
 use crate::node::replication::backpressure::CapacityWait;
 use crate::node::request::group::gated::LEADER_CHANGED;
-use crate::node::request::group::slot_locks::{SLOT_LOCKED, wanted_slots};
+use crate::node::request::group::slot_locks::{
+    SLOT_LOCKED, holds_locks, locks_some_slots, wanted_slots,
+};
 use crate::node::request::inflight::error_reply;
 use crate::node::request::txn::is_single_read;
 use crate::peer::message::FwdStatus;
@@ -60,6 +61,7 @@ const LOCKED_PAUSE_MS: u64 = 2;
 struct ParkedRequest {
     pub(in crate::node) request: OwnedRequest,
     pub(in crate::node) vnode: VnodeId,
+    /// Its [`queue_keys`].
     keys: SmallVec<[Vec<u8>; 1]>,
     cold_keys: Mutex<ColdKeys>,
     /// The backpressure condition that it waits for, if any.
@@ -76,6 +78,11 @@ struct ParkedRequest {
 
 type ParkedQueue = VecDeque<Arc<ParkedRequest>>;
 
+/// The keys in whose queues a request waits. None if it holds locks: the others may wait for it.
+fn queue_keys<'a>(request: &Request<'a>) -> impl Iterator<Item = &'a [u8]> {
+    keys_of(request).filter(|_| !holds_locks(request))
+}
+
 /// The per-key queues of parked requests.
 #[derive(Debug, Default)]
 pub(in crate::node) struct ColdRequests {
@@ -89,7 +96,7 @@ impl ColdRequests {
         // Requests on other threads are not ordered with this one, so a stale zero is fine.
         !self.is_idle() && {
             let queues = self.queues.lock();
-            keys_of(request).any(|key| queues.contains_key(key))
+            queue_keys(request).any(|key| queues.contains_key(key))
         }
     }
 
@@ -206,7 +213,7 @@ impl Router {
     ) -> RequestOutcome {
         let VnodeRequest { request, vnode } = task;
         batch.is_deferred |= reply_to.is_whole_request();
-        let mut keys: SmallVec<[Vec<u8>; 1]> = keys_of(request).map(<[u8]>::to_vec).collect();
+        let mut keys: SmallVec<[Vec<u8>; 1]> = queue_keys(request).map(<[u8]>::to_vec).collect();
         keys.sort_unstable();
         keys.dedup();
         let parked = Arc::new(ParkedRequest {
@@ -309,6 +316,7 @@ impl Router {
                             return reply_error(out, SLOT_LOCKED);
                         }
                         *parked.reply_to.lock() = Some(take());
+                        self.yield_to_lock_on_all(batch);
                         return RequestOutcome::Pending;
                     }
                     // The value was spilled again, or the command needs further keys.
@@ -316,6 +324,17 @@ impl Router {
                 }
             }
         });
+    }
+
+    /// Fails the parked requests to lock some slots, if all are locked. They leave their queues in
+    /// turn.
+    fn yield_to_lock_on_all(&self, batch: &mut Batch) {
+        let Some(txns) = self.local.txns().filter(|txns| txns.has_lock_on_all()) else { return };
+        let queue = self.local.parked.queues.lock().get(&txns.key[..]).cloned();
+        for parked in queue.iter().flatten().filter(|it| it.request.with(locks_some_slots)) {
+            let Some(reply_to) = parked.reply_to.lock().take() else { continue };
+            batch.complete(reply_to, FwdStatus::NotRun, error_reply(SLOT_LOCKED));
+        }
     }
 }
 
@@ -352,8 +371,7 @@ impl LocalExecutor {
     /// Whether the request must queue behind an earlier parked request for one of its keys, or
     /// behind a long-running script.
     pub(super) fn must_queue(&self, request: &Request<'_>) -> bool {
-        self.parked.conflicts(request) && !std::ptr::eq(request.spec, &specs::PART_HELD)
-            || self.busy_script_for(request).is_some()
+        self.parked.conflicts(request) || self.busy_script_for(request).is_some()
     }
 
     /// The long-running script that holds a key of the request, if any.
@@ -365,7 +383,7 @@ impl LocalExecutor {
     }
 
     fn busy_script_for_parked(&self, parked: &ParkedRequest) -> Option<BusyStatus> {
-        self.scripting.busy_script_among(parked.request.spec, parked.keys.iter().map(Vec::as_slice))
+        parked.request.with(|it| self.scripting.busy_script_among(it.spec, keys_of(it)))
     }
 }
 

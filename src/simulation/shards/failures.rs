@@ -4,13 +4,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::platform::{Instant, thread};
+use crate::ring::slot::slot_of;
 use crate::simulation::seeds::simulate;
 use crate::support::admin::WITHIN;
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
+use crate::support::filler::noise;
 use crate::support::poll::until;
 
 use super::{ask, await_reply, leaders, sharded, show, start, views};
+
+const OOM: &str = "-OOM command not allowed when used memory > 'maxmemory'.";
 
 /// The sum of a field over the groups that these nodes lead.
 fn total(cluster: &Cluster, nodes: &[usize], field: &str) -> u64 {
@@ -141,6 +145,89 @@ fn parked_requests_share_their_wait_for_a_lock() {
             assert!(reply.starts_with("-TRYAGAIN a key is locked"), "{reply}");
         }
         assert!(sent_at.elapsed() < Duration::from_millis(2_500), "{:?}", sent_at.elapsed());
+    });
+}
+
+#[test]
+fn large_part_that_holds_its_locks_overtakes_the_parked_requests_that_wait_for_them() {
+    simulate(|| {
+        let cluster = start(single_replicas());
+        let [first, slow, _, home] = leaders(&cluster, 1)[..] else { panic!("four groups") };
+        [slow, home].into_iter().for_each(|node| cluster.set_sync_delay_ms(node, 400));
+        let large = format!("SUNIONSTORE b {0} {0}", "{b}".repeat(15_000));
+        let holder = format!("MSET b {} a 1", "x".repeat(20_000));
+        let requests = ["DEL b c", &large, &holder, "APPEND b x"];
+        let clients = send_in_turn(&cluster, requests.map(|request| (first, request)));
+        let replies = clients.map(|mut client| show(&client.receive().expect("a reply")));
+        assert_eq!(replies, [":0", ":0", "+OK", ":20001"]);
+    });
+}
+
+#[test]
+fn parked_request_for_a_lock_yields_to_a_backup() {
+    simulate(|| {
+        let cluster = start(single_replicas());
+        let [first, second, third, _] = leaders(&cluster, 1)[..] else { panic!("four groups") };
+        [second, third].into_iter().for_each(|node| cluster.set_sync_delay_ms(node, 400));
+        // In the third shard, the backup is parked behind the large lock. The request that holds
+        // `c`, for which the backup waits, is then parked behind both when it asks for `h`.
+        let large = format!("DEL {} a", "{d}".repeat(15_000));
+        let requests = ["DEL d a", &large, "DEL c h", "KV.BACKUP START"];
+        let [.., mut holder, mut backup] =
+            send_in_turn(&cluster, requests.map(|request| (first, request)));
+        let sent_at = Instant::now();
+        let reply = show(&backup.receive().expect("a reply"));
+        assert!(reply.starts_with('['), "{reply}");
+        assert!(sent_at.elapsed() < Duration::from_secs(2), "{:?}", sent_at.elapsed());
+        assert_eq!(show(&holder.receive().expect("a reply")), ":0");
+    });
+}
+
+#[test]
+fn failure_of_one_shard_fails_only_its_replies_in_a_pipeline() {
+    simulate(|| {
+        let cluster = start(sharded(5).args("--level linear --vnodes 16"));
+        thread::sleep(Duration::from_secs(20));
+        let (leaders, groups) = (leaders(&cluster, 1), views(&cluster, 1));
+        let (leader, voters) = (leaders[0], |shard: usize| groups[shard].text("voters"));
+        let other = (1..16).find(|&at| leaders[at] == leader && voters(at) != voters(0));
+        let keys = [0, other.expect("a shard with other replicas")].map(|shard| {
+            let mut keys = (0..).map(|number: u32| number.to_string());
+            keys.find(|key| usize::from(slot_of(key.as_bytes()).0) / 1_024 == shard).unwrap()
+        });
+        let is_follower = |node: &usize| *node != leader && voters(0).contains(&format!("n{node}"));
+        cluster.stall(&[leader], &Vec::from_iter((1..=5).filter(is_follower)));
+        let commands = keys.iter().cycle().take(4).map(|key| vec!["INCR", key]);
+        let replies = cluster.client(leader).pipeline(commands).expect("the replies");
+        let code = |reply| show(reply).split(' ').next().expect("a word").to_owned();
+        let codes = Vec::from_iter(replies.iter().map(code));
+        assert_eq!(codes, ["-UNCERTAIN", ":1", "-UNCERTAIN", ":2"]);
+    });
+}
+
+#[test]
+fn request_that_one_shard_has_no_memory_for_changes_nothing_and_a_deletion_succeeds() {
+    simulate(|| {
+        let cluster = start(single_replicas());
+        let all = leaders(&cluster, 1);
+        let client = &mut cluster.client(all[1]);
+        // The first shard is asked for a lock, the last one for the decision.
+        for (key, full) in [("b", all[0]), ("a", all[3])] {
+            assert_eq!(ask(client, "MSET b 1 a 1"), "+OK");
+            let fill = vec![b"SET".to_vec(), format!("{{{key}}}").into(), noise(1, 100_000)];
+            assert_eq!(client.pipeline([fill]).expect("a reply"), [Value::ok()]);
+            assert_eq!(ask(&mut cluster.client(full), "CONFIG SET maxmemory 1"), "+OK");
+            await_reply(&cluster, full, &format!("SET {key} 1"), OOM);
+            for commands in ["MSET b 2 a 2", "MULTI; INCR a; INCR b; EXEC"] {
+                let reply = ask(client, commands);
+                assert!(reply.contains(&OOM[1..]), "{commands}: {reply}");
+            }
+            assert_eq!(ask(client, "MGET a b"), "[1 1]");
+            assert_eq!(ask(client, "DEL a b"), ":2");
+            await_no_locks(&cluster, &[1, 2, 3, 4]);
+            assert_eq!(ask(&mut cluster.client(full), "CONFIG SET maxmemory 0"), "+OK");
+            await_reply(&cluster, full, &format!("SET {key} 1"), "+OK");
+        }
     });
 }
 

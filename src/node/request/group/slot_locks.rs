@@ -6,11 +6,15 @@
 //!                 └ no ─► vnode lock ─► locked meanwhile? ─ yes ─► parked, and tried again
 //! ```
 //!
+//! A [parked](crate::node::request::parked) request waits where it is, because it must stay ahead
+//! of those parked behind it.
+//!
 //! Invariants:
 //! * A slot is locked under its vnode's lock, and no other command touches its keys without having
 //!   checked that under the same lock.
-//! * A request to lock some slots never waits behind one for all slots. It fails and starts again,
-//!   so a backup can lock its shards in any order without a deadlock.
+//! * A request to lock some slots never waits for a lock on all slots, here or parked. It fails and
+//!   starts again, so a backup can lock its shards in any order without a deadlock.
+//! * A request that holds its locks waits behind no other, which might be waiting for them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -83,6 +87,10 @@ impl SharedTxnTable {
         }
     }
 
+    pub(in crate::node::request) fn has_lock_on_all(&self) -> bool {
+        self.table.lock().has_lock_on_all()
+    }
+
     fn is_locked(&self, slots: impl FnOnce() -> SlotSet) -> bool {
         self.has_locks.load(Ordering::SeqCst) && {
             let slots = slots();
@@ -95,7 +103,7 @@ struct LockWaiter {
     waiting: WaitingRequest,
     vnode: VnodeId,
     slots: SlotSet,
-    /// Whether it would lock some slots, and so may hold locks in other groups.
+    /// See [`locks_some_slots`].
     locks_some: bool,
 }
 
@@ -117,6 +125,18 @@ impl LockWaiters {
     }
 }
 
+/// Whether a request is a part that already holds its locks.
+pub(in crate::node::request) fn holds_locks(request: &Request<'_>) -> bool {
+    std::ptr::eq(request.spec, &specs::PART_HELD)
+}
+
+/// Whether a request would lock some slots, and so may hold locks in other groups.
+pub(in crate::node::request) fn locks_some_slots(request: &Request<'_>) -> bool {
+    !holds_locks(request)
+        && keys_of(request).any(is_txn_table_key)
+        && wanted_slots(request) != SlotSet::All
+}
+
 /// The slots that a request needs for itself.
 pub(in crate::node::request) fn wanted_slots(request: &Request<'_>) -> SlotSet {
     let mut keys = keys_of(request).filter(|key| !is_txn_table_key(key)).peekable();
@@ -128,7 +148,7 @@ pub(in crate::node::request) fn wanted_slots(request: &Request<'_>) -> SlotSet {
     let flushes =
         || TxnRequest::decode(request.args).is_some_and(|it| it.steps.iter().any(is_flush));
     match keys.peek() {
-        _ if std::ptr::eq(request.spec, &specs::PART_HELD) => SlotSet::Some(Default::default()),
+        _ if holds_locks(request) => SlotSet::Some(Default::default()),
         _ if !request.writes() && !TxnRule::ReadsWait.holds() => SlotSet::Some(Default::default()),
         None if specs::is_part(request.spec) || flushes() => SlotSet::All,
         _ => SlotSet::Some(keys.map(slot_of).collect()),
@@ -229,7 +249,7 @@ impl Router {
             WaitingRequest { request: OwnedRequest::of(request), reply_to, routing_deadline };
         let (slots, mut state) = (wanted_slots(request), waiters.state.lock());
         state.1.add(&slots);
-        let locks_some = slots != SlotSet::All && keys_of(request).any(is_txn_table_key);
+        let locks_some = locks_some_slots(request);
         state.0.push_back(LockWaiter { waiting, vnode, slots, locks_some });
         waiters.count.fetch_add(1, Ordering::SeqCst);
         // The lock may have gone since it was seen.
@@ -252,9 +272,8 @@ impl Router {
                     && local.require_unlocked(|| waiter.slots.clone()).is_ok()
             };
             let must_yield = |local: &LocalExecutor| {
-                let is_all_locked =
-                    |txns: &Arc<SharedTxnTable>| txns.table.lock().has_lock_on_all();
-                waiter.locks_some && (earlier.has_all() || local.txns().is_some_and(is_all_locked))
+                waiter.locks_some
+                    && (earlier.has_all() || local.txns().is_some_and(|it| it.has_lock_on_all()))
             };
             match leader {
                 Some(leader) if is_free(&leader.local) => {
