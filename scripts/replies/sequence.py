@@ -129,10 +129,10 @@ def is_equivalent(family: Family, requests: list[Command], expected: Reply, actu
 
 
 def possible_misses(requests: list[Command], replies: list[Reply], database: int) -> set[str]:
-    """The misses that shards may report before another one makes an XREAD or a WATCH fail."""
+    """The misses that shards may report before another one makes an XREAD fail."""
     has_error = any(one.kind == "-" for reply in replies for one in (reply, *reply.items))
     has_xread = any(request[0].upper() == "XREAD" for request in requests)
-    if has_error and has_xread or replies[-1].is_null and requests[0][0] == "WATCH":
+    if has_error and has_xread:
         return {f"@{database}__:keymiss {word}" for request in requests for word in request}
     return set()
 

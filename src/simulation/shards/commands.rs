@@ -6,9 +6,7 @@ use std::collections::BTreeSet;
 use crate::platform::thread;
 use crate::simulation::seeds::simulate;
 use crate::support::admin::{WITHIN, await_keyspaces_active, create_keyspace};
-
 use crate::support::cluster::{Cluster, Options};
-
 use crate::support::poll::until;
 
 use super::{ask, await_reply, sharded, show, start};
@@ -124,7 +122,10 @@ fn keymiss_is_announced_for_the_keys_that_a_command_reads() {
             assert!(show(&subscriber.receive().expect("a message")).ends_with(" start]"));
             ask(client, "CONFIG SET notify-keyspace-events Em; SET a x; SADD d 1");
             // The wrong type of `a` ends the first command before it reads `b`.
-            for (command, missed) in [("SUNION a b; SUNION d c", "c"), ("COPY b c", "b")] {
+            let mut cases = vec![("SUNION a b; SUNION d c", "c"), ("COPY b c", "b")];
+            // Nor does a transaction read `c` after a key of another shard has failed its WATCH.
+            cases.extend(is_linear.then_some(("WATCH a; SET a y; MULTI; GET c; EXEC; GET b", "b")));
+            for (command, missed) in cases {
                 ask(client, command);
                 let event = show(&subscriber.receive().expect("an event"));
                 assert_eq!(event, format!("[message __keyevent@0__:keymiss {missed}]"));

@@ -1,7 +1,7 @@
 //! Drives an [atomic request across groups](crate::linear::txn) from the client's node.
 //!
-//! A request that only reads first tries without locks: it reads each group, and then checks that
-//! no key has changed. All its keys then had those values at one instant between the two rounds.
+//! A request that only reads first tries without locks: it fetches digests of its keys, and then
+//! reads them. If no digest has changed, all keys had those values at one instant in between.
 //!
 //! ```text
 //!  decision   stage v │ has copies u8 │ copies s │ argument s …    (v = varint, s = length and bytes)
@@ -183,11 +183,12 @@ impl<'r> AtomicRun<'r> {
     /// Runs a request that only reads, without locks.
     async fn read(&mut self) -> Result<(), Abort> {
         let plan = self.plan;
-        let before = self.read_round(plan.steps.len()).await?;
+        // The commands run last, so that none reports a miss if a watched key has changed.
+        let before = self.read_round(0).await?;
         for stage in 0..plan.stages.len() {
             self.prepare(stage, false).await.map_err(Abort::of)?;
         }
-        let is_unchanged = self.read_round(0).await? == before;
+        let is_unchanged = self.read_round(plan.steps.len()).await? == before;
         if is_unchanged { Ok(()) } else { Err(Abort::Retry(error_line(NOT_DONE))) }
     }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::base::events::EventClass;
 use crate::command::txn::copy::{EncodedCopies, KeyCopies};
 use crate::command::txn::specs;
 use crate::linear::txn::message::{PartHeader, PartOp};
@@ -98,12 +99,13 @@ impl ShardClient {
         }
         let (command, seed) = (step.command.clone(), self.node.engine.store.seed());
         let protocol = self.protocol();
+        let records_misses = self.node.pubsub.notify_classes().contains(EventClass::Miss);
         let run = move || {
             let copies = copies.iter().map(|(key, copy)| (&key[..], &copy[..]));
             let copies = KeyCopies::decode(copies, seed).map_err(|why| {
                 error_line(&format!("ERR a shard has sent a malformed copy: {why}"))
             })?;
-            let counted = CountingViews::new(&copies, HitStats::default(), true);
+            let counted = CountingViews::new(&copies, HitStats::default(), records_misses);
             let mut out = Reply::new(protocol);
             Invocation::new(command.spec, &command.args(), clock::now(), 0).run(&counted, &mut out);
             Ok::<_, ErrorLine>((out.bytes.to_vec(), counted.missing()))

@@ -3,8 +3,7 @@
 //!
 //! | request | below `linear` | at `linear` |
 //! |---|---|---|
-//! | SUNION and other reads | on [copies](gather) of the keys | the same, if none changes meanwhile
-//! |
+//! | SUNION and other reads | on [copies](gather) of the keys | the same, validated |
 //! | SUNIONSTORE and other writes of one key | at that key, on copies of the others | [atomic] |
 //! | pops from several keys | key by key, with [wake-ups](blocking) | atomic, with wake-ups |
 //! | XREAD | key by key | like other reads |
