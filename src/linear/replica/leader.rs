@@ -68,7 +68,6 @@ pub(super) struct Leadership<T> {
     pacer: EntryPacer,
     /// Set while only the pacer keeps the open entry from being sealed.
     seal_at: Option<MonotonicMs>,
-
     /// For each amnesiac follower, its nonce and the entry that admits it.
     pub(super) admissions: BTreeMap<NodeId, (NonZeroU64, LogIndex)>,
     next_plan_at: MonotonicMs,

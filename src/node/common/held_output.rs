@@ -11,6 +11,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use tokio::sync::Notify;
 
@@ -39,6 +40,10 @@ pub(in crate::node) struct HeldInbox {
 impl HeldInbox {
     pub(in crate::node) fn now(&self) -> MonotonicMs {
         MonotonicMs(self.origin.elapsed().as_millis() as u64)
+    }
+
+    pub(in crate::node) fn instant_of(&self, time: MonotonicMs) -> Instant {
+        self.origin + Duration::from_millis(time.0)
     }
 }
 

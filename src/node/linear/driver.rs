@@ -154,7 +154,6 @@ struct GroupDriver {
     active_at: MonotonicMs,
     /// The time and the end of the WAL at which compaction is woken next.
     compaction_due: (MonotonicMs, u64),
-
     batch: Batch,
 }
 
@@ -235,7 +234,7 @@ impl GroupDriver {
                     None => pending().await,
                 }
             };
-            let deadline = inbox.origin + Duration::from_millis(next_turn_at.0);
+            let deadline = inbox.instant_of(next_turn_at);
             if timer_at != Some(deadline) {
                 timer_at = Some(deadline);
                 timer.set(sleep_until(deadline));
@@ -436,7 +435,6 @@ impl GroupDriver {
                 store.executor.engine.wake_compaction();
             }
             // Seal copies soon, also so that few of them are read back as part of the next entry.
-
             self.feed(now, |replica, env| replica.request_stable(end, env));
         }
         self.update_view(now);

@@ -78,8 +78,7 @@ pub(super) async fn keep_up(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
             && !group.as_home.has_finished()
             && !group.executor().is_some_and(has_work);
         let until = links.now().next_tick(if is_idle { IDLE_TICK_MS } else { TICK_MS });
-        let until = links.origin + Duration::from_millis(until.0);
-        let _ = timeout_at(until, group.queue.wake.notified()).await;
+        let _ = timeout_at(group.inbox.instant_of(until), group.queue.wake.notified()).await;
     }
 }
 
