@@ -166,7 +166,9 @@ fn large_part_that_holds_its_locks_overtakes_the_parked_requests_that_wait_for_t
 #[test]
 fn parked_request_for_a_lock_yields_to_a_backup() {
     simulate(|| {
-        let cluster = start(single_replicas());
+        // Far longer than the commits take, so that a wait which only a timeout ends stands out.
+        let args = "--level linear --vnodes 4 --request-timeout-ms 30000";
+        let cluster = start(single_replicas().args(args));
         let [first, second, third, _] = leaders(&cluster, 1)[..] else { panic!("four groups") };
         [second, third].into_iter().for_each(|node| cluster.set_sync_delay_ms(node, 400));
         // In the third shard, the backup is parked behind the large lock. The request that holds
@@ -178,7 +180,7 @@ fn parked_request_for_a_lock_yields_to_a_backup() {
         let sent_at = Instant::now();
         let reply = show(&backup.receive().expect("a reply"));
         assert!(reply.starts_with('['), "{reply}");
-        assert!(sent_at.elapsed() < Duration::from_secs(2), "{:?}", sent_at.elapsed());
+        assert!(sent_at.elapsed() < Duration::from_secs(10), "{:?}", sent_at.elapsed());
         assert_eq!(show(&holder.receive().expect("a reply")), ":0");
     });
 }
