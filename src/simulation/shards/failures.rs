@@ -155,11 +155,11 @@ fn large_part_that_holds_its_locks_overtakes_the_parked_requests_that_wait_for_t
         let [first, slow, _, home] = leaders(&cluster, 1)[..] else { panic!("four groups") };
         [slow, home].into_iter().for_each(|node| cluster.set_sync_delay_ms(node, 400));
         let large = format!("SUNIONSTORE b {0} {0}", "{b}".repeat(15_000));
-        let holder = format!("MSET b {} a 1", "x".repeat(20_000));
+        let holder = format!("MSET b {} a 1", "x".repeat(100_000));
         let requests = ["DEL b c", &large, &holder, "APPEND b x"];
         let clients = send_in_turn(&cluster, requests.map(|request| (first, request)));
         let replies = clients.map(|mut client| show(&client.receive().expect("a reply")));
-        assert_eq!(replies, [":0", ":0", "+OK", ":20001"]);
+        assert_eq!(replies, [":0", ":0", "+OK", ":100001"]);
     });
 }
 
@@ -173,7 +173,7 @@ fn parked_request_for_a_lock_yields_to_a_backup() {
         [second, third].into_iter().for_each(|node| cluster.set_sync_delay_ms(node, 400));
         // In the third shard, the backup is parked behind the large lock. The request that holds
         // `c`, for which the backup waits, is then parked behind both when it asks for `h`.
-        let large = format!("DEL {} a", "{d}".repeat(15_000));
+        let large = format!("DEL {0}1 {0}2 a", "{d}".repeat(15_000));
         let requests = ["DEL d a", &large, "DEL c h", "KV.BACKUP START"];
         let [.., mut holder, mut backup] =
             send_in_turn(&cluster, requests.map(|request| (first, request)));
