@@ -102,7 +102,8 @@ class Player:
         """Warms up, and returns the number of operations that take about so much CPU time."""
         count = min(16, load.count_max)
         while True:
-            rate = self.run_round(load, count)[PER_CPU]
+            # One disturbed trial would leave every round too short to mean anything.
+            rate = max(self.run_round(load, count)[PER_CPU] for _ in range(2))
             wanted = min(max(round(rate * seconds), 4), load.count_max)
             if wanted <= 8 * count:
                 return wanted
