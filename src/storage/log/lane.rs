@@ -147,7 +147,11 @@ impl LaneContext {
         self.has_fault.store(!faults.is_empty(), Ordering::Release);
         drop(faults);
         match (before, why) {
-            (None, Some(why)) => tracing::error!(lane, ?trouble, "WAL is not writable: {why}"),
+            (None, Some(why)) => {
+                tracing::error!(lane, ?trouble, "WAL is not writable: {why}");
+                // It retries on a timer only if it has seen the fault.
+                self.wake_maintenance();
+            }
             (Some(_), None) => tracing::warn!(lane, ?trouble, "WAL error cleared"),
             _ => {}
         }
@@ -540,7 +544,6 @@ impl Lane {
         let why = reason(error);
         writer.failed = Some(why.clone());
         context.set_fault(self.number, LogFault::Write, Some(&why));
-        context.wake_maintenance();
         why
     }
 

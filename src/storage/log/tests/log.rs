@@ -384,13 +384,15 @@ fn reservation_by_writer_clears_space_fault() {
 fn reservation_that_fails_early_in_a_segment_is_retried() {
     let disk = SimDisk::default();
     let log = started(&disk, FsyncPolicy::No);
-    put(&log, 0, b"little").unwrap();
-    disk.set_space(Some(100));
-    // As the maintenance thread does if it was asked during the previous segment.
-    log.core.lanes[0].preallocate(&log.core.context);
-    assert!(log.write_error().is_some());
-    disk.set_space(None);
-    eventually("room again", || log.write_error().is_none());
+    // The maintenance thread may still be starting at the first fault. It is asleep at the second.
+    for lane in &log.core.lanes {
+        disk.set_space(Some(100));
+        // As the maintenance thread does if it was asked during the previous segment.
+        lane.preallocate(&log.core.context);
+        assert!(log.write_error().is_some());
+        disk.set_space(None);
+        eventually("room again", || log.write_error().is_none());
+    }
 }
 
 #[test]
