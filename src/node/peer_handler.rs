@@ -459,7 +459,7 @@ impl Node {
             }
             Message::FwdReply { id, status, reply } => {
                 self.cluster.routes.set_slow(peer, false);
-                self.executor.inflight.on_forward_reply(batch, peer, id, status, reply);
+                self.executor.on_forward_reply(batch, peer, id, status, reply);
             }
             Message::FwdCancel { id, reason } => {
                 self.executor.router.on_forward_end(batch, peer, id, reason)

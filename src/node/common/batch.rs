@@ -93,6 +93,15 @@ impl ReplyTo {
         }
     }
 
+    /// The local connection that a transaction's reply goes to, if any.
+    fn client(&self) -> Option<Arc<ReplyQueue>> {
+        match self {
+            ReplyTo::Session { replies, .. } => Some(replies.clone()),
+            ReplyTo::Run(run) => Some(run.queue.clone()),
+            _ => None,
+        }
+    }
+
     /// The peer that forwarded the request, if any.
     pub(in crate::node) fn peer(&self) -> Option<MemberIndex> {
         match self {
@@ -273,10 +282,14 @@ pub struct Batch {
     pub(in crate::node) events: KeyspaceEvents,
     /// The messages that the last transaction publishes if it succeeds.
     pub(in crate::node) txn_messages: Vec<PendingMessage>,
-    /// The messages of successful transactions, sent with the batch.
-    pub(in crate::node) committed_messages: Vec<PendingMessage>,
-    /// The peers to which the batch publishes.
-    pub(in crate::node) publish_peers: SmallVec<[MemberIndex; 4]>,
+    /// On a link: the messages of the forwarded transaction whose reply comes next.
+    pub(in crate::node) forwarded_messages: Vec<PendingMessage>,
+    /// The messages of each successful transaction, sent with the batch, and its local client.
+    pub(in crate::node) committed_messages: Vec<(Vec<PendingMessage>, Option<Arc<ReplyQueue>>)>,
+    /// Each client whose messages the batch sends, with a peer that must confirm them.
+    pub(in crate::node) publishers: Vec<(Arc<ReplyQueue>, MemberIndex)>,
+    /// The peers to which the batch sends keyspace events.
+    pub(in crate::node) event_peers: SmallVec<[MemberIndex; 4]>,
     /// SLOWLOG entries of the current request.
     pub(in crate::node) slow: Vec<SlowCommand>,
     /// Whether the current request runs later or elsewhere, and is timed there.
@@ -325,8 +338,10 @@ impl Batch {
             publishes: PublishBatch::default(),
             events: KeyspaceEvents::default(),
             txn_messages: Vec::new(),
+            forwarded_messages: Vec::new(),
             committed_messages: Vec::new(),
-            publish_peers: SmallVec::new(),
+            publishers: Vec::new(),
+            event_peers: SmallVec::new(),
             slow: Vec::new(),
             is_deferred: false,
             has_run: false,
@@ -465,7 +480,7 @@ impl Batch {
                         let kind = kind.code() | PUBLISH_TO_ALL;
                         self.to(peer).send(&Message::Publish { kind, channel, text: payload });
                     }),
-                    None => self.committed_messages.extend(messages),
+                    None => self.committed_messages.push((messages, reply_to.client())),
                 }
                 self.complete(*reply_to, status, reply);
             }

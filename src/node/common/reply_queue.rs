@@ -16,6 +16,7 @@ use bytes::{Bytes, BytesMut};
 use smallvec::SmallVec;
 use tokio::sync::Notify;
 
+use crate::base::id::MemberIndex;
 use crate::base::wire::WireWrite;
 use crate::coordinator::blocked_queue::UnblockReason;
 use crate::resp::reply::Protocol;
@@ -36,6 +37,9 @@ pub const COORDINATOR_LOST_REPLY: &[u8] =
 
 /// An encoded reply; most fit inline.
 pub type ReplyBytes = SmallVec<[u8; 24]>;
+
+/// Peers that were sent a client's messages, each with the number of a barrier behind them.
+pub type MessageBarriers = Vec<(MemberIndex, u64)>;
 
 /// Whether a reply to EXEC lists the replies of its commands, and is neither a null nor an error.
 pub fn has_exec_run(reply: &[u8]) -> bool {
@@ -66,6 +70,7 @@ struct ReplyRing {
     observed_exec: Option<(u64, bool)>,
     pushes: PushQueue,
     slow: Vec<SlowCommand>,
+    barriers: MessageBarriers,
 }
 
 impl ReplyRing {
@@ -95,6 +100,8 @@ pub struct ReplyQueue {
     has_more: AtomicBool,
     /// Whether there are SLOWLOG entries to take.
     has_slow: AtomicBool,
+    /// Whether there are barriers to take.
+    has_barriers: AtomicBool,
     slow_sink: OnceLock<Box<dyn SlowCommandSink>>,
     /// Whether the connection closes instead of sending [`COORDINATOR_LOST_REPLY`], and whether it
     /// has reached such a reply.
@@ -345,6 +352,23 @@ impl ReplyQueue {
             true => std::mem::take(&mut self.ring.lock().slow),
             false => Vec::new(),
         }
+    }
+
+    /// Records a barrier that `peer` must acknowledge before the next replies are written.
+    pub(in crate::node) fn add_barrier(&self, peer: MemberIndex, barrier: u64) {
+        let mut ring = self.ring.lock();
+        ring.barriers.push((peer, barrier));
+        self.has_barriers.store(true, Ordering::Release);
+    }
+
+    /// Takes the recorded barriers. They include those of all replies drained so far.
+    #[inline]
+    pub fn take_barriers(&self) -> Option<MessageBarriers> {
+        self.has_barriers.load(Ordering::Acquire).then(|| {
+            let mut ring = self.ring.lock();
+            self.has_barriers.store(false, Ordering::Release);
+            std::mem::take(&mut ring.barriers)
+        })
     }
 
     /// Sets whether the connection closes instead of sending [`COORDINATOR_LOST_REPLY`].

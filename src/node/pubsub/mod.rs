@@ -136,13 +136,13 @@ impl PubSub {
         self.broadcast(&mut unsent)
     }
 
-    /// Queues a message for delivery at the end of the batch, and returns its recipients.
+    /// Queues a message for delivery at the end of the batch, and returns its recipients. The
+    /// `publisher`, which an event lacks, gets barriers for [`PubSub::wait_until_received`].
     pub fn publish(
         &self,
         batch: &mut Batch,
-        kind: ChannelKind,
-        channel: &[u8],
-        payload: &[u8],
+        publisher: Option<&Arc<ReplyQueue>>,
+        (kind, channel, payload): (ChannelKind, &[u8], &[u8]),
     ) -> PublishResult {
         let recipients = self.subscriptions.read().find(kind, channel);
         let result = PublishResult {
@@ -151,8 +151,9 @@ impl PubSub {
         };
         for peer in recipients.peers() {
             batch.to(peer).send(&Message::Publish { kind: kind.code(), channel, text: payload });
-            if !batch.publish_peers.contains(&peer) {
-                batch.publish_peers.push(peer);
+            // The link to another region may be far behind.
+            if !self.cluster.routes.is_async(peer) {
+                record_recipient(batch, publisher, peer);
             }
         }
         if recipients.has_local() {
@@ -163,12 +164,9 @@ impl PubSub {
 
     /// Waits until the batch's events have been sent to all peers with subscribers, so that a
     /// client causes them no faster than the links carry them.
-    pub async fn wait_until_sent(&self, batch: &mut Batch) {
-        for peer in std::mem::take(&mut batch.publish_peers) {
-            // The link to another region may be far behind.
-            if let Some(link) =
-                self.replication.outbox(peer).filter(|_| !self.cluster.routes.is_async(peer))
-            {
+    pub async fn throttle_events(&self, batch: &mut Batch) {
+        for peer in std::mem::take(&mut batch.event_peers) {
+            if let Some(link) = self.replication.outbox(peer) {
                 link.wait_until_sent().await;
             }
         }
@@ -194,7 +192,8 @@ impl PubSub {
     ) {
         if kind & PUBLISH_TO_ALL != 0 {
             if let Some(kind) = ChannelKind::of(kind & !PUBLISH_TO_ALL) {
-                self.publish(batch, kind, channel, payload);
+                let (channel, payload) = (channel.into(), payload.into());
+                batch.forwarded_messages.push(PendingMessage { kind, channel, payload });
             }
             return;
         }
@@ -227,11 +226,16 @@ impl PubSub {
         if !batch.events.broadcast_keys.is_empty() {
             self.invalidate_prefixes(std::mem::take(&mut batch.events.broadcast_keys));
         }
-        let events = std::mem::take(&mut batch.events.messages);
-        for PendingMessage { kind, channel, payload } in
-            events.into_iter().chain(std::mem::take(&mut batch.committed_messages))
+        if batch.events.messages.is_empty() && batch.committed_messages.is_empty() {
+            return;
+        }
+        let events = (std::mem::take(&mut batch.events.messages), None);
+        for (messages, publisher) in
+            std::iter::once(events).chain(std::mem::take(&mut batch.committed_messages))
         {
-            self.publish(batch, kind, &channel, &payload);
+            for PendingMessage { kind, channel, payload } in messages {
+                self.publish(batch, publisher.as_ref(), (kind, &channel, &payload));
+            }
         }
     }
 
@@ -240,6 +244,18 @@ impl PubSub {
         if !batch.publishes.is_empty() {
             batch.publishes.deliver(self.push_limit.load(Ordering::Relaxed));
         }
+    }
+}
+
+/// Records that the batch sends `peer` a message of `publisher`, or else an event.
+fn record_recipient(batch: &mut Batch, publisher: Option<&Arc<ReplyQueue>>, peer: MemberIndex) {
+    if let Some(publisher) = publisher {
+        let mut own = batch.publishers.iter().rev().take_while(|it| Arc::ptr_eq(&it.0, publisher));
+        if own.all(|(_, other)| *other != peer) {
+            batch.publishers.push((publisher.clone(), peer));
+        }
+    } else if !batch.event_peers.contains(&peer) {
+        batch.event_peers.push(peer);
     }
 }
 

@@ -24,6 +24,7 @@ use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::coordinator::reachability::Reachability;
 use crate::node::common::batch::Batch;
 use crate::node::common::publish_batch::ChannelKind;
+use crate::node::common::reply_queue::MessageBarriers;
 use crate::peer::message::Message;
 use crate::runtime::time::timeout;
 
@@ -261,29 +262,34 @@ impl PubSub {
     /// Waits until all responsive peers have applied `change`, so that messages published there
     /// from then on respect it.
     pub async fn wait_until_synced(&self, change: u64) {
-        self.wait_for_acks(change, |_| true).await;
+        self.wait_for_acks(|_| change).await;
     }
 
-    /// Waits until the responsive peers with subscribers have received the batch's messages. The
+    /// Sends a barrier behind the messages that the batch has just sent, for their publishers.
+    #[inline(never)]
+    pub(in crate::node) fn send_barrier(&self, batch: &mut Batch) {
+        let is_recipient = |peer: &MemberIndex| batch.publishers.iter().any(|it| it.1 == *peer);
+        let barrier =
+            self.send_change(&mut self.unsent.lock(), self.active_peers().filter(is_recipient));
+        batch.publishers.drain(..).for_each(|(client, peer)| client.add_barrier(peer, barrier));
+    }
+
+    /// Waits until the responsive peers have received the messages before these barriers. The
     /// kernel drops what it has not sent when a process is killed, so a write is not enough.
-    pub async fn wait_until_received(&self, batch: &mut Batch) {
-        let mut peers = std::mem::take(&mut batch.publish_peers);
-        // The link to another region may be far behind.
-        peers.retain(|&mut peer| {
-            !self.cluster.routes.is_async(peer) && !self.peer_sync(peer).is_overdue()
-        });
-        let barrier = self.send_change(&mut self.unsent.lock(), peers.iter().copied());
-        self.wait_for_acks(barrier, |peer| peers.contains(&peer)).await;
-        for &peer in &peers {
+    pub async fn wait_until_received(&self, mut barriers: MessageBarriers) {
+        barriers.retain(|&(peer, _)| !self.peer_sync(peer).is_overdue());
+        let last_of = |peer| barriers.iter().filter(|it| it.0 == peer).map(|it| it.1).max();
+        self.wait_for_acks(|peer| last_of(peer).unwrap_or(0)).await;
+        for (peer, barrier) in barriers {
             self.peer_sync(peer).past_barrier.fetch_max(barrier, Ordering::AcqRel);
         }
     }
 
-    async fn wait_for_acks(&self, change: u64, is_awaited: impl Fn(MemberIndex) -> bool) {
+    async fn wait_for_acks(&self, change_of: impl Fn(MemberIndex) -> u64) {
         let is_down = |peer| self.cluster.routes.reachability(peer) == Reachability::Down;
         let is_acknowledged = || {
-            let mut awaited = self.active_peers().filter(|&peer| is_awaited(peer));
-            awaited.all(|peer| self.peer_sync(peer).has_acknowledged(change) || is_down(peer))
+            self.active_peers()
+                .all(|peer| self.peer_sync(peer).has_acknowledged(change_of(peer)) || is_down(peer))
         };
         let acknowledged = async {
             loop {

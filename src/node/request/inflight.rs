@@ -11,7 +11,7 @@ use crate::base::id::MemberIndex;
 use crate::base::time::MonotonicMs;
 use crate::coordinator::tally::{AckTally, TallyOutcome};
 use crate::metrics::counters::Metrics;
-use crate::node::common::batch::{AckWaiter, Batch, PendingWrite};
+use crate::node::common::batch::{AckWaiter, Batch, PendingWrite, ReplyTo};
 use crate::node::common::blocked_clients::session_of;
 use crate::node::common::forwarded_request::ForwardedRequest;
 use crate::node::common::held_output::{LeaderForward, WaitingRequest};
@@ -132,40 +132,36 @@ impl Inflight {
         }
     }
 
-    /// Handles the reply to a forwarded request.
-    pub(in crate::node) fn on_forward_reply(
+    /// Ends the forwarded request that `peer` has answered, unless it has ended or goes on. Returns
+    /// where the reply belongs.
+    fn take_answered(
         &self,
         batch: &mut Batch,
         peer: MemberIndex,
         id: u64,
         status: FwdStatus,
-        reply: &[u8],
-    ) {
+    ) -> Option<ReplyTo> {
         if status == FwdStatus::Unserved {
-            return self.on_forward_unserved(batch, SlabKey::of(id));
+            self.on_forward_unserved(batch, SlabKey::of(id));
+            return None;
         }
         let forward = {
             let (mut forwards, key) = (self.forwards.lock(), SlabKey::of(id));
             let race = forwards.find(key).and_then(|forward| forward.race());
             if race.is_some_and(|race| !race.on_reply(peer, status == FwdStatus::Ok)) {
-                return;
+                return None;
             }
-            forwards.remove(key)
+            forwards.remove(key)?
         };
-        if let Some(forward) = forward {
-            if let Some(retry) = &forward.retry {
-                let won_by_backup = forward.race().filter(|_| peer != forward.peer);
-                let since = won_by_backup.map_or(retry.since, |race| race.since);
-                batch.forwards.latencies_ms.push(batch.monotonic.since(since));
-            }
-            if batch.events.is_tracked {
-                batch
-                    .events
-                    .answered
-                    .extend(session_of(&forward.reply_to).map(|client| (id, client)));
-            }
-            batch.complete(forward.reply_to, status, ReplyBytes::from_slice(reply));
+        if let Some(retry) = &forward.retry {
+            let won_by_backup = forward.race().filter(|_| peer != forward.peer);
+            let since = won_by_backup.map_or(retry.since, |race| race.since);
+            batch.forwards.latencies_ms.push(batch.monotonic.since(since));
         }
+        if batch.events.is_tracked {
+            batch.events.answered.extend(session_of(&forward.reply_to).map(|client| (id, client)));
+        }
+        Some(forward.reply_to)
     }
 
     /// The local client whose forwarded request has the id encoded in `number`, if any.
@@ -229,6 +225,9 @@ impl QuorumCoordinator {
         if again {
             // A failed send may have completed requests whose replies go to other peers.
             self.flush(batch);
+        }
+        if !batch.publishers.is_empty() {
+            self.local.pubsub.send_barrier(batch);
         }
         batch.replies.errors().for_each(|error| self.metrics.note_error(error));
         batch.replies.deliver();
@@ -333,6 +332,25 @@ impl QuorumCoordinator {
 }
 
 impl Executor {
+    /// Handles the reply to a forwarded request.
+    pub(in crate::node) fn on_forward_reply(
+        &self,
+        batch: &mut Batch,
+        peer: MemberIndex,
+        id: u64,
+        status: FwdStatus,
+        reply: &[u8],
+    ) {
+        let messages = std::mem::take(&mut batch.forwarded_messages);
+        if let Some(reply_to) = self.inflight.take_answered(batch, peer, id, status) {
+            let reply_to = self.local.with_messages(messages, reply_to);
+            batch.complete(reply_to, status, ReplyBytes::from_slice(reply));
+        } else if !messages.is_empty() {
+            // The transaction has succeeded, although its client does not learn that.
+            batch.committed_messages.push((messages, None));
+        }
+    }
+
     /// Discards the batch's output after a WAL failure. Clients of other connections get an
     /// UNCERTAIN reply, and peers receive what they miss in the next exchange.
     pub(in crate::node) fn abandon(&self, batch: &mut Batch) {
@@ -343,6 +361,7 @@ impl Executor {
         batch.replies.abandon(&not_logged_reply());
         batch.publishes.clear();
         batch.committed_messages.clear();
+        batch.publishers.clear();
         for peer in 0..batch.outgoing.len() as MemberIndex {
             let outgoing = std::mem::take(batch.to(peer));
             if outgoing.reps > 0 {

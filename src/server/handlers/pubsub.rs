@@ -136,9 +136,9 @@ impl Session {
         if args[1].len() > CHANNEL_SIZE_MAX {
             return out.error(LONG_NAME);
         }
-        let delivery = server.node.pubsub.publish(&mut self.batch, kind, args[1], args[2]);
+        let message = (kind, args[1], args[2]);
+        let delivery = server.node.pubsub.publish(&mut self.batch, Some(&self.replies), message);
         self.publishes_remotely |= delivery.has_remote;
-        self.subscriptions.has_unconfirmed_messages |= delivery.has_remote;
         out.integer(delivery.count as i64);
     }
 }

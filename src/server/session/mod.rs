@@ -382,7 +382,7 @@ impl Session {
         let mut reason = StopReason::Drained;
         loop {
             if !self.refresh_user(server) {
-                return self.close_revoked(writer, &mut out).await;
+                return self.close_revoked(server, writer, &mut out).await;
             }
             if self.can_resume(server, reason, input.len(), out.bytes.len()) {
                 let input_size = input.len();
@@ -398,10 +398,10 @@ impl Session {
                     .commit_batch(&mut self.batch)
                     .await
                     .map_err(io::Error::other)?;
-                if std::mem::take(&mut self.subscriptions.has_unconfirmed_messages) {
-                    server.node.pubsub.wait_until_received(&mut self.batch).await;
+                if let Some(barriers) = replies.take_barriers() {
+                    server.node.pubsub.wait_until_received(barriers).await;
                 }
-                server.node.pubsub.wait_until_sent(&mut self.batch).await;
+                server.node.pubsub.throttle_events(&mut self.batch).await;
                 if let Some(change) = self.subscriptions.unconfirmed_change.take() {
                     server.node.pubsub.wait_until_synced(change).await;
                 }
@@ -448,12 +448,12 @@ impl Session {
                     Some(_) => SessionEvent::BlockTimeout,
                     None => SessionEvent::Writable,
                 },
-                () = close_requested(&client) => return self.finish(writer, &mut out).await,
+                () = close_requested(&client) => return self.finish(server, writer, &mut out).await,
                 () = idle_for(idle), if idle.is_some() => return Ok(()),
                 () = idle_for(rest), if rest.is_some() => SessionEvent::Rested,
             };
             if !self.refresh_user(server) {
-                return self.close_revoked(writer, &mut out).await;
+                return self.close_revoked(server, writer, &mut out).await;
             }
             match event {
                 SessionEvent::Resumed => {}
@@ -494,6 +494,9 @@ impl Session {
                     let (was_gone, mark) =
                         (self.is_read_closed && self.blocked.is_some(), out.bytes.len());
                     self.drain(&mut out);
+                    if let Some(barriers) = replies.take_barriers() {
+                        server.node.pubsub.wait_until_received(barriers).await;
+                    }
                     self.settle_answered_exec(server);
                     if was_gone && self.blocked.is_none() && is_null_reply(&out.bytes[mark..]) {
                         // A client that disconnected while blocked does not get its later requests
@@ -636,15 +639,21 @@ impl Session {
     /// the reply.
     async fn close_revoked(
         &mut self,
+        server: &Server,
         writer: &mut StreamWriter,
         out: &mut Reply,
     ) -> io::Result<()> {
         debug!(client = self.client.id, "the user's access was revoked; closing the connection");
-        if self.is_changing_users { self.finish(writer, out).await } else { Ok(()) }
+        if self.is_changing_users { self.finish(server, writer, out).await } else { Ok(()) }
     }
 
     /// On shutdown: answers the in-flight requests, within a timeout.
-    async fn finish(&mut self, writer: &mut StreamWriter, out: &mut Reply) -> io::Result<()> {
+    async fn finish(
+        &mut self,
+        server: &Server,
+        writer: &mut StreamWriter,
+        out: &mut Reply,
+    ) -> io::Result<()> {
         let _ = timeout(DRAIN_TIMEOUT, async {
             // Do not wait for a blocking command.
             while self.pending > usize::from(self.blocked.is_some()) && !self.replies.is_lost() {
@@ -653,6 +662,9 @@ impl Session {
             }
         })
         .await;
+        if let Some(barriers) = self.replies.take_barriers() {
+            server.node.pubsub.wait_until_received(barriers).await;
+        }
         self.flush_and_close(writer, out).await
     }
 

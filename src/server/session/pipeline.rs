@@ -228,7 +228,7 @@ impl Session {
         if unlikely!(self.publishes_remotely)
             && server.node.replication.has_backpressure(usize::MAX)
         {
-            // A publisher does not wait for replies, so nothing else would slow it down.
+            // No barrier slows a publisher whose subscribers are overdue or in another region.
             return Some(StopReason::Backpressure(usize::MAX));
         }
         let may_precheck = !server.node.executor.local.is_single_node()

@@ -29,8 +29,6 @@ pub(in crate::server) struct Subscriptions {
     shards: BTreeSet<Bytes>,
     /// The last subscription change that other nodes may not have applied yet.
     pub(in crate::server) unconfirmed_change: Option<u64>,
-    /// Whether the current batch has a PUBLISH with subscribers at other nodes.
-    pub(in crate::server) has_unconfirmed_messages: bool,
 }
 
 impl Subscriptions {

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! They return to the client's node and are published from there, so they stay in order with the
-//! client's own PUBLISH commands.
+//! client's own PUBLISH commands. As for those, the reply waits for the subscribers' nodes.
 
 use crate::command::spec::handler::Pubsub;
 use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo};
@@ -26,10 +26,22 @@ impl LocalExecutor {
         batch: &mut Batch,
         reply_to: ReplyTo,
     ) -> ReplyTo {
-        if batch.txn_messages.is_empty() {
+        match batch.txn_messages.is_empty() {
+            true => reply_to,
+            false => self.with_messages(std::mem::take(&mut batch.txn_messages), reply_to),
+        }
+    }
+
+    /// The same for any messages.
+    #[inline]
+    pub(in crate::node::request) fn with_messages(
+        &self,
+        messages: Vec<PendingMessage>,
+        reply_to: ReplyTo,
+    ) -> ReplyTo {
+        if messages.is_empty() {
             return reply_to;
         }
-        let messages = std::mem::take(&mut batch.txn_messages);
         let by_peer = reply_to.peer().is_some_and(|peer| self.pubsub.is_peer_active(peer));
         ReplyTo::Publishing { messages, by_peer, reply_to: Box::new(reply_to) }
     }
