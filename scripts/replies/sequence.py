@@ -47,8 +47,6 @@ class ObservedServer:
         self.client.call("FLUSHALL")
         self.client.call("CONFIG", "SET", "notify-keyspace-events", "EAmn")
         self.subscriber.call("PSUBSCRIBE", "__keyevent@*")
-        # Those to the last requests.
-        self.replies: list[Reply] = []
 
     def close(self) -> None:
         self.client.close()
@@ -58,8 +56,7 @@ class ObservedServer:
         self, requests: list[Command], events_min: int = 0, ignored: Container[str] = ()
     ) -> tuple[Reply, list[str]]:
         """Returns the reply to the last request, or the only one inside EXEC's, and the events."""
-        self.replies = self.client.pipeline(requests)
-        reply = self.replies[-1]
+        reply = self.client.pipeline(requests)[-1]
         if requests[-1] == ["EXEC"] and len(reply.items) == 1:
             reply = reply.items[0]
         self.client.call("SET", MARKER_KEY, "")
@@ -128,15 +125,6 @@ def is_equivalent(family: Family, requests: list[Command], expected: Reply, actu
     return all(map(family.is_equivalent, queued, expected.items, actual.items))
 
 
-def possible_misses(requests: list[Command], replies: list[Reply], database: int) -> set[str]:
-    """The misses that shards may report before another one makes an XREAD fail."""
-    has_error = any(one.kind == "-" for reply in replies for one in (reply, *reply.items))
-    has_xread = any(request[0].upper() == "XREAD" for request in requests)
-    if has_error and has_xread:
-        return {f"@{database}__:keymiss {word}" for request in requests for word in request}
-    return set()
-
-
 def compare_sequence(family: Family, setup: Setup, seed: int, length: int) -> Difference | None:
     """Stops at the first difference."""
     rng = Random(seed)
@@ -149,7 +137,7 @@ def compare_sequence(family: Family, setup: Setup, seed: int, length: int) -> Di
     ):
         sent: list[Command] = []
         intact: list[Command] = []
-        # Misses of the previous request, which its shards may still repeat or report.
+        # The previous request may have missed a key twice, and the marker may overtake the second.
         late: set[str] = set()
         command, count = next(commands), 0
         while count < length:
@@ -164,11 +152,10 @@ def compare_sequence(family: Family, setup: Setup, seed: int, length: int) -> Di
             sent += requests
             count += 1
             expected, expected_events = reference.run(requests)
-            extra = possible_misses(requests, reference.replies, database)
-            ignored = (late | extra).difference(expected_events) if setup.is_sharded else set()
+            ignored = late.difference(expected_events) if setup.is_sharded else set()
             actual, actual_events = kvorum.run(requests, len(expected_events), ignored)
             if setup.is_sharded:
-                late = extra.union(expected_events)
+                late = set(expected_events)
                 expected_events, actual_events = sorted(expected_events), sorted(actual_events)
             shown = sent[:-1] if requests[-1] == ["EXEC"] else sent
             if not is_equivalent(family, requests, expected, actual):

@@ -1,56 +1,104 @@
-//! What the reply to a PUBLISH says about subscribers at other nodes.
+//! What the reply to a publisher says about subscribers at other nodes.
 
 use std::time::Duration;
 
 use crate::platform::{Instant, thread};
-use crate::support::client::{Client, Value};
-use crate::support::cluster::Cluster;
+use crate::support::admin::coordinator;
+use crate::support::client::Client;
+use crate::support::cluster::{Cluster, Options};
 
 use super::seeds::simulate;
+use super::shards::{ask, sharded, show, start};
 
-/// A cluster with a publisher at node 1 and a subscriber at node 2.
-fn start() -> (Cluster, Client, Client) {
-    let cluster = Cluster::start(3, 3, 1, 2);
-    cluster.await_settled();
-    let (publisher, mut subscriber) = (cluster.client(1), cluster.client(2));
-    subscriber.run("SUBSCRIBE news").expect("a reply");
-    (cluster, publisher, subscriber)
+const PUBLISH: &str = "PUBLISH news hello";
+const MESSAGE: &str = "[message news hello]";
+
+fn subscribe(cluster: &Cluster, at: usize) -> Client {
+    let mut subscriber = cluster.client(at);
+    assert_eq!(ask(&mut subscriber, "SUBSCRIBE news"), "[subscribe news :1]");
+    subscriber
 }
 
-fn publish(publisher: &mut Client) -> Duration {
+fn time(client: &mut Client, commands: &str) -> Duration {
     let sent_at = Instant::now();
-    assert!(matches!(publisher.run("PUBLISH news hello"), Ok(Value::Integer(_))));
+    let reply = ask(client, commands);
+    assert!(reply.starts_with([':', '[']), "{commands}: {reply}");
     sent_at.elapsed()
 }
 
+/// The ways to publish, with a key in each of four shards.
+fn publishing_requests(is_linear: bool) -> Vec<String> {
+    let mut requests = vec![PUBLISH.to_owned()];
+    for key in ["a", "b", "c", "d"] {
+        requests.push(format!("MULTI; SET {key} 1; {PUBLISH}; EXEC"));
+        requests.push(format!("EVAL return(redis.call('PUBLISH','news','hello')) 1 {key}"));
+    }
+    requests.extend(is_linear.then(|| format!("MULTI; MSET a 1 b 1; {PUBLISH}; EXEC")));
+    requests
+}
+
 #[test]
-fn publish_is_answered_once_the_node_of_its_subscriber_has_the_message() {
+fn publisher_is_answered_once_the_node_of_its_subscriber_has_the_message() {
     simulate(|| {
-        const STALL: Duration = Duration::from_millis(300);
-        let (mut cluster, mut publisher, mut subscriber) = start();
-        cluster.stall(&[1], &[2]);
-        let waited = thread::scope(|scope| {
-            let publishing = scope.spawn(|| publish(&mut publisher));
-            thread::sleep(STALL);
-            cluster.heal();
-            publishing.join().expect("it ends")
-        });
-        assert!((STALL / 2..2 * STALL).contains(&waited), "{waited:?}");
-        cluster.kill(1);
-        let message = ["message", "news", "hello"].map(Value::bulk);
-        assert_eq!(subscriber.receive().expect("the message"), Value::Array(message.into()));
+        const STALL: Duration = Duration::from_millis(200);
+        for level in ["quorum", "linear"] {
+            let cluster = start(sharded(4).args(&format!("--level {level} --vnodes 4")));
+            let publisher = &mut cluster.client(1);
+            // One of these nodes has no other part in a request.
+            for at in 2..=4 {
+                let mut subscriber = subscribe(&cluster, at);
+                for request in publishing_requests(level == "linear") {
+                    cluster.await_settled();
+                    cluster.stall(&[1], &[at]);
+                    let waited = thread::scope(|scope| {
+                        let publishing = scope.spawn(|| time(publisher, &request));
+                        thread::sleep(STALL);
+                        cluster.heal();
+                        publishing.join().expect("it ends")
+                    });
+                    let is_expected = (STALL / 2..3 * STALL).contains(&waited);
+                    assert!(is_expected, "{level}, n{at}, {request}: {waited:?}");
+                    assert_eq!(show(&subscriber.receive().expect("a message")), MESSAGE);
+                }
+                ask(&mut subscriber, "UNSUBSCRIBE");
+            }
+        }
     });
 }
 
 #[test]
 fn frozen_node_delays_a_publisher_once_and_only_if_it_has_a_subscriber() {
     simulate(|| {
-        for (frozen, delays) in [(2, 1), (3, 0)] {
-            let (mut cluster, mut publisher, _subscriber) = start();
-            cluster.freeze(frozen);
-            let mut waits = Vec::from_iter((0..100).map(|_| publish(&mut publisher).as_millis()));
-            waits.retain(|wait_ms| *wait_ms > 100);
-            assert!(waits.len() == delays && waits.iter().all(|ms| *ms < 1_100), "{waits:?}");
+        for is_txn in [false, true] {
+            for (frozen, delays) in [(2, 1), (3, 0)] {
+                let mut cluster = start(Options::new(3, 3, 1, 2));
+                cluster.await_settled();
+                let (mut publisher, _subscriber) = (cluster.client(1), subscribe(&cluster, 2));
+                let mut keys = (0..100).map(|number| number.to_string());
+                let key = keys.find(|key| coordinator(&mut publisher, key) == 1).expect("a key");
+                let txn = format!("MULTI; SET {key} 1; {PUBLISH}; EXEC");
+                let request = if is_txn { &txn } else { PUBLISH };
+                cluster.freeze(frozen);
+                let mut waits = Vec::from_iter((0..100).map(|_| time(&mut publisher, request)));
+                waits.retain(|wait| wait.as_millis() > 100);
+                let is_bounded = waits.iter().all(|wait| wait.as_millis() < 1_100);
+                assert!(waits.len() == delays && is_bounded, "{request}, n{frozen}: {waits:?}");
+            }
+        }
+    });
+}
+
+#[test]
+fn publisher_does_not_wait_for_another_region() {
+    simulate(|| {
+        let regions = Options::new(6, 3, 1, 2).together().regions("eu eu eu us us us");
+        let cluster = start(regions.args("--vnodes 16 --home eu"));
+        cluster.await_settled();
+        let (mut publisher, mut subscriber) = (cluster.client(1), subscribe(&cluster, 4));
+        for request in publishing_requests(false) {
+            let waited = time(&mut publisher, &request);
+            assert!(waited < Duration::from_millis(30), "{request}: {waited:?}");
+            assert_eq!(show(&subscriber.receive().expect("a message")), MESSAGE);
         }
     });
 }

@@ -3,7 +3,9 @@
 //! ```text
 //!  id      node u16 │ run u64 │ nonce u64
 //!  header  op u8 │ id │ home u16 │ fence v │ stage v │ last u8 │ decision s │ finished id …
-//!  reply   status u8 │ fence v │ reply s …                  (v = varint, s = length and bytes)
+//!  reply   status u8 │ fence v │ misses v │ { command v · key s } … │ reply s …
+//!
+//!  v = varint, s = length and bytes
 //! ```
 
 use crate::base::id::{NodeId, VnodeId};
@@ -162,13 +164,25 @@ pub struct PartReply {
     pub fence: u64,
     /// The reply of each command, in RESP.
     pub replies: Vec<Vec<u8>>,
+    /// The `keymiss` events that are left to the client's node: a command's number, and a key.
+    pub misses: Vec<(usize, Vec<u8>)>,
 }
 
 impl PartReply {
+    /// An answer without any replies.
+    pub const fn new(status: PartStatus) -> PartReply {
+        PartReply { status, fence: 0, replies: Vec::new(), misses: Vec::new() }
+    }
+
     /// The encoded answer.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![self.status as u8];
         out.put_varint(self.fence);
+        out.put_varint(self.misses.len() as u64);
+        for (command, key) in &self.misses {
+            out.put_varint(*command as u64);
+            out.put_bytes(key);
+        }
         self.replies.iter().for_each(|reply| out.put_bytes(reply));
         out
     }
@@ -178,10 +192,13 @@ impl PartReply {
         let at = &mut Cursor::new(bytes);
         let all = [PartStatus::Done, PartStatus::WatchFailed, PartStatus::Refused];
         let status = *all.get(usize::from(at.u8()?)).ok_or(WireError::Malformed("status"))?;
-        let (fence, mut replies) = (at.varint()?, Vec::new());
+        let (fence, mut replies, mut misses) = (at.varint()?, Vec::new(), Vec::new());
+        for _ in 0..at.varint()? {
+            misses.push((at.varint()? as usize, at.bytes()?.to_vec()));
+        }
         while !at.is_empty() {
             replies.push(at.bytes()?.to_vec());
         }
-        Ok(PartReply { status, fence, replies })
+        Ok(PartReply { status, fence, replies, misses })
     }
 }

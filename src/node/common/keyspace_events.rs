@@ -59,6 +59,8 @@ pub(in crate::node) struct KeyspaceEvents {
     pub(in crate::node) session: Option<Arc<ReplyQueue>>,
     /// The events as pub/sub messages.
     pub(in crate::node) messages: Vec<PendingMessage>,
+    /// While set, collects the keys of `keymiss` events, which another node will emit.
+    pub(in crate::node) held_misses: Option<Vec<Vec<u8>>>,
 }
 
 impl KeyspaceEvents {
@@ -71,6 +73,9 @@ impl KeyspaceEvents {
     pub(in crate::node) fn emit(&mut self, class: EventClass, event: &str, key: &[u8]) {
         if !self.classes.contains(class) {
             return;
+        }
+        if let Some(held) = self.held_misses.as_mut().filter(|_| class == EventClass::Miss) {
+            return held.push(key.to_vec());
         }
         let (database, key, event) = (Database::of(key), name_of(key), event.as_bytes());
         let mut publish = |by: EventClass, scope: &str, name: &[u8], text: &[u8]| {

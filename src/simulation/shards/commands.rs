@@ -125,10 +125,34 @@ fn keymiss_is_announced_for_the_keys_that_a_command_reads() {
             let mut cases = vec![("SUNION a b; SUNION d c", "c"), ("COPY b c", "b")];
             // Nor does a transaction read `c` after a key of another shard has failed its WATCH.
             cases.extend(is_linear.then_some(("WATCH a; SET a y; MULTI; GET c; EXEC; GET b", "b")));
+            // An XREAD ends at `a` too.
+            cases.push(("XREAD STREAMS b a c 0 0 0", "b"));
+            cases.push(("XREAD BLOCK 10 STREAMS d c 0 $; GET e", "e"));
+            cases.extend(
+                is_linear.then_some(("MULTI; SET f 1; XREAD STREAMS b a c 0 0 0; EXEC", "b")),
+            );
+            cases.push(("GET g", "g"));
             for (command, missed) in cases {
                 ask(client, command);
                 let event = show(&subscriber.receive().expect("an event"));
                 assert_eq!(event, format!("[message __keyevent@0__:keymiss {missed}]"));
+            }
+        }
+    });
+}
+
+#[test]
+fn keymiss_in_a_transaction_keeps_its_place_among_the_events_of_its_key() {
+    simulate(|| {
+        let cluster =
+            start(sharded(3).args("--level linear --vnodes 4 --notify-keyspace-events KAm"));
+        let (client, subscriber) = (&mut cluster.client(1), &mut cluster.client(2));
+        ask(subscriber, "SUBSCRIBE __keyspace@0__:b");
+        for read in ["XREAD STREAMS c b 0 0", "SUNION c b", "MGET c b"] {
+            ask(client, &format!("MULTI; {read}; SET b 1; DEL b; EXEC"));
+            for event in ["keymiss", "set", "del"] {
+                let message = show(&subscriber.receive().expect("an event"));
+                assert_eq!(message, format!("[message __keyspace@0__:b {event}]"), "{read}");
             }
         }
     });

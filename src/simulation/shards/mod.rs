@@ -19,11 +19,11 @@ use crate::support::poll::until;
 use super::seeds::{chosen_range, chosen_seed, run_here, run_in_processes};
 
 /// A cluster of four shards, in which the keys `b`, `c`, `d` and `a` lie in this order.
-fn sharded(nodes: usize) -> Options {
+pub(super) fn sharded(nodes: usize) -> Options {
     Options::new(nodes, 3, 2, 2).args("--level linear --vnodes 4 --uncertain-closes no")
 }
 
-fn start(options: Options) -> Cluster {
+pub(super) fn start(options: Options) -> Cluster {
     let cluster = Cluster::with(options);
     until("all shards serve", WITHIN, || match ask(&mut cluster.client(1), "DBSIZE") {
         size if size == ":0" => Ok(()),
@@ -33,7 +33,7 @@ fn start(options: Options) -> Cluster {
 }
 
 /// A reply on one line.
-fn show(reply: &Value) -> String {
+pub(super) fn show(reply: &Value) -> String {
     match reply {
         Value::Array(items) => format!("[{}]", Vec::from_iter(items.iter().map(show)).join(" ")),
         Value::Bulk(bytes) => bytes.escape_ascii().to_string(),
@@ -43,7 +43,7 @@ fn show(reply: &Value) -> String {
 }
 
 /// Sends commands that are separated by `; ` in one pipeline, and returns the last reply.
-fn ask(client: &mut Client, commands: &str) -> String {
+pub(super) fn ask(client: &mut Client, commands: &str) -> String {
     let commands: Vec<Vec<&str>> = commands.split("; ").map(|it| it.split(' ').collect()).collect();
     commands.iter().for_each(|command| client.send(command).expect("it is sent"));
     let replies: Vec<Value> = commands.iter().map(|_| client.receive().expect("a reply")).collect();

@@ -107,18 +107,22 @@ impl ShardClient {
     }
 
     /// Runs a request and returns its reply.
-    pub(super) async fn run_atomic(&self, plan: &Arc<TxnPlan>) -> Vec<u8> {
+    pub(super) async fn run_atomic(&mut self, plan: &Arc<TxnPlan>) -> Vec<u8> {
         let reply_by = Instant::after(self.node.time_for_locks(plan.groups.len()));
         let progress = AtomicProgress { reply_by, is_given_up: false, may_be_decided: false };
         let progress = Arc::new(Mutex::new(progress));
         let (mut client, own_plan, shared) = (self.fork(), plan.clone(), progress.clone());
-        let mut task = spawn(async move { client.run_attempts(&own_plan, &shared).await });
+        let mut task =
+            spawn(async move { (client.run_attempts(&own_plan, &shared).await, client.barriers) });
         loop {
             let reply_by = progress.lock().reply_by;
             let reply = timeout_at(reply_by, &mut task).await;
             let mut progress = progress.lock();
             match reply {
-                Ok(Ok(reply)) if !(plan.is_read_only && is_uncertain(&reply)) => return reply,
+                Ok(Ok((reply, barriers))) if !(plan.is_read_only && is_uncertain(&reply)) => {
+                    self.barriers = barriers;
+                    return reply;
+                }
                 Err(_) if progress.reply_by > reply_by => continue,
                 _ => progress.is_given_up = true,
             }
@@ -167,29 +171,32 @@ impl<'r> AtomicRun<'r> {
         AtomicRun { client, plan, header, replies: plan.no_replies() }
     }
 
-    /// The replies of a part that is done.
-    fn accept(&self, answer: Result<PartReply, ErrorLine>) -> Result<Vec<Vec<u8>>, Abort> {
-        match answer.map_err(Abort::of)? {
-            PartReply { status: PartStatus::Done, replies, .. } => Ok(replies),
-            PartReply { status: PartStatus::WatchFailed, .. } => {
-                Err(Abort::Reply(self.client.reply_with(Reply::null_array)))
-            }
-            PartReply { status: PartStatus::Refused, .. } => {
-                Err(Abort::Retry(error_line(NOT_DONE)))
-            }
+    /// The answer to a part, if it is done.
+    fn accept(&self, answer: Result<PartReply, ErrorLine>) -> Result<PartReply, Abort> {
+        let answer = answer.map_err(Abort::of)?;
+        match answer.status {
+            PartStatus::Done => Ok(answer),
+            PartStatus::WatchFailed => Err(Abort::Reply(self.client.reply_with(Reply::null_array))),
+            PartStatus::Refused => Err(Abort::Retry(error_line(NOT_DONE))),
         }
+    }
+
+    async fn publish_misses(&mut self) {
+        self.client.publish_misses(&self.replies.take_misses()).await;
     }
 
     /// Runs a request that only reads, without locks.
     async fn read(&mut self) -> Result<(), Abort> {
         let plan = self.plan;
-        // The commands run last, so that none reports a miss if a watched key has changed.
         let before = self.read_round(0).await?;
         for stage in 0..plan.stages.len() {
             self.prepare(stage, false).await.map_err(Abort::of)?;
         }
-        let is_unchanged = self.read_round(plan.steps.len()).await? == before;
-        if is_unchanged { Ok(()) } else { Err(Abort::Retry(error_line(NOT_DONE))) }
+        if self.read_round(plan.steps.len()).await? != before {
+            return Err(Abort::Retry(error_line(NOT_DONE)));
+        }
+        self.publish_misses().await;
+        Ok(())
     }
 
     /// Runs so many steps in all groups at once, and returns the digests of each group's keys.
@@ -202,9 +209,9 @@ impl<'r> AtomicRun<'r> {
             places.push(of_replies);
         }
         for (answer, places) in self.client.send_all(&parts).await.into_iter().zip(places) {
-            let mut replies = self.accept(answer)?;
-            digests.push(replies.pop());
-            self.replies.set(places, replies);
+            let mut answer = self.accept(answer)?;
+            digests.push(answer.replies.pop());
+            self.replies.set(&places, answer);
         }
         Ok(digests)
     }
@@ -267,8 +274,8 @@ impl<'r> AtomicRun<'r> {
             Err(error) if is_uncertain(&error) => Ok(None),
             answer => {
                 self.client.fence_of(self.header.home, answer.as_ref().map_or(0, |it| it.fence));
-                let replies = self.accept(answer)?;
-                self.replies.set(places, replies);
+                let answer = self.accept(answer)?;
+                self.replies.set(&places, answer);
                 Ok(Some(decision))
             }
         }
@@ -285,7 +292,14 @@ impl<'r> AtomicRun<'r> {
             let holder = PartHeader { stage: stage as u64, ..self.header.clone() };
             match self.client.gather(step, is_locked.then_some(&holder)).await? {
                 Gathered::Copies(copies, held) => (decision.copies, memory) = (Some(copies), held),
-                Gathered::Reply(reply) => self.replies.set([Some((at, 0))], vec![reply]),
+                Gathered::Reply(reply, absent) => {
+                    let misses = absent.into_iter().map(|key| (0, key)).collect();
+                    let (replies, done) = (vec![reply], PartReply::new(PartStatus::Done));
+                    self.replies.set(&[Some((at, 0))], PartReply { replies, misses, ..done });
+                }
+            }
+            if is_locked {
+                self.publish_misses().await;
             }
         }
         Ok((decision, memory))
@@ -342,8 +356,9 @@ impl<'r> AtomicRun<'r> {
             for (answer, places) in self.client.insist(&parts).await.into_iter().zip(places) {
                 // It is refused if it has run before.
                 let Some(answer) = answer else { return };
-                self.replies.set(places, answer.replies);
+                self.replies.set(&places, answer);
             }
+            self.publish_misses().await;
             if decision.stage + 1 == plan.stages.len() {
                 return self.client.forget(&self.header);
             }
@@ -351,7 +366,7 @@ impl<'r> AtomicRun<'r> {
             let (part, places) = self.decide(&next, PartOp::Decide);
             let answer = self.client.insist(&[part]).await.pop().flatten();
             let Some(answer) = answer.filter(|it| it.status == PartStatus::Done) else { return };
-            self.replies.set(places, answer.replies);
+            self.replies.set(&places, answer);
             decision = next;
         }
     }

@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use crate::base::events::EventClass;
 use crate::base::hash::Digest;
 use crate::base::id::VnodeId;
 use crate::command::txn::{TxnBuilder, specs};
 use crate::linear::txn::message::{PartHeader, PartOp, PartReply};
 use crate::node::common::Request;
 use crate::node::common::batch::{Batch, ReplyTo};
-use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
+use crate::node::common::reply_queue::{MessageBarriers, ReplyBytes, ReplyQueue};
 use crate::node::common::scatter_gather::bulk;
 use crate::node::request::forward::request_of;
 use crate::node::request::inflight::error_reply;
@@ -56,6 +57,8 @@ pub(super) struct ShardClient {
     batch: Batch,
     /// A request with the options of the client's connection.
     pub(super) options: Request<'static>,
+    /// Those behind the messages that its requests have published.
+    pub(super) barriers: MessageBarriers,
 }
 
 impl Executor {
@@ -81,7 +84,7 @@ impl ShardClient {
             Some(request) => Request { args: &[], slot: None, ..*request },
             None => request_of(&specs::PART, &[], ForwardOptions::default()),
         };
-        ShardClient { batch: node.batch(), node, options }
+        ShardClient { batch: node.batch(), node, options, barriers: Vec::new() }
     }
 
     /// Another sender with the same options, for a task of its own.
@@ -104,7 +107,7 @@ impl ShardClient {
         &mut self,
         commands: impl Iterator<Item = &'c ShardCommand>,
     ) -> Vec<Arc<ReplyQueue>> {
-        let ShardClient { node, batch, options } = self;
+        let ShardClient { node, batch, options, .. } = self;
         node.begin(batch);
         let mut queues = Vec::new();
         for command in commands {
@@ -133,6 +136,7 @@ impl ShardClient {
             while queue.drain(&mut reply) > 0 {
                 queue.ready().await;
             }
+            self.barriers.extend(queue.take_barriers().unwrap_or_default());
             replies.push(Vec::from(reply));
         }
         replies
@@ -142,7 +146,11 @@ impl ShardClient {
         self.call_all([command]).await.pop().unwrap_or_default()
     }
 
-    /// Publishes `keymiss` for the keys that a read of copies did not find.
+    pub(super) fn announces_misses(&self) -> bool {
+        self.node.pubsub.notify_classes().contains(EventClass::Miss)
+    }
+
+    /// Publishes `keymiss` for keys that the request did not find.
     pub(super) async fn publish_misses(&mut self, absent: &[Vec<u8>]) {
         if !absent.is_empty() {
             self.node.begin(&mut self.batch);
@@ -153,6 +161,9 @@ impl ShardClient {
 
     /// Answers the client.
     pub(super) async fn deliver(mut self, reply_to: ReplyTo, reply: &[u8]) {
+        if !self.barriers.is_empty() {
+            self.node.pubsub.wait_until_received(self.barriers).await;
+        }
         self.node.begin(&mut self.batch);
         self.batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::from_slice(reply));
         let _ = self.node.commit_batch(&mut self.batch).await;

@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::base::events::EventClass;
 use crate::command::txn::copy::{EncodedCopies, KeyCopies};
 use crate::command::txn::specs;
 use crate::linear::txn::message::{PartHeader, PartOp};
@@ -46,8 +45,9 @@ impl Default for GatherBudget {
 pub(super) enum Gathered {
     /// The copies for the shards that run the command, and the memory that they may take.
     Copies(EncodedCopies, Option<OwnedSemaphorePermit>),
-    /// The reply of a command that no shard need run: it only reads, or would gather too much.
-    Reply(Vec<u8>),
+    /// The reply of a command that no shard need run: it only reads, or would gather too much. With
+    /// it come the keys whose `keymiss` is to be published.
+    Reply(Vec<u8>, Vec<Vec<u8>>),
 }
 
 impl Router {
@@ -92,14 +92,17 @@ impl ShardClient {
             Some((source.key.clone(), bulk(&reply)?.to_vec()))
         };
         let Some(copies) = step.sources.iter().zip(replies).map(copy).collect() else {
-            return Ok(Gathered::Reply(error_line(&self.node.router.too_large_error())));
+            return Ok(Gathered::Reply(
+                error_line(&self.node.router.too_large_error()),
+                Vec::new(),
+            ));
         };
         if !step.runners.is_empty() {
             return Ok(Gathered::Copies(copies, memory));
         }
         let (command, seed) = (step.command.clone(), self.node.engine.store.seed());
         let protocol = self.protocol();
-        let records_misses = self.node.pubsub.notify_classes().contains(EventClass::Miss);
+        let records_misses = self.announces_misses();
         let run = move || {
             let copies = copies.iter().map(|(key, copy)| (&key[..], &copy[..]));
             let copies = KeyCopies::decode(copies, seed).map_err(|why| {
@@ -113,8 +116,7 @@ impl ShardClient {
         let ran = if size <= SMALL_SIZE_MAX { Ok(run()) } else { spawn_blocking(run).await };
         let (reply, absent) =
             ran.map_err(|why| error_line(&format!("ERR the command failed: {why}")))??;
-        self.publish_misses(&absent).await;
-        Ok(Gathered::Reply(reply))
+        Ok(Gathered::Reply(reply, absent))
     }
 
     /// The replies of `kv.copy` for these keys and size limits.

@@ -221,13 +221,25 @@ impl ShardClient {
         };
         match StepPlan::of(command, &slot_shard) {
             Some(StepPlan::Split(pieces, rule)) => {
-                let replies = self.call_all(pieces.iter().map(|(_, piece)| piece)).await;
+                // No key after one that fails may report a miss.
+                let at_once = if self.announces_misses() { 1 } else { pieces.len() };
+                let mut replies: Vec<Vec<u8>> = Vec::new();
+                for pieces in pieces.chunks(at_once) {
+                    replies.extend(self.call_all(pieces.iter().map(|(_, piece)| piece)).await);
+                    if replies.last().is_some_and(|reply| reply.starts_with(b"-")) {
+                        break;
+                    }
+                }
                 merge_replies(rule, self.protocol(), &replies)
             }
             Some(StepPlan::Gathered(step)) => {
                 let (copies, _memory) = match self.gather(&step, None).await {
                     Ok(Gathered::Copies(copies, memory)) => (copies, memory),
-                    Ok(Gathered::Reply(reply)) | Err(reply) => return reply,
+                    Ok(Gathered::Reply(reply, absent)) => {
+                        self.publish_misses(&absent).await;
+                        return reply;
+                    }
+                    Err(error) => return error,
                 };
                 let content = PartContent {
                     keys: &step.written,

@@ -1,8 +1,9 @@
 //! Divides a command or a transaction among the shards of its keys (sans-I/O).
 //!
 //! A transaction runs in *stages*. A command that needs copies begins a new one, because it must
-//! see what the earlier commands have written. A node that finishes another's request plans it
-//! again, so these rules are part of the format of a decision.
+//! see what the earlier commands have written. An XREAD ends one, so that its `keymiss` events
+//! precede the events of later commands. A node that finishes another's request plans it again, so
+//! these rules are part of the format of a decision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -18,6 +19,7 @@ use crate::command::table::{error, lookup_internal};
 use crate::command::txn::copy::{EncodedCopies, encode_copies};
 use crate::command::txn::{TxnRequest, TxnStep};
 use crate::linear::txn::TxnRule;
+use crate::linear::txn::message::PartReply;
 use crate::node::common::scatter_gather::{MergeRule, ScatterGather};
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::{Protocol, Reply};
@@ -258,20 +260,37 @@ pub(super) struct TxnPlan {
 /// counts.
 type ReplyPlace = Option<(usize, usize)>;
 
-/// The replies to the pieces of each step, as far as they are known.
-pub(super) struct StepReplies(Vec<Vec<Vec<u8>>>);
+/// What the pieces of each step have returned so far.
+pub(super) struct StepReplies {
+    replies: Vec<Vec<Vec<u8>>>,
+    /// By step: each key whose `keymiss` is not yet published, after the number of its piece.
+    misses: BTreeMap<usize, Vec<(usize, Vec<u8>)>>,
+}
 
 impl StepReplies {
-    pub(super) fn set(
-        &mut self,
-        places: impl IntoIterator<Item = ReplyPlace>,
-        replies: Vec<Vec<u8>>,
-    ) {
-        for (place, reply) in places.into_iter().zip(replies) {
-            if let Some((step, piece)) = place {
-                self.0[step][piece] = reply;
+    pub(super) fn set(&mut self, places: &[ReplyPlace], part: PartReply) {
+        for (place, reply) in places.iter().zip(part.replies) {
+            if let Some((step, piece)) = *place {
+                self.replies[step][piece] = reply;
             }
         }
+        for (command, key) in part.misses {
+            if let Some(&Some((step, piece))) = places.get(command) {
+                self.misses.entry(step).or_default().push((piece, key));
+            }
+        }
+    }
+
+    /// Takes the misses in order, without those behind a piece at which their command has failed.
+    pub(super) fn take_misses(&mut self) -> Vec<Vec<u8>> {
+        let mut keys = Vec::new();
+        for (step, mut misses) in std::mem::take(&mut self.misses) {
+            let failed = self.replies[step].iter().position(|reply| reply.starts_with(b"-"));
+            misses.retain(|(piece, _)| failed.is_none_or(|failed| *piece <= failed));
+            misses.sort_by_key(|(piece, _)| *piece);
+            keys.extend(misses.into_iter().map(|(_, key)| key));
+        }
+        keys
     }
 }
 
@@ -302,8 +321,11 @@ impl TxnPlan {
             }
         };
         let steps: Vec<StepPlan> = steps.into_iter().map(plan).collect::<Option<_>>()?;
-        let is_start =
-            |&at: &usize| at == 0 || matches!(steps.get(at), None | Some(StepPlan::Gathered(_)));
+        let is_start = |&at: &usize| {
+            at == 0
+                || matches!(steps.get(at), None | Some(StepPlan::Gathered(_)))
+                || steps[at - 1].commands().iter().any(|it| it.spec.name == "xread")
+        };
         let bounds: Vec<usize> = (0..=steps.len().max(1)).filter(is_start).collect();
         let stages = bounds.windows(2).map(|pair| pair[0]..pair[1].min(steps.len())).collect();
         let commands: Vec<_> = steps.iter().flat_map(StepPlan::commands).collect();
@@ -359,7 +381,8 @@ impl TxnPlan {
     }
 
     pub(super) fn no_replies(&self) -> StepReplies {
-        StepReplies(self.steps.iter().map(|step| vec![Vec::new(); step.commands().len()]).collect())
+        let replies = self.steps.iter().map(|step| vec![Vec::new(); step.commands().len()]);
+        StepReplies { replies: replies.collect(), misses: BTreeMap::new() }
     }
 
     /// The client's reply; `None` if a reply of a group is missing.
@@ -368,7 +391,7 @@ impl TxnPlan {
         if matches!(self.request.spec.run, ExecKind::Atomic(AtomicCommand::Exec)) {
             out.array(self.steps.len());
         }
-        for (step, replies) in self.steps.iter().zip(&replies.0) {
+        for (step, replies) in self.steps.iter().zip(&replies.replies) {
             out.bytes.extend_from_slice(&match step {
                 _ if replies.iter().any(Vec::is_empty) => return None,
                 StepPlan::Replied(reply) => reply.clone(),

@@ -23,6 +23,10 @@ use super::{CROSSSLOT, TxnExecutor, watch_digest};
 const MALFORMED: &str = "ERR malformed internal request for a shard, nothing was done";
 const EXPIRED: KeyEvents = &[KeyEvent::new(EventClass::Expired, "expired")];
 
+fn is_xread(args: &[&[u8]]) -> bool {
+    args.first().is_some_and(|name| name.eq_ignore_ascii_case(b"xread"))
+}
+
 impl TxnExecutor<'_, '_> {
     /// Writes an encoded [`PartReply`], or an error if nothing was done.
     #[cold]
@@ -57,8 +61,7 @@ impl TxnExecutor<'_, '_> {
         }
         let now = store.clamp_now(self.now);
         self.set_time(now);
-        let mut reply =
-            PartReply { status: PartStatus::WatchFailed, fence: 0, replies: Vec::new() };
+        let mut reply = PartReply::new(PartStatus::WatchFailed);
         let has_table = !matches!(header.op, PartOp::Plain | PartOp::Read);
         let is_unchanged = txn.watched.iter().all(|&(key, before)| self.is_unchanged(key, before));
         if !is_unchanged {
@@ -80,7 +83,7 @@ impl TxnExecutor<'_, '_> {
         }
         if let Some(time) = time.filter(|_| is_unchanged) {
             self.set_time(time);
-            reply.replies = self.run_part_steps(request, steps, &copies);
+            self.run_part_steps(request, header.op, steps, &copies, &mut reply);
             if header.is_last && self.has_written() {
                 keys.iter().for_each(|one| self.finish_expiry(one.key, now));
             }
@@ -104,16 +107,23 @@ impl TxnExecutor<'_, '_> {
     }
 
     /// Only the first command of a part may have keys of other shards.
+    ///
+    /// Misses are returned where only the client's node can tell whether they count: a read without
+    /// locks may be discarded, and an XREAD ends at the first key that fails in any shard.
     fn run_part_steps(
         &mut self,
         request: &Request<'_>,
+        op: PartOp,
         steps: &[TxnStep<'_>],
         copies: &KeyCopies,
-    ) -> Vec<Vec<u8>> {
+        reply: &mut PartReply,
+    ) {
         self.is_part = true;
         let mut out = Reply::new(request.protocol);
-        let mut run = |(nth, step): (usize, &TxnStep<'_>)| {
+        for (nth, step) in steps.iter().enumerate() {
             if let TxnStep::Command(args) = *step {
+                let holds_misses = op == PartOp::Read || is_xread(args);
+                self.write.events.held_misses = holds_misses.then(Vec::new);
                 match lookup_internal(args).map(|spec| ResolvedCommand { spec, args, slot: None }) {
                     Ok(command) if nth == 0 && !copies.is_empty() => {
                         self.run_beside(&command, copies, &mut out)
@@ -121,10 +131,11 @@ impl TxnExecutor<'_, '_> {
                     Ok(command) => self.run_step(&command, false, &mut out),
                     Err(error) => error.write(args, &mut out),
                 }
+                let held = self.write.events.held_misses.take().unwrap_or_default();
+                reply.misses.extend(held.into_iter().map(|key| (nth, key)));
             }
-            out.bytes.split().to_vec()
-        };
-        steps.iter().enumerate().map(&mut run).collect()
+            reply.replies.push(out.bytes.split().to_vec());
+        }
     }
 
     /// Runs a command on the local keys and the copies. Their own shards change the latter.
