@@ -34,15 +34,25 @@ pub(in crate::node) struct HeldInbox {
     pub(in crate::node) batches: Mutex<Vec<(GatePermit, HeldOutput)>>,
     /// Wakes the driver.
     pub(in crate::node) wake: Notify,
-    pub(in crate::node) origin: Instant,
+    pub(in crate::node) clock: GroupClock,
 }
 
-impl HeldInbox {
-    pub(in crate::node) fn now(&self) -> MonotonicMs {
+/// The monotonic clock that a node's groups share.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::node) struct GroupClock {
+    origin: Instant,
+}
+
+impl GroupClock {
+    pub(in crate::node) fn start() -> GroupClock {
+        GroupClock { origin: Instant::now() }
+    }
+
+    pub(in crate::node) fn now(self) -> MonotonicMs {
         MonotonicMs(self.origin.elapsed().as_millis() as u64)
     }
 
-    pub(in crate::node) fn instant_of(&self, time: MonotonicMs) -> Instant {
+    pub(in crate::node) fn instant_of(self, time: MonotonicMs) -> Instant {
         self.origin + Duration::from_millis(time.0)
     }
 }
@@ -101,7 +111,7 @@ impl CommandGate {
         permit.term = self.term()?;
         permit.first = LogIndex(self.open_index.load(Ordering::SeqCst));
         let offset = self.clock_offset.load(Ordering::SeqCst);
-        permit.now = UnixMs(self.inbox.now().0.saturating_add_signed(offset));
+        permit.now = UnixMs(self.inbox.clock.now().0.saturating_add_signed(offset));
         Some(permit)
     }
 }

@@ -175,7 +175,7 @@ pub(super) async fn drive_group(handle: Arc<DriverHandle>, links: Arc<GroupLinks
         rules: Default::default(),
     };
     let mut driver = GroupDriver {
-        replica: Replica::new(options, state, fastrand::u64(..), links.now()),
+        replica: Replica::new(options, state, fastrand::u64(..), links.clock.now()),
         copies: LaneCopies::new(group.spec.id, &links),
         handle,
         links,
@@ -212,7 +212,7 @@ impl GroupDriver {
             self.apply_all(effects).await;
             self.release();
             self.publish();
-            let next_turn_at = self.plan_next_turn(inbox.now());
+            let next_turn_at = self.plan_next_turn(inbox.clock.now());
             let unsynced = self.store.as_ref().zip(self.replica.unsynced());
             if let Some((store, (_, end))) = unsynced {
                 store.log.write_entries(end, self.must_sync);
@@ -234,7 +234,7 @@ impl GroupDriver {
                     None => pending().await,
                 }
             };
-            let deadline = inbox.instant_of(next_turn_at);
+            let deadline = inbox.clock.instant_of(next_turn_at);
             if timer_at != Some(deadline) {
                 timer_at = Some(deadline);
                 timer.set(sleep_until(deadline));
@@ -285,7 +285,7 @@ impl GroupDriver {
         // The time is read after the inputs, so that none is from its future.
         let events = std::mem::take(&mut *self.handle.events.lock());
         let batches = std::mem::take(&mut *self.handle.loader.group.inbox.batches.lock());
-        let now = (self.links.now(), clock::now());
+        let now = (self.links.clock.now(), clock::now());
         let time = self
             .store
             .as_ref()
@@ -465,7 +465,7 @@ impl GroupDriver {
             let is_persist = matches!(effect, Effect::Persist(_));
             self.apply(effect).await;
             if is_persist && self.has_state_error {
-                let now = (self.links.now(), clock::now());
+                let now = (self.links.clock.now(), clock::now());
                 return self
                     .feed(now, |replica, env| replica.on_persist_failed(effects.collect(), env));
             }
@@ -572,7 +572,7 @@ impl GroupDriver {
 
     /// Passes the replica's decisions to the request path and to compaction.
     fn publish(&mut self) {
-        let now = self.links.now();
+        let now = self.links.clock.now();
         let route = self.replica.route(now);
         if let Some(store) = &self.store {
             store.gate.clock_offset.store(self.replica.clock_offset(), Ordering::SeqCst);
@@ -593,7 +593,7 @@ impl GroupDriver {
     async fn close(mut self) {
         let group = self.handle.loader.group.clone();
         group.set_route(GroupRoute::Down);
-        self.feed((self.links.now(), clock::now()), Replica::shut_down);
+        self.feed((self.links.clock.now(), clock::now()), Replica::shut_down);
         self.take_inputs();
         self.release();
         group.set_executor(None);

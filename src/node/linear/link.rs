@@ -18,11 +18,11 @@ use crate::base::time::MonotonicMs;
 use crate::base::wire::{Cursor, WireWrite};
 use crate::node::cluster::Cluster;
 use crate::node::cluster::capabilities::Capability;
+use crate::node::common::held_output::GroupClock;
 use crate::node::replication::Replication;
 use crate::peer::message::Message;
 use crate::ring::topology::groups::GroupId;
 use crate::runtime::lock::Mutex;
-use crate::runtime::time::Instant;
 
 /// Longer messages are sent in parts, since an entry may exceed the frame size.
 const PART_SIZE: usize = 16 << 20;
@@ -51,7 +51,7 @@ pub(super) struct GroupLinks {
     cluster: Arc<Cluster>,
     replication: Arc<Replication>,
     /// The zero of the groups' monotonic clock.
-    pub(super) origin: Instant,
+    pub(super) clock: GroupClock,
     /// When each peer was last heard on the gossip connection.
     heard_at: Mutex<BTreeMap<NodeId, MonotonicMs>>,
     /// When the last message of each peer arrived, of any group.
@@ -66,15 +66,11 @@ impl GroupLinks {
         GroupLinks {
             cluster,
             replication,
-            origin: Instant::now(),
+            clock: GroupClock::start(),
             heard_at: Mutex::default(),
             received_at: Mutex::default(),
             parts: Mutex::default(),
         }
-    }
-
-    pub(super) fn now(&self) -> MonotonicMs {
-        MonotonicMs(self.origin.elapsed().as_millis() as u64)
     }
 
     /// Sends the message that `encode` writes. It is dropped if there is no link, or no space.
@@ -124,7 +120,7 @@ impl GroupLinks {
     ) {
         let mut at = Cursor::new(body);
         let (Ok(group), Ok(kind)) = (at.varint(), at.u8()) else { return };
-        self.received_at.lock().insert(from, self.now());
+        self.received_at.lock().insert(from, self.clock.now());
         let mut earlier = self.parts.lock().remove(&from);
         if kind == PART || earlier.is_some() {
             earlier.get_or_insert_default().extend_from_slice(at.rest());
@@ -164,7 +160,7 @@ impl GroupLinks {
 
     pub(super) fn on_keepalive(&self, peer: NodeId) {
         if self.is_linked(peer) {
-            self.heard_at.lock().insert(peer, self.now());
+            self.heard_at.lock().insert(peer, self.clock.now());
         }
     }
 
@@ -173,7 +169,7 @@ impl GroupLinks {
     pub(super) fn was_active(&self, peer: NodeId, within_ms: u64) -> bool {
         let last =
             [&self.received_at, &self.heard_at].map(|times| times.lock().get(&peer).copied());
-        last.into_iter().flatten().any(|at| self.now().since(at) < within_ms)
+        last.into_iter().flatten().any(|at| self.clock.now().since(at) < within_ms)
     }
 
     /// When each peer was last known to be alive.

@@ -94,7 +94,7 @@ impl LinearService {
         for spec in specs {
             drivers.entry(spec.id).or_insert_with(|| {
                 let files = GroupFiles::new(self.executor.engine.node_state.dir(), spec.id);
-                let group = Arc::new(LinearGroup::new(spec, self.links.origin));
+                let group = Arc::new(LinearGroup::new(spec, self.links.clock));
                 let (node, options) = (self.executor.clone(), self.options.clone());
                 Arc::new(DriverHandle::new(StoreLoader { node, options, group, files }))
             });
@@ -163,7 +163,7 @@ impl LinearService {
             let mut ticks = Ticker::new(Duration::from_millis(TIMING.heartbeat_ms));
             while let (_, Some(service)) = (ticks.tick().await, service.upgrade()) {
                 let (cluster, now, views) =
-                    (&service.executor.cluster, service.links.now(), service.views());
+                    (&service.executor.cluster, service.links.clock.now(), service.views());
                 let running =
                     views.iter().filter(|view| now.since(view.updated_at) < DRIVER_STALL_MS_MAX);
                 let leaders: Vec<NodeId> = running.filter_map(|view| view.leader).collect();

@@ -27,7 +27,7 @@ const EXPIRY_WORK_MAX: Duration = Duration::from_millis(20);
 /// Runs until the group is stopped and its requests are answered.
 pub(super) async fn keep_up(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
     let StoreLoader { node, group, .. } = &handle.loader;
-    let (mut batch, mut served_term, mut next_tick) = (node.batch(), None, links.now());
+    let (mut batch, mut served_term, mut next_tick) = (node.batch(), None, links.clock.now());
     let (mut last_route, mut handed_over) = (group.route(), None);
     loop {
         let is_stopped =
@@ -43,7 +43,7 @@ pub(super) async fn keep_up(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
         {
             node.router.reroute_group_blocked(&mut batch, group);
         }
-        let (heard_at, now) = (links.heard_at(), links.now());
+        let (heard_at, now) = (links.heard_at(), links.clock.now());
         let silence_ms = |peer| heard_at.get(&peer).map_or(u64::MAX, |at| now.since(*at));
         let route = group.route();
         if let GroupRoute::Forward(former) = std::mem::replace(&mut last_route, route)
@@ -77,8 +77,8 @@ pub(super) async fn keep_up(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
             && !group.queue.is_active()
             && !group.as_home.has_finished()
             && !group.executor().is_some_and(has_work);
-        let until = links.now().next_tick(if is_idle { IDLE_TICK_MS } else { TICK_MS });
-        let _ = timeout_at(group.inbox.instant_of(until), group.queue.wake.notified()).await;
+        let until = links.clock.now().next_tick(if is_idle { IDLE_TICK_MS } else { TICK_MS });
+        let _ = timeout_at(group.inbox.clock.instant_of(until), group.queue.wake.notified()).await;
     }
 }
 

@@ -44,7 +44,7 @@ use crate::peer::message::FwdStatus;
 use crate::resp::reply::Reply;
 use crate::runtime::lock::Mutex;
 use crate::runtime::task::{spawn, spawn_blocking};
-use crate::runtime::time::{Instant, sleep};
+use crate::runtime::time::sleep;
 use crate::storage::store::vnode_write::VnodeWrite;
 use crate::value::mutation::Mutation;
 
@@ -72,7 +72,7 @@ struct ParkedRequest {
     /// The error to reply with instead, because a script has held its keys for too long.
     busy_error: Mutex<Option<&'static str>>,
     /// Its wait for a locked slot counts from here, or each request in a queue would wait in turn.
-    parked_at: Instant,
+    parked_at: MonotonicMs,
     pub(in crate::node) reply_to: Mutex<Option<ReplyTo>>,
 }
 
@@ -228,7 +228,7 @@ impl Router {
             size: request.size(),
             routing_ms: self.local.routing_deadline(batch, request.size()).since(batch.monotonic),
             busy_error: Mutex::new(None),
-            parked_at: Instant::now(),
+            parked_at: batch.monotonic,
             reply_to: Mutex::new(Some(reply_to)),
         });
         if self.local.parked.enqueue(&parked) {
@@ -312,7 +312,7 @@ impl Router {
                 match ran {
                     Ok(outcome) => return outcome,
                     Err(more) if more.is_empty() => {
-                        if parked.parked_at.elapsed() >= Duration::from_millis(parked.routing_ms) {
+                        if batch.monotonic.since(parked.parked_at) >= parked.routing_ms {
                             return reply_error(out, SLOT_LOCKED);
                         }
                         *parked.reply_to.lock() = Some(take());
@@ -331,7 +331,8 @@ impl Router {
     fn yield_to_lock_on_all(&self, batch: &mut Batch) {
         let Some(txns) = self.local.txns().filter(|txns| txns.has_lock_on_all()) else { return };
         let queue = self.local.parked.queues.lock().get(&txns.key[..]).cloned();
-        for parked in queue.iter().flatten().filter(|it| it.request.with(locks_some_slots)) {
+        let locks_some = |request: &Request<'_>| locks_some_slots(request, &wanted_slots(request));
+        for parked in queue.iter().flatten().filter(|it| it.request.with(locks_some)) {
             let Some(reply_to) = parked.reply_to.lock().take() else { continue };
             batch.complete(reply_to, FwdStatus::NotRun, error_reply(SLOT_LOCKED));
         }

@@ -12,6 +12,7 @@ use crate::support::cluster::{Cluster, Options};
 use crate::support::filler::noise;
 use crate::support::poll::until;
 
+use super::groups::await_balance;
 use super::{ask, await_reply, leaders, sharded, show, start, views};
 
 const OOM: &str = "-OOM command not allowed when used memory > 'maxmemory'.";
@@ -189,7 +190,7 @@ fn parked_request_for_a_lock_yields_to_a_backup() {
 fn failure_of_one_shard_fails_only_its_replies_in_a_pipeline() {
     simulate(|| {
         let cluster = start(sharded(5).args("--level linear --vnodes 16"));
-        thread::sleep(Duration::from_secs(20));
+        await_balance(&cluster, 5);
         let (leaders, groups) = (leaders(&cluster, 1), views(&cluster, 1));
         let (leader, voters) = (leaders[0], |shard: usize| groups[shard].text("voters"));
         let other = (1..16).find(|&at| leaders[at] == leader && voters(at) != voters(0));

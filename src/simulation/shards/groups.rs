@@ -15,7 +15,7 @@ use super::{ask, await_reply, leaders, sharded, start, views};
 
 /// Waits until each of the first `nodes` leads and stores its share of the groups, give or take
 /// one.
-fn await_balance(cluster: &Cluster, nodes: usize) {
+pub(super) fn await_balance(cluster: &Cluster, nodes: usize) {
     until("the groups are balanced", WITHIN, || {
         let leaders = leaders(cluster, 1);
         let share = |node| {

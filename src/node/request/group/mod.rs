@@ -24,10 +24,9 @@ use crate::base::id::VnodeId;
 use crate::base::limits::VNODES_MAX;
 use crate::linear::replica::GroupRoute;
 use crate::node::common::blocked_clients::BlockedClients;
-use crate::node::common::held_output::{CommandGate, HeldInbox, WaitingQueue};
+use crate::node::common::held_output::{CommandGate, GroupClock, HeldInbox, WaitingQueue};
 use crate::ring::topology::groups::{GroupId, GroupSpec};
 use crate::runtime::lock::{Mutex, RwLock};
-use crate::runtime::time::Instant;
 
 use super::Executor;
 use super::shard::HomeCache;
@@ -53,12 +52,12 @@ pub(crate) struct LinearGroup {
 }
 
 impl LinearGroup {
-    /// Creates a group whose requests wait. `origin` is the zero of its monotonic clock.
-    pub(in crate::node) fn new(spec: GroupSpec, origin: Instant) -> LinearGroup {
+    /// Creates a group whose requests wait.
+    pub(in crate::node) fn new(spec: GroupSpec, clock: GroupClock) -> LinearGroup {
         let (batches, wake) = Default::default();
         let queue = Arc::<WaitingQueue>::default();
         LinearGroup {
-            inbox: Arc::new(HeldInbox { batches, wake, origin }),
+            inbox: Arc::new(HeldInbox { batches, wake, clock }),
             lock_waiters: Arc::new(LockWaiters::new(queue.clone())),
             as_home: HomeCache::default(),
             is_idle: AtomicBool::new(false),

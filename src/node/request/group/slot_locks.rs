@@ -130,11 +130,9 @@ pub(in crate::node::request) fn holds_locks(request: &Request<'_>) -> bool {
     std::ptr::eq(request.spec, &specs::PART_HELD)
 }
 
-/// Whether a request would lock some slots, and so may hold locks in other groups.
-pub(in crate::node::request) fn locks_some_slots(request: &Request<'_>) -> bool {
-    !holds_locks(request)
-        && keys_of(request).any(is_txn_table_key)
-        && wanted_slots(request) != SlotSet::All
+/// Whether a request that wants `slots` would lock some, and so may hold locks in other groups.
+pub(in crate::node::request) fn locks_some_slots(request: &Request<'_>, slots: &SlotSet) -> bool {
+    !holds_locks(request) && keys_of(request).any(is_txn_table_key) && *slots != SlotSet::All
 }
 
 /// The slots that a request needs for itself.
@@ -249,7 +247,7 @@ impl Router {
             WaitingRequest { request: OwnedRequest::of(request), reply_to, routing_deadline };
         let (slots, mut state) = (wanted_slots(request), waiters.state.lock());
         state.1.add(&slots);
-        let locks_some = locks_some_slots(request);
+        let locks_some = locks_some_slots(request, &slots);
         state.0.push_back(LockWaiter { waiting, vnode, slots, locks_some });
         waiters.count.fetch_add(1, Ordering::SeqCst);
         // The lock may have gone since it was seen.
