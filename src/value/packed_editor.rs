@@ -286,7 +286,7 @@ impl<'a, 'b> PackedEditor<'a, 'b> {
     }
 
     /// Encodes the changed entry.
-    #[inline]
+    #[inline(always)]
     pub fn finish(self) -> PackedChange<'b> {
         let PackedBuffers { leaf, entry, .. } = self.buffers;
         entry.clear();

@@ -116,11 +116,14 @@ impl<'a> PackedEntry<'a> {
     #[inline]
     pub(super) fn vector(&self) -> impl Iterator<Item = (CountedDot, Range<usize>)> {
         let (bytes, mut at) = (self.bytes, 0);
-        (0..varint(bytes, &mut at)).map(move |_| {
-            let (actor, start) = (Actor(u32::from_le_bytes(take(bytes, &mut at))), at);
-            let dot = Dot::new(Hlc(u64::from_le_bytes(take(bytes, &mut at))), actor);
-            (CountedDot { dot, n: varint(bytes, &mut at) as u32 }, start..at)
-        })
+        (0..varint(bytes, &mut at)).map(
+            #[inline(always)]
+            move |_| {
+                let (actor, start) = (Actor(u32::from_le_bytes(take(bytes, &mut at))), at);
+                let dot = Dot::new(Hlc(u64::from_le_bytes(take(bytes, &mut at))), actor);
+                (CountedDot { dot, n: varint(bytes, &mut at) as u32 }, start..at)
+            },
+        )
     }
 
     /// A dot with its write count, as far as that is known after a write of `author`; or else 0.

@@ -96,6 +96,7 @@ impl ListEnd {
 }
 
 /// The elements of a list, or `None` if the key does not exist.
+#[inline(always)]
 pub(super) fn elements<'v, 'b, 'a>(
     view: Option<&'v KeyView<'b>>,
 ) -> Result<Option<Cow<'v, CollectionView<'b>>>, CommandError<'a>> {
@@ -105,6 +106,7 @@ pub(super) fn elements<'v, 'b, 'a>(
 }
 
 /// The length of a list, or 0 if the key does not exist.
+#[inline(always)]
 fn len_of<'a>(call: &CommandContext<'a, '_>, key: &[u8]) -> Result<usize, CommandError<'a>> {
     match &call.views.view(key) {
         Some(view) => Ok(view.collection(ValueKind::List)?.len()),
@@ -209,7 +211,7 @@ pub(super) fn pop_many<'a>(
 }
 
 /// Replies with the element at an end of the list at `key`, and removes it.
-#[inline(never)]
+#[inline(always)]
 fn pop_one<'a>(
     call: &mut CommandContext<'a, '_>,
     key: &'a [u8],

@@ -107,7 +107,7 @@ impl Permit {
         })
     }
 
-    #[inline(never)]
+    #[inline(always)]
     fn covers(
         &self,
         router: &Router,

@@ -143,6 +143,7 @@ const fn check_of(crc: u32) -> u16 {
 }
 
 /// Appends a frame whose payload `write` appends. Returns its size.
+#[inline(always)]
 pub fn append(
     out: &mut bytes::BytesMut,
     kind: FrameKind,

@@ -301,6 +301,7 @@ impl Log {
 
     /// Extends `commit` to cover everything appended to `vnode` so far, whether the caller wrote or
     /// only read it.
+    #[inline(always)]
     pub fn extend_commit(&self, vnode: VnodeId, commit: &mut CommitPoint) {
         commit.raise(self.lane(vnode), self.appended[vnode.index()].load(Ordering::Acquire));
     }

@@ -59,7 +59,7 @@ impl VnodeWrite<'_> {
     }
 
     /// The part of [`Self::reaccount`] that such a write needs.
-    #[inline(never)]
+    #[inline(always)]
     pub(super) fn reaccount_elements(&mut self, (hash, key): (u64, &[u8]), change: &ElementChange) {
         let (&ElementChange { dot, digest, len, size }, vnode) = (change, &mut *self.vnode);
         match digest {

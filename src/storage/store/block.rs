@@ -455,7 +455,7 @@ impl Block {
 
     /// Replaces the value by an encoded entry, in place if the block has one of the same size
     /// class. Returns the footprints before and after, or zeros if they cannot differ.
-    #[inline(never)]
+    #[inline(always)]
     pub(super) fn set_entry(
         &mut self,
         key: &[u8],
@@ -537,7 +537,7 @@ impl Block {
     }
 
     /// The entry of a large block.
-    #[inline]
+    #[inline(always)]
     pub(in crate::storage) fn large_ref(&self) -> Option<&Entry> {
         if self.is_large() { self.large_entry(self.header()) } else { None }
     }
