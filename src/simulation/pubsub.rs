@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::platform::{Instant, thread};
 use crate::support::admin::coordinator;
-use crate::support::client::Client;
+use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
 
 use super::seeds::simulate;
@@ -22,8 +22,23 @@ fn subscribe(cluster: &Cluster, at: usize) -> Client {
 fn time(client: &mut Client, commands: &str) -> Duration {
     let sent_at = Instant::now();
     let reply = ask(client, commands);
-    assert!(reply.starts_with([':', '[']), "{commands}: {reply}");
+    let kind = if commands.ends_with("EXEC") { '[' } else { ':' };
+    assert!(reply.starts_with(kind), "{commands}: {reply}");
     sent_at.elapsed()
+}
+
+/// Asserts that a client of node 1 is answered only after a stall of the link to node `at`.
+fn assert_waits_for(cluster: &Cluster, at: usize, publisher: &mut Client, request: &str) {
+    const STALL: Duration = Duration::from_millis(300);
+    cluster.await_settled();
+    cluster.stall(&[1], &[at]);
+    let waited = thread::scope(|scope| {
+        let publishing = scope.spawn(|| time(publisher, request));
+        thread::sleep(STALL);
+        cluster.heal();
+        publishing.join().expect("it ends")
+    });
+    assert!((STALL / 2..2 * STALL).contains(&waited), "n{at}, {request}: {waited:?}");
 }
 
 /// The ways to publish, with a key in each of four shards.
@@ -40,7 +55,6 @@ fn publishing_requests(is_linear: bool) -> Vec<String> {
 #[test]
 fn publisher_is_answered_once_the_node_of_its_subscriber_has_the_message() {
     simulate(|| {
-        const STALL: Duration = Duration::from_millis(200);
         for level in ["quorum", "linear"] {
             let cluster = start(sharded(4).args(&format!("--level {level} --vnodes 4")));
             let publisher = &mut cluster.client(1);
@@ -48,20 +62,26 @@ fn publisher_is_answered_once_the_node_of_its_subscriber_has_the_message() {
             for at in 2..=4 {
                 let mut subscriber = subscribe(&cluster, at);
                 for request in publishing_requests(level == "linear") {
-                    cluster.await_settled();
-                    cluster.stall(&[1], &[at]);
-                    let waited = thread::scope(|scope| {
-                        let publishing = scope.spawn(|| time(publisher, &request));
-                        thread::sleep(STALL);
-                        cluster.heal();
-                        publishing.join().expect("it ends")
-                    });
-                    let is_expected = (STALL / 2..3 * STALL).contains(&waited);
-                    assert!(is_expected, "{level}, n{at}, {request}: {waited:?}");
+                    assert_waits_for(&cluster, at, publisher, &request);
                     assert_eq!(show(&subscriber.receive().expect("a message")), MESSAGE);
                 }
                 ask(&mut subscriber, "UNSUBSCRIBE");
             }
+        }
+    });
+}
+
+#[test]
+fn answered_message_survives_the_death_of_its_node() {
+    simulate(|| {
+        for request in [PUBLISH, &format!("MULTI; SET a 1; {PUBLISH}; EXEC")] {
+            let mut cluster = Cluster::start(3, 3, 1, 2);
+            cluster.await_settled();
+            let (mut publisher, mut subscriber) = (cluster.client(1), subscribe(&cluster, 2));
+            assert_waits_for(&cluster, 2, &mut publisher, request);
+            cluster.kill(1);
+            let message = ["message", "news", "hello"].map(Value::bulk);
+            assert_eq!(subscriber.receive().expect("the message"), Value::Array(message.into()));
         }
     });
 }

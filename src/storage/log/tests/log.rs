@@ -384,6 +384,7 @@ fn reservation_by_writer_clears_space_fault() {
 fn reservation_that_fails_early_in_a_segment_is_retried() {
     let disk = SimDisk::default();
     let log = started(&disk, FsyncPolicy::No);
+    put(&log, 0, b"little").unwrap();
     // The maintenance thread may still be starting at the first fault. It is asleep at the second.
     for lane in &log.core.lanes {
         disk.set_space(Some(100));
