@@ -84,7 +84,7 @@ impl<'a, 'b> PackedEditor<'a, 'b> {
         hashing: Option<(HashSeed, u64)>,
         buffers: &'b mut PackedBuffers,
     ) -> Option<Self> {
-        let last = entry.vector().find(|(last, _)| last.dot.actor == dot.actor)?;
+        let last = entry.component_of(dot.actor)?;
         buffers.actors.clear();
         let mut is_known = false;
         for actor in entry.actors() {

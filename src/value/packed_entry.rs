@@ -126,6 +126,18 @@ impl<'a> PackedEntry<'a> {
         )
     }
 
+    /// The component of one actor. Unlike `Iterator::find`, the loop is always inlined.
+    #[inline(always)]
+    pub(super) fn component_of(&self, actor: Actor) -> Option<(CountedDot, Range<usize>)> {
+        let mut vector = self.vector();
+        loop {
+            let component = vector.next()?;
+            if component.0.dot.actor == actor {
+                return Some(component);
+            }
+        }
+    }
+
     /// A dot with its write count, as far as that is known after a write of `author`; or else 0.
     #[inline]
     pub(super) fn counted(&self, dot: Dot, author: Actor) -> CountedDot {

@@ -104,7 +104,9 @@ impl LaneBuffer {
     pub(super) fn record_change(&mut self, size: usize) {
         if let Some(open) = &mut self.open_entry {
             cold_path();
-            open.extend_from_slice(&self.bytes[self.complete_len - size..self.complete_len]);
+            let frames = &mut self.bytes[self.complete_len - size..self.complete_len];
+            frame::add_checksums(frames);
+            open.extend_from_slice(frames);
         }
     }
 

@@ -151,27 +151,66 @@ pub fn append(
     write: impl FnOnce(&mut bytes::BytesMut),
 ) -> usize {
     let start = out.len();
+    let size = append_without_checksums(out, kind, vnode, write);
+    add_checksums(&mut out[start..]);
+    size
+}
+
+/// The same, but the checksums stay zero until [`add_checksums`].
+#[inline(always)]
+pub(super) fn append_without_checksums(
+    out: &mut bytes::BytesMut,
+    kind: FrameKind,
+    vnode: VnodeId,
+    write: impl FnOnce(&mut bytes::BytesMut),
+) -> usize {
+    let start = out.len();
     out.put(&[0; HEADER_SIZE]);
     write(out);
     let frame = &mut out[start..];
-    let head = header(kind, vnode, &frame[HEADER_SIZE..]);
+    let head = header_without_checksums(kind, vnode, frame.len() - HEADER_SIZE);
     frame[..HEADER_SIZE].copy_from_slice(&head);
     frame.len()
 }
 
+/// Computes the checksums that are zero in a sequence of whole frames. A copied frame keeps its
+/// own, so that they still cover its way here.
+#[inline(never)]
+pub(super) fn add_checksums(mut frames: &mut [u8]) {
+    while let Some((head, rest)) = frames.split_first_chunk_mut::<HEADER_SIZE>() {
+        let [a, b, c, d, _, _, checksums @ ..] = *head;
+        let payload;
+        (payload, frames) = rest.split_at_mut(u32::from_le_bytes([a, b, c, d]) as usize);
+        if checksums == [0; HEADER_SIZE - CHECKED_SIZE] {
+            set_checksums(head, payload);
+        }
+    }
+}
+
 /// Encodes the header for a payload.
 pub(super) fn header(kind: FrameKind, vnode: VnodeId, payload: &[u8]) -> [u8; HEADER_SIZE] {
-    assert!(payload.len() <= PAYLOAD_SIZE_MAX, "a record has a limited size");
+    let mut head = header_without_checksums(kind, vnode, payload.len());
+    set_checksums(&mut head, payload);
+    head
+}
+
+#[inline(always)]
+fn header_without_checksums(kind: FrameKind, vnode: VnodeId, len: usize) -> [u8; HEADER_SIZE] {
+    assert!(len <= PAYLOAD_SIZE_MAX, "a record has a limited size");
     let mut head = [0; HEADER_SIZE];
-    head[..4].copy_from_slice(&(payload.len() as u32).to_le_bytes());
+    head[..4].copy_from_slice(&(len as u32).to_le_bytes());
     let kind_and_vnode = (kind as u16) << KIND_SHIFT | vnode.0;
     head[4..6].copy_from_slice(&kind_and_vnode.to_le_bytes());
-    let header_crc = crc_of_header(&head);
-    let (check, mut crc) = (check_of(header_crc), crc32fast::Hasher::new_with_initial(header_crc));
-    crc.update(payload);
-    head[6..8].copy_from_slice(&check.to_le_bytes());
-    head[8..].copy_from_slice(&crc.finalize().to_le_bytes());
     head
+}
+
+#[inline(always)]
+fn set_checksums(head: &mut [u8; HEADER_SIZE], payload: &[u8]) {
+    let header_crc = crc_of_header(head);
+    let mut crc = crc32fast::Hasher::new_with_initial(header_crc);
+    crc.update(payload);
+    head[6..8].copy_from_slice(&check_of(header_crc).to_le_bytes());
+    head[8..].copy_from_slice(&crc.finalize().to_le_bytes());
 }
 
 #[cfg(test)]
@@ -215,7 +254,32 @@ mod tests {
         assert_eq!(WalFrameHeader::read(&[0; 64]), None);
     }
 
+    #[test]
+    fn a_corrupt_copy_does_not_get_new_checksums() {
+        let mut frame = framed(FrameKind::State, 7, b"some payload");
+        frame[HEADER_SIZE] ^= 1;
+        add_checksums(&mut frame);
+        assert_eq!(WalFrameHeader::read(&frame).unwrap().payload(&frame), None);
+    }
+
     proptest! {
+        #[test]
+        fn late_checksums_equal_immediate_ones(
+            frames in proptest::collection::vec(any::<(Vec<u8>, bool)>(), 0..8),
+        ) {
+            let (mut mixed, mut expected) = (BytesMut::new(), Vec::<u8>::new());
+            for (payload, is_late) in &frames {
+                let (kind, vnode) = (FrameKind::State, VnodeId(0));
+                match is_late {
+                    true => append_without_checksums(&mut mixed, kind, vnode, |out| out.put(payload)),
+                    false => append(&mut mixed, kind, vnode, |out| out.put(payload)),
+                };
+                expected.extend(header(kind, vnode, payload).iter().chain(payload));
+            }
+            add_checksums(&mut mixed);
+            prop_assert_eq!(&mixed[..], &expected[..]);
+        }
+
         #[test]
         fn frame_round_trips(
             payload in proptest::collection::vec(any::<u8>(), 0..300),

@@ -11,6 +11,8 @@
 //!   written is retried at the same position.
 //! * The holder of the writer lock takes the whole buffer, so runs are written in order and an
 //!   append never waits for a write(2).
+//! * The writer adds the checksums that appends have left out. In one loop they cost less, and no
+//!   vnode is locked meanwhile.
 //! * `written` and `durable` only increase, and `durable` never passes `written`.
 //!
 //! A packed position is a `u64` with the segment number in the high half and the offset in the low
@@ -341,7 +343,8 @@ impl Lane {
     ) -> (LogPosition, u64) {
         let next_size = self.next_size();
         let mut buffer = self.buffer.lock();
-        let place = buffer.append(next_size, |out| frame::append(out, kind, vnode, write));
+        let place = buffer
+            .append(next_size, |out| frame::append_without_checksums(out, kind, vnode, write));
         let end = buffer.end();
         buffer.record_change((end as u32 - place.offset) as usize);
         (place, end)
@@ -519,6 +522,7 @@ impl Lane {
         let LaneWriter { runs, spare, .. } = &mut *writer;
         self.buffer.lock().take(std::mem::take(spare), runs);
         while let Some(mut run) = writer.runs.pop_front() {
+            frame::add_checksums(&mut run.bytes);
             if let Err(error) = self.write_run(context, &mut writer, &run) {
                 writer.runs.push_front(run);
                 return Err(self.fail_write(context, &mut writer, &error));
