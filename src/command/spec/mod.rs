@@ -333,6 +333,11 @@ impl Spec {
         matches!(self.key_specs, [KeySpec { extent: KeyExtent::Streams, .. }])
     }
 
+    /// Whether this is XREAD, which unlike XREADGROUP takes keys of several shards.
+    pub(crate) fn is_xread(&self) -> bool {
+        self.name == "xread"
+    }
+
     /// Whether this request waits if it finds nothing.
     #[inline]
     pub(crate) fn can_block(&self, args: &[&[u8]]) -> bool {

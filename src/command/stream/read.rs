@@ -123,7 +123,7 @@ fn read_after(stream: StreamView<'_>, text: &[u8]) -> StreamResult<StreamId> {
 
 /// The keys of an XREAD whose ids are `$` or `+`, each with the position of that id.
 pub(crate) fn relative_ids<'a>(spec: &Spec, args: &[&'a [u8]]) -> Vec<(&'a [u8], usize)> {
-    let layout = (spec.name == "xread").then(|| StreamReadLayout::of(args)).flatten();
+    let layout = spec.is_xread().then(|| StreamReadLayout::of(args)).flatten();
     let keys = layout.map_or(0..0, |layout| layout.keys);
     let pairs = keys.clone().map(|at| (args[at], at + keys.len()));
     pairs.filter(|(_, at)| matches!(args[*at], b"$" | b"+")).collect()
@@ -131,7 +131,8 @@ pub(crate) fn relative_ids<'a>(spec: &Spec, args: &[&'a [u8]]) -> Vec<(&'a [u8],
 
 /// What such an id means now. A key of another type counts as an empty stream.
 pub(crate) fn pinned_id(views: &dyn KeyReader, key: &[u8], text: &[u8]) -> Option<StreamId> {
-    read_after(StreamKey::open(views, key).unwrap_or(StreamKey(None)).stream(), text).ok()
+    // A miss is for the XREAD itself to report.
+    read_after(StreamKey::of(views.peek(key)).unwrap_or(StreamKey(None)).stream(), text).ok()
 }
 
 /// The ids after which a blocked XREAD reads, one for each key.

@@ -30,9 +30,6 @@ pub fn await_zset(call: &mut CommandContext<'_, '_>) {
 /// The handler of `kv.pin`.
 pub fn pin(call: &mut CommandContext<'_, '_>) {
     let text = call.args.get(2).copied().unwrap_or_default();
-    // A miss is for the XREAD itself to report.
-    let exists = call.views.peek(call.args[1]).is_some();
-    let id =
-        exists.then(|| pinned_id(call.views, call.args[1], text)).flatten().unwrap_or_default();
+    let id = pinned_id(call.views, call.args[1], text).unwrap_or_default();
     call.reply.bulk(id.to_string().as_bytes());
 }

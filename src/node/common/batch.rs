@@ -93,8 +93,8 @@ impl ReplyTo {
         }
     }
 
-    /// The local connection that a transaction's reply goes to, if any.
-    fn client(&self) -> Option<Arc<ReplyQueue>> {
+    /// The local connection that the reply goes to, if any.
+    pub(in crate::node) fn client(&self) -> Option<Arc<ReplyQueue>> {
         match self {
             ReplyTo::Session { replies, .. } => Some(replies.clone()),
             ReplyTo::Run(run) => Some(run.queue.clone()),

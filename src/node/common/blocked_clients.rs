@@ -16,7 +16,7 @@ use crate::runtime::lock::Mutex;
 
 use super::OwnedRequest;
 use super::batch::{Batch, ReplyTo};
-use super::reply_queue::{ReplyBytes, ReplyQueue};
+use super::reply_queue::ReplyBytes;
 use super::slab::SlabKey;
 
 /// Where a connection's request is blocked.
@@ -102,7 +102,7 @@ impl BlockedClients {
             ReplyTo::Peer { peer, id } => Some((*peer, *id)),
             _ => None,
         };
-        let at_session = session_of(&blocked.reply_to);
+        let at_session = blocked.reply_to.client();
         let id = table.waits.enqueue(conditions, runs, blocked);
         if let Some(from) = from {
             table.forwarded.insert(from, id);
@@ -179,7 +179,7 @@ impl BlockedClients {
                 true => table.promised.extend(left.keys),
                 false => self.defer_keys(&mut table, left.keys),
             }
-            if let Some(replies) = session_of(&left.payload.reply_to) {
+            if let Some(replies) = left.payload.reply_to.client() {
                 replies.clear_blocked();
             }
             Some((left.payload.reply_to, reply))
@@ -209,7 +209,7 @@ impl BlockedClients {
         let mut table = self.table.lock();
         let Some(left) = table.waits.remove(id) else { return false };
         self.on_removed(&mut table, &left);
-        if let Some(replies) = session_of(&left.payload.reply_to) {
+        if let Some(replies) = left.payload.reply_to.client() {
             replies.clear_blocked();
         }
         written.reply_to = left.payload.reply_to;
@@ -300,13 +300,5 @@ impl BlockedClients {
         let taken = table.waits.remove_queued_where(predicate);
         taken.iter().for_each(|left| self.on_removed(&mut table, left));
         taken.into_iter().map(|left| left.payload).collect()
-    }
-}
-
-/// The local connection behind `reply_to`, if any.
-pub(in crate::node) fn session_of(reply_to: &ReplyTo) -> Option<Arc<ReplyQueue>> {
-    match reply_to {
-        ReplyTo::Session { replies, .. } => Some(replies.clone()),
-        _ => None,
     }
 }

@@ -50,7 +50,6 @@ pub(super) enum Urgency {
 pub(super) struct GroupLinks {
     cluster: Arc<Cluster>,
     replication: Arc<Replication>,
-    /// The zero of the groups' monotonic clock.
     pub(super) clock: GroupClock,
     /// When each peer was last heard on the gossip connection.
     heard_at: Mutex<BTreeMap<NodeId, MonotonicMs>>,

@@ -25,7 +25,7 @@ use crate::coordinator::quorum::QuorumOverride;
 use crate::metrics::counters::Metrics;
 use crate::node::cluster::Cluster;
 use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo};
-use crate::node::common::blocked_clients::{BlockedAt, session_of};
+use crate::node::common::blocked_clients::BlockedAt;
 use crate::node::common::forwarded_request::{ForwardedRequest, RemoteBlock};
 use crate::node::common::held_output::LeaderForward;
 use crate::node::common::reply_queue::ReplyBytes;
@@ -285,7 +285,7 @@ impl Forwarder {
                 batch.complete(reply_to, FwdStatus::NotRun, ReplyBytes::from_slice(LEAVING_REPLY));
                 return RequestOutcome::Pending;
             }
-            let waiter = remote_block.is_some().then(|| session_of(&reply_to)).flatten();
+            let waiter = remote_block.is_some().then(|| reply_to.client()).flatten();
             let id = forwards.insert(ForwardedRequest {
                 reply_to,
                 peer,

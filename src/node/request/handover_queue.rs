@@ -24,7 +24,7 @@ use crate::coordinator::blocked_queue::UnblockReason;
 use crate::node::cluster::Cluster;
 use crate::node::cluster::handover::StatusMessage;
 use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo, take_once};
-use crate::node::common::blocked_clients::{BlockedAt, session_of};
+use crate::node::common::blocked_clients::BlockedAt;
 use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
 use crate::node::common::{OwnedRequest, RequestOutcome, VnodeRequest};
 use crate::node::pubsub::monitor::RequestOrigin;
@@ -84,7 +84,7 @@ impl HandoverQueue {
         let mut queued = self.queue.lock();
         let is_it = |queued: &QueuedRequest| {
             queued.request.with(|request| request.can_block())
-                && session_of(&queued.reply_to).is_some_and(|replies| ptr::eq(&*replies, of))
+                && queued.reply_to.client().is_some_and(|replies| ptr::eq(&*replies, of))
         };
         // If it is in transit, it sees the ending at its next stop.
         if let Some(queued) = queued.iter().position(is_it).and_then(|index| queued.remove(index)) {
@@ -137,7 +137,7 @@ impl Router {
     ) {
         let VnodeRequest { request, vnode } = task;
         if request.can_block()
-            && let Some(replies) = session_of(&reply_to)
+            && let Some(replies) = reply_to.client()
             && let Some(ending) = replies.block_at(BlockedAt::Queued)
         {
             return reply_unblocked(batch, reply_to, request.protocol, ending);

@@ -12,7 +12,6 @@ use crate::base::time::MonotonicMs;
 use crate::coordinator::tally::{AckTally, TallyOutcome};
 use crate::metrics::counters::Metrics;
 use crate::node::common::batch::{AckWaiter, Batch, PendingWrite, ReplyTo};
-use crate::node::common::blocked_clients::session_of;
 use crate::node::common::forwarded_request::ForwardedRequest;
 use crate::node::common::held_output::{LeaderForward, WaitingRequest};
 use crate::node::common::reply_queue::{COORDINATOR_LOST_REPLY, ReplyBytes, ReplyQueue};
@@ -159,7 +158,7 @@ impl Inflight {
             batch.forwards.latencies_ms.push(batch.monotonic.since(since));
         }
         if batch.events.is_tracked {
-            batch.events.answered.extend(session_of(&forward.reply_to).map(|client| (id, client)));
+            batch.events.answered.extend(forward.reply_to.client().map(|client| (id, client)));
         }
         Some(forward.reply_to)
     }
@@ -174,7 +173,7 @@ impl Inflight {
         let answered = batch.events.answered.iter().find(|(other, _)| *other == id);
         answered.map(|(_, client)| client.clone()).or_else(|| {
             let mut forwards = self.forwards.lock();
-            forwards.find(SlabKey::of(id)).and_then(|forward| session_of(&forward.reply_to))
+            forwards.find(SlabKey::of(id)).and_then(|forward| forward.reply_to.client())
         })
     }
 

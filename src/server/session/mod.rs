@@ -398,9 +398,7 @@ impl Session {
                     .commit_batch(&mut self.batch)
                     .await
                     .map_err(io::Error::other)?;
-                if let Some(barriers) = replies.take_barriers() {
-                    server.node.pubsub.wait_until_received(barriers).await;
-                }
+                self.wait_for_subscribers(server).await;
                 server.node.pubsub.throttle_events(&mut self.batch).await;
                 if let Some(change) = self.subscriptions.unconfirmed_change.take() {
                     server.node.pubsub.wait_until_synced(change).await;
@@ -494,9 +492,7 @@ impl Session {
                     let (was_gone, mark) =
                         (self.is_read_closed && self.blocked.is_some(), out.bytes.len());
                     self.drain(&mut out);
-                    if let Some(barriers) = replies.take_barriers() {
-                        server.node.pubsub.wait_until_received(barriers).await;
-                    }
+                    self.wait_for_subscribers(server).await;
                     self.settle_answered_exec(server);
                     if was_gone && self.blocked.is_none() && is_null_reply(&out.bytes[mark..]) {
                         // A client that disconnected while blocked does not get its later requests
@@ -662,10 +658,15 @@ impl Session {
             }
         })
         .await;
+        self.wait_for_subscribers(server).await;
+        self.flush_and_close(writer, out).await
+    }
+
+    /// Waits until the messages that the ready replies report are at their subscribers' nodes.
+    async fn wait_for_subscribers(&self, server: &Server) {
         if let Some(barriers) = self.replies.take_barriers() {
             server.node.pubsub.wait_until_received(barriers).await;
         }
-        self.flush_and_close(writer, out).await
     }
 
     /// Writes the remaining replies and closes the connection.

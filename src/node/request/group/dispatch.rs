@@ -10,7 +10,7 @@ use crate::command::spec::ExecKind;
 use crate::coordinator::blocked_queue::{UnblockReason, WaiterId};
 use crate::linear::replica::GroupRoute;
 use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo};
-use crate::node::common::blocked_clients::{BlockedAt, session_of};
+use crate::node::common::blocked_clients::BlockedAt;
 use crate::node::common::held_output::{LeaderForward, WaitingRequest};
 use crate::node::common::reply_queue::ReplyBytes;
 use crate::node::common::{OwnedRequest, Request, RequestOutcome, keys_of, reply_error};
@@ -100,7 +100,7 @@ impl Router {
         }
         let (reply_to, routing_deadline) =
             (take(), self.local.routing_deadline(batch, request.size()));
-        if let Some(replies) = session_of(&reply_to).filter(|_| request.can_block()) {
+        if let Some(replies) = reply_to.client().filter(|_| request.can_block()) {
             // A timeout is remembered, and takes effect after the first look at the keys.
             replies.block_at(BlockedAt::Queued);
         }

@@ -292,11 +292,7 @@ impl<'r> AtomicRun<'r> {
             let holder = PartHeader { stage: stage as u64, ..self.header.clone() };
             match self.client.gather(step, is_locked.then_some(&holder)).await? {
                 Gathered::Copies(copies, held) => (decision.copies, memory) = (Some(copies), held),
-                Gathered::Reply(reply, absent) => {
-                    let misses = absent.into_iter().map(|key| (0, key)).collect();
-                    let (replies, done) = (vec![reply], PartReply::new(PartStatus::Done));
-                    self.replies.set(&[Some((at, 0))], PartReply { replies, misses, ..done });
-                }
+                Gathered::Reply(reply, absent) => self.replies.set_gathered(at, reply, absent),
             }
             if is_locked {
                 self.publish_misses().await;

@@ -30,7 +30,7 @@ use crate::command::txn::{TxnBuilder, specs};
 use crate::linear::txn::message::{PartHeader, PartOp, TxnId};
 use crate::node::cluster::capabilities::Capability;
 use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo};
-use crate::node::common::blocked_clients::{BlockedAt, session_of};
+use crate::node::common::blocked_clients::BlockedAt;
 use crate::node::common::scatter_gather::{MergeRule, ScatterGather};
 use crate::node::common::{Request, RequestOutcome, keys_of, reply_error};
 use crate::resp::reply::Reply;
@@ -189,7 +189,7 @@ impl Router {
         }
         node.metrics.cross_shard_requests.bump();
         let (reply_to, mut client) = (reply_to(), ShardClient::new(node, Some(request)));
-        let blocked = blocked.zip(session_of(&reply_to));
+        let blocked = blocked.zip(reply_to.client());
         blocked.iter().for_each(|(_, session)| _ = session.block_at(BlockedAt::Task));
         let is_exec = matches!(request.spec.run, ExecKind::Atomic(_));
         batch.is_barrier = true;

@@ -207,7 +207,7 @@ impl StepPlan {
                 };
                 Some(split(args[1..].chunks(stride).map(piece).collect(), rule))
             }
-            ExecKind::Slot(_) if spec.name == "xread" => {
+            ExecKind::Slot(_) if spec.is_xread() => {
                 Some(split(command.stream_reads()?, MergeRule::Streams))
             }
             ExecKind::Slot(_)
@@ -281,6 +281,12 @@ impl StepReplies {
         }
     }
 
+    /// Sets the reply of a step that needed only its copies, and the keys that it has missed.
+    pub(super) fn set_gathered(&mut self, step: usize, reply: Vec<u8>, absent: Vec<Vec<u8>>) {
+        self.replies[step][0] = reply;
+        self.misses.entry(step).or_default().extend(absent.into_iter().map(|key| (0, key)));
+    }
+
     /// Takes the misses in order, without those behind a piece at which their command has failed.
     pub(super) fn take_misses(&mut self) -> Vec<Vec<u8>> {
         let mut keys = Vec::new();
@@ -324,7 +330,7 @@ impl TxnPlan {
         let is_start = |&at: &usize| {
             at == 0
                 || matches!(steps.get(at), None | Some(StepPlan::Gathered(_)))
-                || steps[at - 1].commands().iter().any(|it| it.spec.name == "xread")
+                || steps[at - 1].commands().iter().any(|it| it.spec.is_xread())
         };
         let bounds: Vec<usize> = (0..=steps.len().max(1)).filter(is_start).collect();
         let stages = bounds.windows(2).map(|pair| pair[0]..pair[1].min(steps.len())).collect();

@@ -23,10 +23,6 @@ use super::{CROSSSLOT, TxnExecutor, watch_digest};
 const MALFORMED: &str = "ERR malformed internal request for a shard, nothing was done";
 const EXPIRED: KeyEvents = &[KeyEvent::new(EventClass::Expired, "expired")];
 
-fn is_xread(args: &[&[u8]]) -> bool {
-    args.first().is_some_and(|name| name.eq_ignore_ascii_case(b"xread"))
-}
-
 impl TxnExecutor<'_, '_> {
     /// Writes an encoded [`PartReply`], or an error if nothing was done.
     #[cold]
@@ -122,9 +118,10 @@ impl TxnExecutor<'_, '_> {
         let mut out = Reply::new(request.protocol);
         for (nth, step) in steps.iter().enumerate() {
             if let TxnStep::Command(args) = *step {
-                let holds_misses = op == PartOp::Read || is_xread(args);
+                let spec = lookup_internal(args);
+                let holds_misses = op == PartOp::Read || spec.is_ok_and(|spec| spec.is_xread());
                 self.write.events.held_misses = holds_misses.then(Vec::new);
-                match lookup_internal(args).map(|spec| ResolvedCommand { spec, args, slot: None }) {
+                match spec.map(|spec| ResolvedCommand { spec, args, slot: None }) {
                     Ok(command) if nth == 0 && !copies.is_empty() => {
                         self.run_beside(&command, copies, &mut out)
                     }

@@ -26,10 +26,7 @@ impl LocalExecutor {
         batch: &mut Batch,
         reply_to: ReplyTo,
     ) -> ReplyTo {
-        match batch.txn_messages.is_empty() {
-            true => reply_to,
-            false => self.with_messages(std::mem::take(&mut batch.txn_messages), reply_to),
-        }
+        self.with_messages(std::mem::take(&mut batch.txn_messages), reply_to)
     }
 
     /// The same for any messages.
