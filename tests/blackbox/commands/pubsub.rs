@@ -131,6 +131,47 @@ fn each_subscriber_of_a_surviving_node_receives_all_while_another_is_killed() {
     run_publish_load(true);
 }
 
+/// Kills the node of a client in the middle of a pipeline of transactions that each publish.
+fn kill_publishing_transactions(args: &str) {
+    let mut cluster = Cluster::with(Options::new(3, 3, 2, 2).args(args));
+    cluster.await_settled();
+    let (mut publisher, mut subscriber) = (cluster.client(1), cluster.client(2));
+    subscribe(&mut subscriber, "news");
+    let txn = |n| format!("MULTI\r\nSET k{n} 1\r\nPUBLISH news {n}\r\nEXEC\r\n");
+    publisher.send_raw((0..1_000).map(txn).collect::<String>().as_bytes()).expect("it is sent");
+    let mut answered = Vec::new();
+    for number in 0..1_000 {
+        if number == 200 {
+            cluster.kill(1);
+        }
+        match (0..4).map(|_| publisher.receive()).last() {
+            Some(Ok(Value::Array(_))) => answered.push(number),
+            Some(Ok(error)) => assert!(error.error_code().is_some(), "{error:?}"),
+            _ => break,
+        }
+    }
+    assert!(answered.len() >= 100, "only {} transactions succeeded", answered.len());
+    let mut received = Vec::new();
+    while received.last() < answered.last() {
+        let message = subscriber.receive().expect("each answered message arrives");
+        let text = String::from_utf8_lossy(message.last_string().expect("a message"));
+        received.push(text.parse().expect("a number"));
+    }
+    assert!(received.is_sorted_by(|one, next| one < next), "{received:?}");
+    answered.retain(|number| !received.contains(number));
+    assert!(answered.is_empty(), "{answered:?} are lost");
+}
+
+#[test]
+fn messages_of_answered_transactions_survive_a_kill() {
+    kill_publishing_transactions("");
+}
+
+#[test]
+fn messages_of_answered_transactions_in_shards_survive_a_kill() {
+    kill_publishing_transactions("--level linear --layout spread");
+}
+
 #[test]
 fn only_subscribers_of_a_killed_node_miss_messages() {
     let mut cluster = Cluster::start(3, 3, 1, 2);
