@@ -110,6 +110,7 @@ impl Database {
     }
 
     /// The database of a stored key.
+    #[inline(always)]
     pub fn of(stored: &[u8]) -> Database {
         split(stored).map_or(Database::FIRST, |(database, _)| database)
     }

@@ -22,6 +22,7 @@ const RUNS_MAX: usize = 4;
 impl Engine {
     /// Records that everything written or read in `vnode` so far must be committed to the WAL
     /// before the batch is sent.
+    #[inline(always)]
     pub(in crate::node) fn require_commit(&self, batch: &mut Batch, vnode: VnodeId) {
         // The output of a group's commands waits for consensus instead.
         if let Some(log) = self.log.as_ref().filter(|_| batch.holding.is_none()) {

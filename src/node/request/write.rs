@@ -133,6 +133,7 @@ impl WriteContext<'_> {
 
     /// Applies one mutation and appends its record. `previous_key` is the key of the same command's
     /// previous mutation.
+    #[inline(always)]
     pub(super) fn apply(
         &mut self,
         keys: &mut VnodeWrite<'_>,

@@ -286,6 +286,7 @@ impl BlockLayout {
         out[self.key..self.body].copy_from_slice(key);
     }
 
+    #[inline(always)]
     fn write_position(&self, out: &mut [u8], position: LogPosition) {
         if self.slot & LOCATED != 0 {
             let at = &mut self.position.clone();
@@ -370,6 +371,7 @@ impl BlockLayout {
     }
 }
 
+#[inline(always)]
 fn put_length(out: &mut [u8], at: &mut usize, wide: bool, len: usize) {
     if wide {
         put(out, at, &(len as u32).to_ne_bytes());
@@ -641,6 +643,7 @@ impl Block {
         unsafe { std::slice::from_raw_parts(self.start().as_ptr(), header.end) }
     }
 
+    #[inline(always)]
     fn bytes_mut(&mut self, header: BlockLayout) -> &mut [u8] {
         // SAFETY: the slice is the whole block, borrowed mutably with `self`.
         unsafe { std::slice::from_raw_parts_mut(self.start().as_ptr(), header.end) }
