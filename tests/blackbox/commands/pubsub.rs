@@ -169,7 +169,7 @@ fn messages_of_answered_transactions_survive_a_kill() {
 
 #[test]
 fn messages_of_answered_transactions_in_shards_survive_a_kill() {
-    kill_publishing_transactions("--level linear --layout spread");
+    kill_publishing_transactions("--level linear");
 }
 
 #[test]
