@@ -102,12 +102,15 @@ class Player:
         """Warms up, and returns the number of operations that take about so much CPU time."""
         count = min(16, load.count_max)
         while True:
-            # One disturbed trial would leave every round too short to mean anything.
-            rate = max(self.run_round(load, count)[PER_CPU] for _ in range(2))
-            wanted = min(max(round(rate * seconds), 4), load.count_max)
+            wanted = count_for(load, self.run_round(load, count), seconds)
             if wanted <= 8 * count:
                 return wanted
             count = wanted // 4
+
+
+def count_for(load: Load, sample: Sample, seconds: float) -> int:
+    """The number of operations that take so much CPU time at the rate of a sample."""
+    return min(max(round(sample[PER_CPU] * seconds), 4), load.count_max)
 
 
 def beside_valkey(options: Options, nodes: int = 1, flags: str = "") -> list[Servers]:
@@ -124,7 +127,12 @@ def replay(
         return
 
     def run_round(servers: Servers, load: Load, counts: dict[Servers, int]) -> Sample:
-        return players[servers].run_round(load, counts[servers])
+        while True:
+            sample = players[servers].run_round(load, counts[servers])
+            # After a disturbed trial, a round is too short to measure more than fixed costs.
+            if (wanted := count_for(load, sample, seconds)) <= 4 * counts[servers]:
+                return sample
+            counts[servers] = wanted
 
     seconds = options.duration(round_seconds, round_seconds / 5)
     with running(group):
