@@ -11,8 +11,7 @@
 //!   written is retried at the same position.
 //! * The holder of the writer lock takes the whole buffer, so runs are written in order and an
 //!   append never waits for a write(2).
-//! * The writer adds the checksums that appends have left out. In one loop they cost less, and no
-//!   vnode is locked meanwhile.
+//! * The writer adds the checksums that appends have left out. In one loop they cost less.
 //! * `written` and `durable` only increase, and `durable` never passes `written`.
 //!
 //! A packed position is a `u64` with the segment number in the high half and the offset in the low
