@@ -234,10 +234,12 @@ impl Node {
             [arg, args @ ..] if is_keyword(arg, "abandon") => {
                 return self.execute_abandon(&view, request, args, out, reply_to);
             }
-            [arg, args @ ..] if is_keyword(arg, "commit") => match parse_topology_ops(args) {
-                Ok(ops) => MetaRequest::Commit(ops),
-                Err(why) => return reply_error(out, why),
-            },
+            [arg, args @ ..] if is_keyword(arg, "commit") => {
+                match parse_topology_ops(args).and_then(|ops| self.commit_request(ops)) {
+                    Ok(proposal) => proposal,
+                    Err(why) => return reply_error(out, why),
+                }
+            }
             _ => {
                 return reply_error(
                     out,
@@ -246,25 +248,21 @@ impl Node {
             }
         };
         let node = self.clone();
-        let committed = async move {
-            node.retry_during_election(|| node.request_change(proposal.clone())).await
-        };
+        let committed = async move { node.propose_with_retry(proposal).await };
         self.reply_when_committed(request.protocol, reply_to(), committed)
     }
 
-    /// Sends a change to the leader, unless it must record the layout during a rolling upgrade: a
-    /// leader of an earlier release would spread the cluster, or fail to read the request.
-    async fn request_change(&self, proposal: MetaRequest) -> MetaResponse {
+    /// Builds the request for a change, unless it must record the layout during a rolling upgrade:
+    /// a leader of an earlier release would spread the cluster, or fail to read the request.
+    fn commit_request(&self, ops: Vec<TopologyOp>) -> Result<MetaRequest, String> {
         let facts = self.cluster.layout_facts();
-        if let MetaRequest::Commit(ops) = &proposal
-            && !facts.outdated.is_empty()
+        if !facts.outdated.is_empty()
             && let Some(view) = self.topology_view()
-            && let Err(why @ PlanError::Outdated(_)) = facts.plan(&view.document, ops)
+            && let Err(why @ PlanError::Outdated(_)) = facts.plan(&view.document, &ops)
         {
             return Err(why.to_string());
         }
-        if let MetaRequest::Commit(ops) = &proposal
-            && ops.iter().any(|op| matches!(op, TopologyOp::Region(_)))
+        if ops.iter().any(|op| matches!(op, TopologyOp::Region(_)))
             && self.cluster.topology().regions().names().is_empty()
             && let Some(node) = self.replication.member_without(Capability::Regions)
         {
@@ -273,7 +271,7 @@ impl Node {
                  not been reached yet, nothing was done"
             ));
         }
-        self.propose(proposal).await
+        Ok(MetaRequest::Commit(ops))
     }
 
     /// Replies with the new topology's epoch once `committed` resolves.
@@ -397,10 +395,10 @@ impl Node {
                 )),
                 // The member returns with a new address and without its data directory.
                 Some(_) => Ok(epoch),
-                None => {
-                    node.request_change(MetaRequest::Commit(vec![TopologyOp::Add(member.clone())]))
-                        .await
-                }
+                None => match node.commit_request(vec![TopologyOp::Add(member.clone())]) {
+                    Ok(proposal) => node.propose(proposal).await,
+                    Err(why) => Err(why),
+                },
             };
             match since {
                 Ok(since) => match node.wait_for_topology(since).await {

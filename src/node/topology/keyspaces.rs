@@ -311,7 +311,7 @@ impl Node {
         {
             return Err(MoveFailure::Unavailable(node).to_string());
         }
-        let epoch = self.retry_during_election(|| self.propose(proposal.clone())).await?;
+        let epoch = self.propose_with_retry(proposal).await?;
         let topology = self.wait_for_topology(epoch).await;
         let topology = topology
             .ok_or("UNCERTAIN the change is committed, but this node has not applied it yet")?;

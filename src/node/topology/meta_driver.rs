@@ -56,8 +56,8 @@ const POLL_INTERVAL_MS: u64 = 500;
 /// Pause before retrying after the data directory could not be written.
 const DISK_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long a proposal waits for an election. A new cluster's first one takes the longest.
-const ELECTION_WAIT_MAX: Duration = Duration::from_secs(7);
+/// How long an operator's proposal is repeated; longer than a new cluster's first election.
+const RETRY_TIME_MAX: Duration = Duration::from_secs(7);
 
 /// How long a caller waits for a proposal; longer than an election.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(8);
@@ -196,16 +196,13 @@ impl Node {
         self.send_meta_request(|sender| MetaEvent::Proposal(proposal, sender)).await
     }
 
-    /// Runs `propose`, and repeats it on TRYAGAIN if an election is under way, as in a new cluster.
-    /// It is for an operator's request, which does not depend on the state that this node has seen.
-    pub(super) async fn retry_during_election<F: Future<Output = MetaResponse>>(
-        &self,
-        propose: impl Fn() -> F,
-    ) -> MetaResponse {
-        let wait = if self.can_elect_missing_leader() { ELECTION_WAIT_MAX } else { Duration::ZERO };
+    /// Submits a proposal, and repeats it on TRYAGAIN if the cause can end by itself. It is for an
+    /// operator's request, which does not depend on the state that this node has seen.
+    pub(super) async fn propose_with_retry(&self, proposal: MetaRequest) -> MetaResponse {
+        let wait = if self.can_outwait_rejection() { RETRY_TIME_MAX } else { Duration::ZERO };
         let deadline = Instant::now() + wait;
         loop {
-            let response = propose().await;
+            let response = self.propose(proposal.clone()).await;
             let may_retry = response.as_ref().is_err_and(|why| why.starts_with("TRYAGAIN "));
             if !may_retry || Instant::now() >= deadline {
                 return response;
@@ -214,13 +211,17 @@ impl Node {
         }
     }
 
-    /// Whether the group has no leader, although the members that must elect one are reachable.
-    fn can_elect_missing_leader(&self) -> bool {
+    /// Whether a rejection can end without the return of a member. While all are reachable, the
+    /// leader is new and lacks their reports, or is finishing an earlier change. Otherwise only an
+    /// election is waited for, if the members that it needs are reachable.
+    fn can_outwait_rejection(&self) -> bool {
         let is_linked = |node: &NodeId| self.cluster.reachability(*node).is_linked();
         self.topology_view().is_some_and(|view| {
-            view.leader.is_none()
-                && 2 * view.voters.iter().filter(|node| is_linked(node)).count() > view.voters.len()
-                && view.awaited.iter().all(is_linked)
+            let can_elect = 2 * view.voters.iter().filter(|node| is_linked(node)).count()
+                > view.voters.len()
+                && view.awaited.iter().all(is_linked);
+            view.document.topology.members().iter().all(|member| is_linked(&member.node))
+                || view.leader.is_none() && can_elect
         })
     }
 

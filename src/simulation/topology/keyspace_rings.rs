@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use crate::platform::thread;
 use crate::simulation::seeds::simulate;
 use crate::support::admin::{
-    WITHIN, await_change, check_keys, commit, coordinator, create_keyspace, launch_joiner,
-    write_keys,
+    WITHIN, await_change, await_status, check_keys, commit, coordinator, create_keyspace,
+    launch_joiner, write_keys,
 };
 use crate::support::bank::Bank;
 use crate::support::client::{Client, Value};
@@ -197,6 +197,37 @@ fn only_an_empty_prefix_can_change_its_ring() {
             if reply.text().contains("n3 is unreachable") { Ok(()) } else { Err(reply.text()) }
         });
         assert_eq!(run_until_accepted(client, "SET d:a 1"), Value::ok());
+    });
+}
+
+/// A new leader learns only from their next reports that the members are up.
+#[test]
+fn keyspace_is_created_right_after_an_election() {
+    simulate(|| {
+        let cluster = &Cluster::with(Options::new(4, 3, 1, 2).args(FEW_VNODES));
+        let client = &mut long_timeout_client(cluster, 1);
+        await_status(cluster, 1, |line| line.starts_with("leader n") && line != "leader none");
+        assert_eq!(client.run("KV.KEYSPACE CREATE a: N 2").expect("an answer"), Value::ok());
+    });
+}
+
+/// As in a set-up script: each change is sent while the one before is still settling.
+#[test]
+fn consecutive_changes_need_no_retry_while_all_members_are_up() {
+    simulate(|| {
+        let cluster = &Cluster::with(Options::new(3, 3, 1, 2).args(FEW_VNODES));
+        let client = &mut long_timeout_client(cluster, 2);
+        for words in [
+            "KV.KEYSPACE CREATE a: LEVEL quorum POLICY noeviction",
+            "KV.KEYSPACE CREATE b: LEVEL linear",
+            "KV.KEYSPACE DROP a:",
+            "KV.KEYSPACE DROP b:",
+            "KV.CLUSTER COMMIT WEIGHT n1 2",
+            "KV.KEYSPACE CREATE c: N 2",
+        ] {
+            let reply = client.run(words).expect("an answer");
+            assert_eq!(reply.error_code(), None, "{words}: {reply:?}");
+        }
     });
 }
 
