@@ -5,7 +5,10 @@
 //! | memory | keys and values within `maxmemory` | keys within three quarters of it |
 //! | live bytes of the log | within `maxmemory` | within a third of `maxdisk` |
 //!
-//! Only a vnode's coordinator evicts its keys, so the smallest member sets the limit for all.
+//! Only a vnode's coordinator evicts its keys, so the smallest member sets the limit for all. A
+//! member that is full nevertheless asks the coordinators of its vnodes to [evict](PeerQuota).
+
+use crate::base::id::VnodeId;
 
 /// Eviction keeps the data below its limits by this part of them, which leaves room for the writes
 /// between two batches.
@@ -16,6 +19,10 @@ const DISK_PER_LIVE_BYTE: u64 = 3;
 
 /// A node's head start is at most this part of its limits.
 const HEAD_START_MAX: f64 = 1.0 / 16.0;
+
+/// A [`PeerQuota`] shrinks by this part per poll. That is a few percent before the peer's next
+/// heartbeat can end it.
+const QUOTA_STEP_DIVISOR: usize = 256;
 
 /// Hints take at most this part of each limit, because they are neither evicted nor purged.
 const HINTS_DIVISOR: u64 = 8;
@@ -102,9 +109,40 @@ pub fn head_start(vnodes: &[(usize, bool)]) -> f64 {
     (surplus / total.max(1.0)).clamp(0.0, HEAD_START_MAX)
 }
 
+/// How many keys a coordinator keeps in the vnodes that full peers store. It shrinks for as long as
+/// they ask, so they get room whatever the rate of new keys.
+#[derive(Debug, Default)]
+pub struct PeerQuota {
+    vnodes: Vec<VnodeId>,
+    keys_max: usize,
+}
+
+impl PeerQuota {
+    /// Lowers the quota of `vnodes`, and returns how many of their `keys` exceed it. Other vnodes
+    /// than in the last poll start a new quota.
+    pub fn poll_excess(&mut self, vnodes: &[VnodeId], keys: usize) -> usize {
+        if self.vnodes != vnodes {
+            *self = PeerQuota { vnodes: vnodes.to_vec(), keys_max: keys };
+        }
+        self.keys_max = self.keys_max.min(keys);
+        self.keys_max -= self.keys_max.div_ceil(QUOTA_STEP_DIVISOR);
+        keys - self.keys_max
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn peer_quota_shrinks_despite_new_keys_and_ends_with_the_request() {
+        let (mut quota, vnodes) = (PeerQuota::default(), [VnodeId(1), VnodeId(4)]);
+        assert_eq!(quota.poll_excess(&vnodes, 2_560), 10);
+        assert_eq!(quota.poll_excess(&vnodes, 2_550 + 700), 10 + 700);
+        assert_eq!(quota.poll_excess(&vnodes, 100), 1, "deletes are no credit");
+        assert_eq!(quota.poll_excess(&[], 0), 0);
+        assert_eq!(quota.poll_excess(&vnodes, 5_120), 20);
+    }
 
     #[test]
     fn hints_get_an_eighth_of_each_limit() {

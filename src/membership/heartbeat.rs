@@ -15,7 +15,7 @@
 //!
 //! Format 3 is only for clusters with regions.
 //! Format 2 is only for peers that are known to read it. A heartbeat without usage figures is
-//! written in format 1.
+//! written in format 1. The flag `NEEDS_EVICTION` is only for peers that are known to read it.
 //!
 //! Invariant: encoding round-trips, and no input makes decoding panic or allocate more than the
 //! limits below.
@@ -41,6 +41,7 @@ pub(crate) const RUMOURS_MAX: usize = 32;
 const ELIGIBLE: u8 = 1;
 const LEAVING: u8 = 2;
 const CLOCK_SKEWED: u8 = 4;
+const NEEDS_EVICTION: u8 = 8;
 
 /// A member's report about itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -59,6 +60,8 @@ pub struct GossipReport {
     pub fullness: Option<MemberUsage>,
     /// The age of its oldest write that no other region has; `None` without regions.
     pub region_lag_ms: Option<u32>,
+    /// Whether it holds too much, and the vnodes that it coordinates have no key left to evict.
+    pub needs_eviction: bool,
 }
 
 /// The version of a heartbeat: the generation orders a member's processes, and the counter the
@@ -122,7 +125,8 @@ impl Message {
         out.put_u8(
             flag(self.own.counting, ELIGIBLE)
                 | flag(self.leaving, LEAVING)
-                | flag(self.clock_skewed, CLOCK_SKEWED),
+                | flag(self.clock_skewed, CLOCK_SKEWED)
+                | flag(self.own.needs_eviction, NEEDS_EVICTION),
         );
         out.put_u64(self.version.generation);
         out.put_u64(self.version.counter);
@@ -161,11 +165,12 @@ impl Message {
         if ![FORMAT, FORMAT_WITH_USAGE, FORMAT_WITH_REGION_LAG].contains(&format) {
             return Err(WireError::Malformed("format of a heartbeat"));
         }
-        let flags = flags(cursor.u8()?, ELIGIBLE | LEAVING | CLOCK_SKEWED)?;
+        let flags = flags(cursor.u8()?, ELIGIBLE | LEAVING | CLOCK_SKEWED | NEEDS_EVICTION)?;
         let version = HeartbeatVersion { generation: cursor.u64()?, counter: cursor.u64()? };
         let (wall, epoch) = (UnixMs(cursor.u64()?), cursor.u64()?);
         let mut own = GossipReport {
             counting: flags & ELIGIBLE != 0,
+            needs_eviction: flags & NEEDS_EVICTION != 0,
             epoch,
             processor_percent: cursor.u16()?,
             commands_per_s: cursor.u32()?,
@@ -236,23 +241,32 @@ mod tests {
             || (any::<u64>(), any::<u64>()).prop_map(|(used, limit)| ResourceUsage { used, limit });
         let fullness = (part(), part()).prop_map(|(memory, disk)| MemberUsage { memory, disk });
         let fullness = proptest::option::of(fullness);
-        let own = (any::<(bool, u16, u16, u32, u64)>(), fullness, any::<Option<u32>>()).prop_map(
-            |(
-                (counting, recovering, processor_percent, commands_per_s, epoch),
-                fullness,
-                lag_ms,
-            )| {
-                GossipReport {
-                    counting,
-                    recovering,
-                    processor_percent,
-                    commands_per_s,
-                    epoch,
+        let own = (any::<(bool, bool, u16, u16, u32, u64)>(), fullness, any::<Option<u32>>())
+            .prop_map(
+                |(
+                    (
+                        counting,
+                        needs_eviction,
+                        recovering,
+                        processor_percent,
+                        commands_per_s,
+                        epoch,
+                    ),
                     fullness,
-                    region_lag_ms: lag_ms.filter(|_| fullness.is_some()),
-                }
-            },
-        );
+                    lag_ms,
+                )| {
+                    GossipReport {
+                        counting,
+                        recovering,
+                        processor_percent,
+                        commands_per_s,
+                        epoch,
+                        fullness,
+                        region_lag_ms: lag_ms.filter(|_| fullness.is_some()),
+                        needs_eviction,
+                    }
+                },
+            );
         (
             (version(), any::<u64>(), any::<bool>(), any::<bool>(), own),
             proptest::collection::vec(suspect, 0..=SUSPECTS_MAX),
@@ -320,6 +334,7 @@ mod tests {
                 epoch: 4,
                 fullness: None,
                 region_lag_ms: None,
+                needs_eviction: false,
             },
             suspects: vec![Suspect { node: NodeId(8), generation: 9 }],
             rumours: vec![Rumour {
@@ -343,5 +358,7 @@ mod tests {
         message.own.fullness = Some(MemberUsage { memory, disk });
         let numbers = [13u64, 14, 15, 16].map(u64::to_le_bytes).concat();
         assert_eq!(bytes_of(&message), [&[2], &pinned[1..], &numbers].concat());
+        message.own.needs_eviction = true;
+        assert_eq!(bytes_of(&message), [&[2, 13], &pinned[2..], &numbers].concat());
     }
 }

@@ -2,15 +2,19 @@
 //! each the limit above which its executor evicts.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use crate::base::eviction_policy::{EvictionOrder, EvictionPolicy};
 use crate::base::id::VnodeId;
 use crate::coordinator::data_limits::{DataLimits, head_start};
+use crate::linear::replica::GroupRoute;
 use crate::ring::topology::Topology;
 use crate::storage::store::Store;
 use crate::storage::store::eviction::{EvictionLimit, StoreSize};
 
 use super::Node;
+use super::common::batch::Batch;
+use super::request::Executor;
 
 /// Tombstones that cannot be purged without an absent member may take this part of the memory
 /// limit. Then eviction stops: it would only replace the remaining keys by tombstones.
@@ -45,6 +49,7 @@ impl Node {
                 store.set_over_disk_limit(false);
                 store.track_accesses(0, true);
             }
+            self.needs_peer_eviction.store(false, Ordering::Relaxed);
             return;
         }
 
@@ -63,6 +68,8 @@ impl Node {
                 .peers()
                 .any(|peer| !self.cluster.routes.reachability(peer).is_linked())
                 || self.repair.tombstone_backlog().is_some());
+        let must_evict = evicts && !is_stalled && (memory > memory_max || log > log_max);
+        self.needs_peer_eviction.store(must_evict && self.is_out_of_victims(), Ordering::Relaxed);
         let has_order = |order| policies.iter().any(|policy| policy.order(true) == Some(order));
         let (has_lru, has_lfu) = (has_order(EvictionOrder::Lru), has_order(EvictionOrder::Lfu));
         let parts = self.eviction_parts(&stores, &sizes);
@@ -79,6 +86,28 @@ impl Node {
                 !has_lru || has_lfu,
             );
         }
+    }
+
+    /// Evicts for the peers that ask for it. Groups do so in their own tasks, which may be idle.
+    pub(in crate::node) fn evict_for_full_peers(&self, batch: &mut Batch) {
+        let Executor { coordinator, groups, .. } = &*self.executor;
+        if let Some(excess) = coordinator.poll_peer_excess(&self.cluster) {
+            coordinator.evict_for_peers(batch, &excess);
+        }
+        if self.engine.store.has_eviction_limit() && !self.cluster.vnodes_of_full_peers().is_empty()
+        {
+            groups.all().iter().for_each(|group| group.queue.wake.notify_one());
+        }
+    }
+
+    /// Whether this node evicts from some stores, and none of them has a victim.
+    fn is_out_of_victims(&self) -> bool {
+        let coordinates =
+            self.cluster.vnodes().any(|vnode| self.executor.coordinator.evicts_from(vnode));
+        let led = self.executor.groups.all().into_iter();
+        let led = led.filter(|it| it.route() == GroupRoute::Serve).filter_map(|it| it.executor());
+        let mut all = coordinates.then(|| self.executor.clone()).into_iter().chain(led).peekable();
+        all.peek().is_some() && all.all(|executor| executor.engine.store.is_out_of_victims())
     }
 
     /// The part of the node's excess that each store evicts. The shards divide it by their sizes,

@@ -18,6 +18,7 @@ use crate::ring::topology::Epoch;
 use crate::runtime::time::Ticker;
 
 use super::Node;
+use super::cluster::capabilities::Capability;
 use super::cluster::members::state_name;
 
 /// Minimum time that this node is not quorum-eligible after a long process pause, so that it first
@@ -123,6 +124,8 @@ impl Node {
                 if links.gossip().format(to) < FORMAT_WITH_USAGE {
                     message.own.fullness = None;
                 }
+                let can_evict = |peer| self.replication.supports(peer, Capability::PeerEviction);
+                message.own.needs_eviction &= self.cluster.routes.index(to).is_some_and(can_evict);
                 let mut bytes = Vec::new();
                 message.encode(&mut bytes);
                 // A heartbeat that cannot be sent now is useless later.

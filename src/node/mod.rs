@@ -46,7 +46,7 @@ pub(crate) mod status;
 pub(crate) mod topology;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::net::listener::Listener;
@@ -94,6 +94,8 @@ pub(crate) struct Node {
     meta: topology::meta_driver::MetaDriver,
     prefix_search: topology::prefix_move::PrefixSearch,
     users: topology::users::UserReplication,
+    /// Whether the node holds too much, and has no key left that it may evict itself.
+    needs_peer_eviction: AtomicBool,
     /// Held while a topology is applied.
     apply_lock: tokio::sync::Mutex<()>,
     /// The users in force, and the security logs.
@@ -171,6 +173,7 @@ impl Node {
             backups: backup::Backups::new(&engine.node_state),
             prefix_search: topology::prefix_move::PrefixSearch::default(),
             users: topology::users::UserReplication::default(),
+            needs_peer_eviction: AtomicBool::new(false),
             access: executor.local.access.clone(),
             metrics,
             apply_lock,
@@ -292,6 +295,7 @@ impl Node {
             self.repair.poll_recovery();
             self.engine.poll_memory();
             self.poll_data_limits();
+            self.evict_for_full_peers(&mut batch);
             if tick.is_multiple_of(STATS_EVERY_TICKS) {
                 self.engine.update_maintenance_metrics();
                 self.engine.measure_usage();

@@ -1,5 +1,7 @@
 //! Per-member status for KV.STATUS and INFO.
 
+use std::sync::atomic::Ordering;
+
 use crate::base::id::NodeId;
 use crate::base::size::format_bytes;
 use crate::base::time::UnixMs;
@@ -55,6 +57,7 @@ impl Node {
         GossipReport {
             fullness: Some(self.engine.usage()),
             region_lag_ms: self.own_region_lag_ms(),
+            needs_eviction: self.needs_peer_eviction.load(Ordering::Relaxed),
             ..own
         }
     }

@@ -43,6 +43,8 @@ pub(in crate::node) enum Capability {
     Regions = 18,
     /// Requests across shards, and `linear` keyspaces of several groups.
     Shards = 19,
+    /// Eviction for a peer that asks for it in its heartbeats.
+    PeerEviction = 20,
 }
 
 /// A set of up to 64 capabilities. Bits that this release does not know have no effect.
@@ -71,6 +73,7 @@ impl Capabilities {
         Capability::Backups,
         Capability::Regions,
         Capability::Shards,
+        Capability::PeerEviction,
     ]);
 
     /// What is assumed of a peer until its first handshake.

@@ -13,6 +13,7 @@
 //! Invariants: a member's reachability changes under that member's lock, in event order. The gossip
 //! lock is taken before any member's lock, never after.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use smallvec::SmallVec;
 use tracing::info;
 
 use crate::anti_entropy::pending_sync::PendingSync;
-use crate::base::id::{MemberIndex, NodeId};
+use crate::base::id::{MemberIndex, NodeId, VnodeId};
 use crate::base::time::{MonotonicMs, UnixMs};
 use crate::coordinator::handover::Failover;
 use crate::coordinator::reachability::Reachability;
@@ -210,8 +211,7 @@ impl Cluster {
             processor_percent,
             commands_per_s,
             epoch: self.topology().epoch().0,
-            fullness: None,
-            region_lag_ms: None,
+            ..GossipReport::default()
         }
     }
 
@@ -409,6 +409,17 @@ impl Cluster {
         let usage =
             self.gossip_view(node, self.monotonic_now()).and_then(|view| view.report?.fullness);
         usage.is_some_and(|usage| usage.memory.is_exceeded())
+    }
+
+    /// The vnodes of the reachable peers that ask their coordinators for eviction.
+    pub(in crate::node) fn vnodes_of_full_peers(&self) -> BTreeSet<VnodeId> {
+        let (topology, now) = (self.topology(), self.monotonic_now());
+        let needs_eviction = |node: &NodeId| {
+            let report = self.gossip_view(*node, now).and_then(|view| view.report);
+            self.reachability(*node).is_linked() && report.is_some_and(|own| own.needs_eviction)
+        };
+        let full = self.peers().map(|peer| self.routes.node(peer)).filter(needs_eviction);
+        full.flat_map(|node| topology.vnodes_of(node)).collect()
     }
 
     /// Whether a peer is alive and reports itself as quorum-eligible.

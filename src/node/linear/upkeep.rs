@@ -1,5 +1,5 @@
 //! The task that runs a group's requests which no client's task carries: those that have waited for
-//! a leader or a lock, those whose leader or node is lost, and the deletion of expired keys.
+//! a leader or a lock, those whose leader or node is lost, expiry, and eviction for full peers.
 //!
 //! It is not the driver's task, because a command may run for long.
 
@@ -66,6 +66,7 @@ pub(super) async fn keep_up(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
             next_tick = now.next_tick(TICK_MS);
             group.blocked.renew_promised();
             expire(&handle.loader, &mut batch).await;
+            evict_for_peers(&handle.loader, &mut batch);
             node.finish_overdue(group, now);
         }
         let has_work = |executor: Arc<Executor>| {
@@ -98,4 +99,11 @@ async fn expire(StoreLoader { node, group, .. }: &StoreLoader, batch: &mut Batch
         }
         yield_now().await;
     }
+}
+
+fn evict_for_peers(StoreLoader { node, group, .. }: &StoreLoader, batch: &mut Batch) {
+    let Some(executor) = group.executor() else { return };
+    node.begin(batch);
+    executor.router.evict_as_leader(batch, &node.cluster);
+    node.coordinator.flush(batch);
 }

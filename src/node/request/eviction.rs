@@ -1,10 +1,12 @@
 //! Eviction by the coordinator: an evicted key is deleted by an ordinary, replicated write.
 //!
 //! A replica must not drop keys by itself: anti-entropy would restore them, or delete them
-//! everywhere. Each batch evicts before it commits, so the clients that add data pay for it.
+//! everywhere. Each batch evicts before it commits, so the clients that add data pay for it. A
+//! timer evicts for the replicas that are full although their coordinators are not.
 
 use crate::base::eviction_policy::EvictionPolicy;
 use crate::base::id::VnodeId;
+use crate::node::cluster::Cluster;
 use crate::node::common::batch::Batch;
 use crate::ring::database::name_of;
 use crate::storage::store::eviction::{EvictOutcome, PolicyLookup, Victim};
@@ -14,6 +16,12 @@ use super::quorum::QuorumCoordinator;
 /// Victims per batch: a few milliseconds of work. Later batches and the node's timer do the rest.
 const VICTIMS_MAX: usize = 4_096;
 
+/// The keys to evict so that full peers get room.
+pub(in crate::node) struct PeerExcess {
+    vnodes: Vec<VnodeId>,
+    key_count: usize,
+}
+
 impl QuorumCoordinator {
     /// Evicts keys while the store holds too much. Returns whether it evicted any.
     #[inline]
@@ -22,7 +30,44 @@ impl QuorumCoordinator {
     }
 
     fn evict(&self, batch: &mut Batch) -> bool {
-        let (store, topology) = (&self.engine.store, self.cluster.topology());
+        self.evict_each(batch, |batch, policy_of| {
+            let exceeds = self.engine.store.exceeds_eviction_limit();
+            exceeds.then(|| self.next_victim(batch, policy_of)).flatten()
+        })
+    }
+
+    /// What this store must evict now for the peers in the node's `cluster`. Call periodically.
+    pub(in crate::node) fn poll_peer_excess(&self, cluster: &Cluster) -> Option<PeerExcess> {
+        let store = &self.engine.store;
+        let shared = store.has_eviction_limit().then(|| cluster.vnodes_of_full_peers());
+        let is_shared = |vnode: &VnodeId| shared.as_ref().is_some_and(|all| all.contains(vnode));
+        let vnodes = self.cluster.vnodes().filter(is_shared);
+        let vnodes: Vec<VnodeId> = vnodes.filter(|&vnode| self.evicts_from(vnode)).collect();
+        let keys = vnodes.iter().map(|&vnode| store.counts(vnode).live).sum();
+        let key_count = self.peer_quota.lock().poll_excess(&vnodes, keys);
+        (key_count > 0).then_some(PeerExcess { vnodes, key_count })
+    }
+
+    /// Evicts `excess`, as far as the policies allow.
+    pub(in crate::node) fn evict_for_peers(&self, batch: &mut Batch, excess: &PeerExcess) {
+        let (store, mut left, mut victims) = (&self.engine.store, excess.key_count, Vec::new());
+        self.evict_each(batch, |batch, policy_of| {
+            left = left.checked_sub(1)?;
+            if victims.is_empty() {
+                let vnodes = excess.vnodes.iter().copied();
+                victims = store.choose_victims(vnodes, batch.now, policy_of, &mut batch.random);
+            }
+            victims.pop()
+        });
+    }
+
+    /// Evicts the victims that `next` yields. Returns whether it evicted any.
+    fn evict_each(
+        &self,
+        batch: &mut Batch,
+        mut next: impl FnMut(&mut Batch, PolicyLookup<'_>) -> Option<Victim>,
+    ) -> bool {
+        let topology = self.cluster.topology();
         if self.engine.is_loading() || self.engine.log_error().is_some() {
             return false;
         }
@@ -38,12 +83,7 @@ impl QuorumCoordinator {
         let writer = (batch.events.forwarded.take(), batch.events.session.take());
         let mut evicted = 0;
         for _ in 0..VICTIMS_MAX {
-            if !store.exceeds_eviction_limit() {
-                break;
-            }
-            let Some(victim) = self.next_victim(batch, &policy_of) else {
-                break;
-            };
+            let Some(victim) = next(batch, &policy_of) else { break };
             evicted += u64::from(self.evict_victim(batch, victim, &policy_of));
         }
         (batch.events.forwarded, batch.events.session) = writer;

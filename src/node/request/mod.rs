@@ -158,6 +158,7 @@ impl Executor {
                 key_queues: KeyQueues::default(),
                 hedge: HedgeTimers::new(local.request_timeout_ms),
                 victims: Mutex::default(),
+                peer_quota: Mutex::default(),
             });
             let router = Router {
                 engine: engine.clone(),

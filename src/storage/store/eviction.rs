@@ -180,6 +180,12 @@ impl Store {
         self.eviction.may_sample.fetch_and(has_victim, Relaxed);
     }
 
+    /// Whether the last sample had no victim, or there is no key to sample.
+    pub fn is_out_of_victims(&self) -> bool {
+        self.eviction.has_failed.load(Relaxed)
+            || (0..self.vnode_count()).all(|vnode| self.counts(VnodeId(vnode)).live == 0)
+    }
+
     /// Leaves eviction to other nodes until the limit is set again.
     pub fn pause_eviction(&self) {
         self.eviction.may_sample.store(false, Relaxed);

@@ -244,6 +244,42 @@ fn cache_with_maxdisk_spills_first_and_evicts_cold_collections_too() {
     assert!(info(&mut client, "memory", "used_memory") < 2 * LIMIT);
 }
 
+/// Keys without a TTL take most of the space on the replicas of one slot. The cache keys that fill
+/// the rest come to belong to coordinators that have room.
+fn check_cache_on_unevenly_filled_nodes(args: &str) {
+    let limits = "--vnodes 8 --maxmemory-policy volatile-lru --maxdisk 12mb --segment-size 1mb";
+    let cluster = Cluster::with(Options::new(5, 3, 2, 2).args(&format!("{limits} {args}")));
+    let mut client = cluster.client(1);
+    let mut set = |prefix: &str, numbers: Range<usize>, options: &[&str]| {
+        let mut missing = numbers.peekable();
+        until("every write is accepted", SOON, || {
+            while let Some(&nth) = missing.peek() {
+                let errors = try_fill(&mut client, (prefix, nth..nth + 1), 16_000, options);
+                errors.first().map_or(Ok(()), |error| Err(format!("{prefix}{nth}: {error:?}")))?;
+                missing.next();
+            }
+            Ok(())
+        });
+    };
+    set("{kept}", 0..180, &[]);
+    for first in (0..1_000).step_by(100) {
+        set("page", first..first + 100, &["EX", "9000"]);
+    }
+    assert_eq!(existing(&mut client, "{kept}", 0..180), 180);
+    let left = number(&mut client, "DBSIZE") - 180;
+    assert!(left > 50, "{left} cache keys are left");
+}
+
+#[test]
+fn coordinators_evict_for_replicas_that_are_fuller() {
+    check_cache_on_unevenly_filled_nodes("");
+}
+
+#[test]
+fn leaders_of_shards_evict_for_followers_that_are_fuller() {
+    check_cache_on_unevenly_filled_nodes("--level linear");
+}
+
 #[test]
 fn maxdisk_without_a_policy_rejects_writes_until_keys_are_deleted() {
     let cluster = Cluster::with(Options::new(1, 1, 1, 1));

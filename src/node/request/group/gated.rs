@@ -247,6 +247,13 @@ impl Router {
         }
     }
 
+    /// Evicts for full peers, if this replica serves.
+    pub(in crate::node) fn evict_as_leader(&self, batch: &mut Batch, cluster: &Cluster) {
+        if let Some(excess) = self.coordinator.poll_peer_excess(cluster) {
+            self.run_gated(batch, true, |batch| self.coordinator.evict_for_peers(batch, &excess));
+        }
+    }
+
     /// Deletes some expired keys of `vnodes`, by ordinary entries. Returns whether more are due, or
     /// `None` if this replica does not serve.
     pub(in crate::node) fn expire_as_leader(

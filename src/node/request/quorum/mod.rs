@@ -23,6 +23,7 @@ use crate::base::time::{MonotonicMs, UnixMs};
 use crate::causality::summary::ObservedEntry;
 use crate::command::spec::ExecKind;
 use crate::command::spec::flags::Flag;
+use crate::coordinator::data_limits::PeerQuota;
 use crate::coordinator::operation::{self, Effect, KeySnapshots};
 use crate::coordinator::quorum::QuorumOverride;
 use crate::coordinator::quorum_round::QuorumFailure;
@@ -193,6 +194,7 @@ pub(crate) struct QuorumCoordinator {
     pub(super) hedge: HedgeTimers,
     /// The keys to evict next.
     pub(super) victims: Mutex<Vec<Victim>>,
+    pub(super) peer_quota: Mutex<PeerQuota>,
 }
 
 impl QuorumCoordinator {
