@@ -21,7 +21,7 @@ import shutil
 import signal
 import sys
 
-from jobs.leadership import await_stable
+from jobs.leadership import await_balanced_leaders, await_stable
 from jobs.servers import Kvorum, Started, ask, await_reply, free_port
 from replies import bitmaps, geo, hashes, multi_key, streams, strings, valkey
 from replies.family import Family
@@ -124,8 +124,11 @@ def main() -> int:
         for nodes in options.nodes:
             flags = ["--level", options.level, "--layout", options.layout]
             with Kvorum(options.kvorum, nodes, flags) as cluster:
+                # A change of leader aborts the WATCH of a missing key.
                 if options.layout == "together":
                     await_stable(cluster.ports)
+                else:
+                    await_balanced_leaders(cluster.ports)
                 port = cluster.forwarding_ports()[0]
                 for (name, family), protocol in itertools.product(families.items(), (2, 3)):
                     ports = (references[family.reference], port)

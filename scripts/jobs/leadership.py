@@ -1,5 +1,6 @@
 """Finds a cluster's leader and waits for it. Below level `linear`, the coordinator stands in."""
 
+import re
 import time
 from collections.abc import Callable, Sequence
 
@@ -48,6 +49,18 @@ def await_stable(ports: Sequence[int]) -> None:
         "all replicas have caught up",
         lambda: all(int(linear_group(port)["last_index"]) >= committed for port in ports),
     )
+
+
+def await_balanced_leaders(ports: Sequence[int]) -> None:
+    """Waits until nodes of equal weight lead as many shards each, give or take one."""
+
+    def is_balanced() -> bool:
+        views = [ask(port, "INFO", "linear") for port in ports]
+        led = [view.count(",role=leader,") for view in views]
+        groups = len(re.findall(r"\nlinear_group\d", views[0]))
+        return sum(led) == groups and max(led) - min(led) <= 1
+
+    until("the leaders are balanced", is_balanced)
 
 
 def has_common_leader(ports: Sequence[int]) -> bool:
