@@ -12,10 +12,12 @@
 #   scripts/faults.sh regions SECONDS    all three levels in regions that are 60 ms apart
 #   scripts/faults.sh shards SECONDS     level linear in the layout spread: a bank over all groups,
 #                                        backups, and a growth from three nodes to six
+#   scripts/faults.sh stalls SECONDS     all three levels with disks that hang or are slow, and a
+#                                        slow name server
 #
 #   FAULT_SEED=17                 the first seed (default: the time)
 #   FAULT_SETUP=quorum-spread-5   only set-ups whose name contains this
-#   FAULT_CLUSTERS=2              how many clusters run at once (default: 4, or 2 of the last three kinds)
+#   FAULT_CLUSTERS=2              how many clusters run at once (default: 4, or 2 of the last four kinds)
 #   FAULT_SKIP=clock,power        no faults whose name contains one of these: partition, kill,
 #                                 pause, restart, disk, join, replacement, power, clock, transfer,
 #                                 away
@@ -27,7 +29,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 source scripts/stages.sh
 
-usage() { sed -n '2,25s/^# \{0,1\}//p' "$0"; }
+usage() { sed -n '2,27s/^# \{0,1\}//p' "$0"; }
 [[ ${1-} != --help ]] || { usage; exit; }
 test=faults::no_acknowledged_write_is_lost
 if [[ ${1-} == linear ]]; then
@@ -39,6 +41,10 @@ elif [[ ${1-} == degraded ]]; then
   shift
 elif [[ ${1-} == shards ]]; then
   test=faults::shards::requests_across_shards_are_strictly_serializable
+  export FAULT_CLUSTERS=${FAULT_CLUSTERS:-2}
+  shift
+elif [[ ${1-} == stalls ]]; then
+  test=faults::stalls::cluster_outlasts_stalled_disks_and_name_servers
   export FAULT_CLUSTERS=${FAULT_CLUSTERS:-2}
   shift
 elif [[ ${1-} == regions ]]; then

@@ -163,6 +163,17 @@ tests:
         eval_time: 40m
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
 
+  - name: KvorumDiskStalled
+    interval: 1m
+    input_series:
+      - {series: 'kvorum_disk_stalled{instance="bad"}', values: 1x60}
+      - {series: 'kvorum_disk_stepped_down{instance="bad"}', values: 1x60}
+      - {series: 'kvorum_disk_stalled{instance="good"}', values: 0x39 1 0x20}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="KvorumDiskStalled",alertstate="firing"})
+        eval_time: 40m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+
   - name: KvorumVnodesDamaged
     interval: 1m
     input_series:

@@ -149,6 +149,16 @@ groups:
             The node rejects writes. `INFO persistence` shows the error; free disk space or replace
             the disk.
 
+      - alert: KvorumDiskStalled
+        expr: kvorum_disk_stalled == 1 or kvorum_disk_stepped_down == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} does not answer in time"
+          description: >-
+            The node steps down if others can take over, and returns when its disk does. Check the
+            volume and the kernel's log, or replace the node.
+
       - alert: KvorumVnodesDamaged
         expr: kvorum_damaged_vnodes > 0
         for: 5m

@@ -8,7 +8,8 @@
 //!
 //! Invariants: no request changes data or settings. What needs no login reveals no key and no
 //! value. The port answers from the start of the process, also while the node waits to join a
-//! cluster or replays its log.
+//! cluster or replays its log. It has its own thread, so it answers while the runtime waits for
+//! the disk.
 
 mod assets;
 mod command_api;
@@ -25,7 +26,7 @@ use tracing::info;
 
 use crate::config::settings::Settings;
 use crate::runtime::lock::RwLock;
-use crate::runtime::task::spawn;
+use crate::runtime::task::TaskThread;
 use crate::server::Server;
 use crate::server::sockets::listen_tcp;
 use crate::server::tls_acceptor::TlsAcceptor;
@@ -48,6 +49,7 @@ pub(crate) struct AdminPort {
     phase: RwLock<NodePhase>,
     hosts: AllowedHosts,
     tls: Option<Arc<TlsAcceptor>>,
+    thread: Option<TaskThread>,
 }
 
 impl AdminPort {
@@ -57,13 +59,16 @@ impl AdminPort {
         tls: &Option<Arc<TlsAcceptor>>,
     ) -> io::Result<Arc<AdminPort>> {
         let hosts = AllowedHosts::of(settings);
-        let admin = Arc::new(AdminPort { phase: RwLock::default(), hosts, tls: tls.clone() });
-        if settings.admin_port != 0 {
+        let thread = (settings.admin_port != 0).then(|| TaskThread::start("admin")).transpose()?;
+        let admin =
+            Arc::new(AdminPort { phase: RwLock::default(), hosts, tls: tls.clone(), thread });
+        if let Some(thread) = &admin.thread {
             let scheme = if tls.is_some() { "https" } else { "http" };
             let (port, backlog) = (settings.admin_port, settings.tcp_backlog);
-            for listener in listen_tcp(&settings.admin_bind, port, "admin-port", backlog)? {
+            let listen = || listen_tcp(&settings.admin_bind, port, "admin-port", backlog);
+            for listener in thread.enter(listen)? {
                 info!("the admin port is at {scheme}://{}/", listener.local_addr()?);
-                spawn(listener::accept_loop(admin.clone(), listener));
+                thread.spawn(listener::accept_loop(admin.clone(), listener));
             }
         }
         Ok(admin)

@@ -1,5 +1,6 @@
 //! Maps a request of the admin port to its response.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::body::Incoming;
@@ -11,6 +12,7 @@ use crate::runtime::task::spawn_blocking;
 use crate::runtime::time::timeout;
 use crate::server::Server;
 use crate::server::handlers::info_metrics::{self, Readiness};
+use crate::server::handlers::stall_responder::try_report;
 
 use super::command_api::CommandApi;
 use super::response::{HttpResponse, with_body, with_line};
@@ -54,7 +56,7 @@ async fn route(admin: &AdminPort, api: &CommandApi, request: Request<Incoming>) 
     }
     match path {
         "/healthz" => with_line(StatusCode::OK, "alive"),
-        "/readyz" => readiness(admin.phase()),
+        "/readyz" => readiness(admin.phase()).await,
         "/metrics" => metrics(admin.phase()).await,
         _ => match assets::find(path) {
             Some((media_type, text)) => with_body(StatusCode::OK, media_type, text),
@@ -71,16 +73,28 @@ fn method_not_allowed(allowed: &'static str) -> HttpResponse {
     response
 }
 
+/// Runs `report` on another thread, since a long script or the disk may hold the locks that it
+/// needs. `None` if it is stuck while the disk has stalled, or has panicked.
+async fn report_on<T: Send + 'static>(server: &Arc<Server>, report: fn(&Server) -> T) -> Option<T> {
+    let reported = server.clone();
+    tokio::select! {
+        biased;
+        () = server.node.cluster.disk.wait_for(|status| status.verdict.is_stalled) => {
+            try_report(server, report).await
+        }
+        done = async { spawn_blocking(move || report(&reported)).await } => done.ok(),
+    }
+}
+
 /// As KV.READY does, it withholds the details from a client that has not logged in.
-fn readiness(phase: NodePhase) -> HttpResponse {
-    let of_running = |server: &Server| match Readiness::of(server) {
-        Readiness::Ready => None,
-        Readiness::Loading => Some("loading its data"),
-        Readiness::NotReady => Some("kvorum health --ready gives the reason"),
-    };
+async fn readiness(phase: NodePhase) -> HttpResponse {
     let why = match &phase {
         NodePhase::Starting => Some("starting, or waiting to join a cluster"),
-        NodePhase::Running(server) => of_running(server),
+        NodePhase::Running(server) => match report_on(server, Readiness::of).await {
+            Some(Readiness::Ready) => None,
+            Some(Readiness::Loading) => Some("loading its data"),
+            Some(Readiness::NotReady) | None => Some("kvorum health --ready gives the reason"),
+        },
         NodePhase::Stopping => Some("shutting down"),
     };
     match why {
@@ -90,19 +104,18 @@ fn readiness(phase: NodePhase) -> HttpResponse {
 }
 
 async fn metrics(phase: NodePhase) -> HttpResponse {
-    let collect = move || {
+    let collect_all = |server: &Server| {
         let mut set = MetricSet::default();
-        match phase {
-            NodePhase::Running(server) => info_metrics::collect_all(&server, &mut set),
-            NodePhase::Starting | NodePhase::Stopping => {
-                info_metrics::add_readiness(Readiness::NotReady, &mut set);
-            }
-        }
+        info_metrics::collect_all(server, &mut set);
         set.to_string()
     };
-    // A long script holds locks that the key counts need.
-    match spawn_blocking(collect).await {
-        Ok(text) => with_body(StatusCode::OK, MEDIA_TYPE, text),
-        Err(_) => with_line(StatusCode::INTERNAL_SERVER_ERROR, "collecting the metrics failed"),
+    let mut set = MetricSet::default();
+    if let NodePhase::Running(server) = phase {
+        match report_on(&server, collect_all).await {
+            Some(text) => return with_body(StatusCode::OK, MEDIA_TYPE, text),
+            None => info_metrics::add_disk(&server, &mut set),
+        }
     }
+    info_metrics::add_readiness(Readiness::NotReady, &mut set);
+    with_body(StatusCode::OK, MEDIA_TYPE, set.to_string())
 }

@@ -18,6 +18,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Failed polls in a row that `--watch` tolerates: nodes restart, and may be busy.
 const FAILED_POLLS_MAX: u32 = 60;
 
+/// For `init` the node asks each host of its `--join`, whose names may be slow to resolve.
+const INIT_TIME_MAX: Duration = Duration::from_secs(120);
+
 /// Width of the progress bar, in characters.
 const BAR_WIDTH: usize = 40;
 
@@ -148,7 +151,8 @@ fn warn_of_spreading(host: &str, port: u16, changes: &[&str]) {
 
 /// Sends a request, and formats its reply.
 fn call(host: &str, port: u16, words: &[&str]) -> io::Result<String> {
-    format_reply(&call_with_retry((host, port), words, Duration::ZERO)?)
+    let longer = if words[1].eq_ignore_ascii_case("init") { INIT_TIME_MAX } else { Duration::ZERO };
+    format_reply(&call_with_retry((host, port), words, longer)?)
 }
 
 /// Extracts the epoch from the reply to a commit or a status request.

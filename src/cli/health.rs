@@ -13,7 +13,7 @@
 //! `maxclients`. A node that is replaying its log is healthy: restarting it would start the replay
 //! again, forever.
 //!
-//! Invariant: one timeout covers the whole probe.
+//! Invariant: one timeout covers the whole probe, except the lookup of the host's name.
 
 use std::io::{self, ErrorKind};
 use std::process::ExitCode;
@@ -127,13 +127,14 @@ impl HealthState {
 
 /// Returns the reply to PING, or to KV.READY if `wants_ready`.
 fn probe((host, port): (&str, u16), timeout: Duration, wants_ready: bool) -> io::Result<RespValue> {
-    let start = Instant::now();
-    let open = |within| Client::open(host, port, Timeout::Until(start + within));
+    let open = |within| Client::open(host, port, Timeout::Until(Instant::after(within)));
     if !wants_ready {
         return match open(timeout / 2).and_then(|mut client| client.round_trip(&["PING"])) {
             // CLIENT PAUSE holds up everything but KV.READY, any reply to which proves liveness.
             Err(why) if matches!(why.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
-                open(timeout)?.round_trip(&["KV.READY"]).map(|_| RespValue::Simple("PONG".into()))
+                open(timeout / 2)?
+                    .round_trip(&["KV.READY"])
+                    .map(|_| RespValue::Simple("PONG".into()))
             }
             reply => reply,
         };

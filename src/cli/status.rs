@@ -44,7 +44,7 @@ A further table lists the Raft groups of level linear, if there are any; #N mark
 
 Below it stand the requests across shards that are in doubt: their keys wait for another shard.
 
-Exit code 0 if every member is up and every linear group has a leader, 1 if not or if the node does not answer. The client password is read from KVORUM_CLI_PASSWORD.";
+Exit code 0 if every member is up, no disk has stalled and every linear group has a leader, 1 if not or if the node does not answer. The client password is read from KVORUM_CLI_PASSWORD.";
 
 /// The field of KV.STATUS that lists the groups of level `linear`.
 const GROUPS: &str = "linear-groups";
@@ -193,7 +193,12 @@ fn field<'a>(member: &'a MemberFields, name: &str) -> &'a RespValue {
 }
 
 fn all_up(members: &[MemberFields]) -> bool {
-    members.iter().all(|member| field(member, "state").as_bytes() == Some(b"up"))
+    let is_up = |member| field(member, "state").as_bytes() == Some(b"up");
+    members.iter().all(|member| is_up(member) && !is_disk_stalled(member))
+}
+
+fn is_disk_stalled(member: &MemberFields) -> bool {
+    *field(member, "disk-stalled") == RespValue::Integer(1)
 }
 
 /// The fields of each group of level `linear`, as the asked node sees it.
@@ -234,6 +239,7 @@ fn state(member: &MemberFields) -> String {
         _ if *field(member, "given-up") == RespValue::Integer(1) => {
             format!("{state} (declared dead)")
         }
+        _ if is_disk_stalled(member) => format!("{state} (disk stalled)"),
         "alive" => state,
         _ => format!("{state} ({gossip})"),
     }

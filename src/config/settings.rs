@@ -129,6 +129,8 @@ pub struct Settings {
     pub maxdisk: u64,
     /// When the write-ahead log is synced to disk.
     pub fsync: FsyncPolicy,
+    /// A disk call that takes this long is a stall; zero disables the detection.
+    pub disk_stall_timeout: Duration,
     /// Size at which a log segment is sealed, in bytes.
     pub segment_size: u32,
     /// Number of lanes of a new log. An existing log keeps its count.
@@ -566,6 +568,11 @@ pub static SETTINGS: &[SettingDescriptor] = &[
              them",
         read: |to, text| set(&mut to.fsync, fsync(text)),
         print: |of| of.fsync.name().to_owned(), ..STORAGE },
+    SettingDescriptor { name: "disk-stall-timeout", value: "SECONDS", default: Value("5"), is_mutable: true,
+        help: "A node whose disk does not answer for this many seconds steps down, if other nodes \
+             can take over; 0 never steps down",
+        read: |to, text| set(&mut to.disk_stall_timeout, period(text).map(Option::unwrap_or_default)),
+        print: |of| of.disk_stall_timeout.as_secs().to_string(), ..STORAGE },
     SettingDescriptor { name: "segment-size", value: "SIZE", default: Value("64mb"),
         help: "Maximum size of the write-ahead log's segment files, from 1mb to 1gb",
         read: |to, text| set(&mut to.segment_size, size(text, MB..=GB)),

@@ -95,7 +95,7 @@ pub enum MemberState {
     Suspect,
     /// It is silent, and other members agree.
     Confirmed,
-    /// It announced its shutdown.
+    /// It announced its shutdown, or has stepped down.
     Left,
 }
 
@@ -260,6 +260,8 @@ pub struct Gossip {
     /// Whether this node has said goodbye. Rounds continue until its links close, and must not
     /// revoke it.
     is_leaving: bool,
+    /// Whether its heartbeats are goodbyes for the time being.
+    has_stepped_down: bool,
     /// A recent pause whose effects are still settling.
     pause: Option<ProcessPause>,
     rng: SplitMix64,
@@ -290,6 +292,7 @@ impl Gossip {
             last_call: now,
             clock: ClockSkewDetector::new(options.clock),
             is_leaving: false,
+            has_stepped_down: false,
             pause: None,
             rng,
         };
@@ -404,6 +407,11 @@ impl Gossip {
         let message = self.message(wall);
         let to = |member: &GossipMember| Effect::Send { to: member.node, message: message.clone() };
         out.extend(self.members.iter().map(to));
+    }
+
+    /// Sets whether the members are to treat this node as gone, although it runs.
+    pub(crate) fn set_stepped_down(&mut self, has_stepped_down: bool) {
+        self.has_stepped_down = has_stepped_down;
     }
 
     /// Records the time of a call. A late call means that this node was paused, and may have missed
@@ -635,7 +643,7 @@ impl Gossip {
         Message {
             version: self.version,
             wall,
-            leaving: self.is_leaving,
+            leaving: self.is_leaving || self.has_stepped_down,
             clock_skewed: self.clock.is_skewed(),
             own: self.report,
             suspects: suspects.map(suspect).collect(),

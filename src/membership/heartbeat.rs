@@ -11,11 +11,13 @@
 //! | n u16 | n × rumour  { node u16, flags u8, generation u64, counter u64 }
 //! | memory used u64 | limit u64 | disk used u64 | limit u64              from format 2
 //!  | region lag u32                                                       format 3 only
+//! | disk wait u32                                                         with flag DISK_SLOW
 //! ```
 //!
 //! Format 3 is only for clusters with regions.
 //! Format 2 is only for peers that are known to read it. A heartbeat without usage figures is
-//! written in format 1. The flag `NEEDS_EVICTION` is only for peers that are known to read it.
+//! written in format 1. The flags from `NEEDS_EVICTION` on are only for peers that are known to
+//! read them.
 //!
 //! Invariant: encoding round-trips, and no input makes decoding panic or allocate more than the
 //! limits below.
@@ -42,6 +44,8 @@ const ELIGIBLE: u8 = 1;
 const LEAVING: u8 = 2;
 const CLOCK_SKEWED: u8 = 4;
 const NEEDS_EVICTION: u8 = 8;
+const DISK_SLOW: u8 = 16;
+const DISK_STALLED: u8 = 32;
 
 /// A member's report about itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -62,6 +66,10 @@ pub struct GossipReport {
     pub region_lag_ms: Option<u32>,
     /// Whether it holds too much, and the vnodes that it coordinates have no key left to evict.
     pub needs_eviction: bool,
+    /// How long a call of its disk takes, if that is slow; otherwise 0.
+    pub disk_wait_ms: u32,
+    /// Whether its disk has stalled.
+    pub is_disk_stalled: bool,
 }
 
 /// The version of a heartbeat: the generation orders a member's processes, and the counter the
@@ -101,7 +109,7 @@ pub struct Message {
     pub version: HeartbeatVersion,
     /// The sender's wall clock.
     pub wall: UnixMs,
-    /// The sender is shutting down.
+    /// The sender is shutting down, or has stepped down.
     pub leaving: bool,
     /// The sender's clock is skewed, so it does not coordinate.
     pub clock_skewed: bool,
@@ -126,7 +134,9 @@ impl Message {
             flag(self.own.counting, ELIGIBLE)
                 | flag(self.leaving, LEAVING)
                 | flag(self.clock_skewed, CLOCK_SKEWED)
-                | flag(self.own.needs_eviction, NEEDS_EVICTION),
+                | flag(self.own.needs_eviction, NEEDS_EVICTION)
+                | flag(self.own.disk_wait_ms > 0, DISK_SLOW)
+                | flag(self.own.is_disk_stalled, DISK_STALLED),
         );
         out.put_u64(self.version.generation);
         out.put_u64(self.version.counter);
@@ -153,6 +163,9 @@ impl Message {
             fullness.encode(out);
             self.own.region_lag_ms.into_iter().for_each(|lag_ms| out.put_u32(lag_ms));
         }
+        if self.own.disk_wait_ms > 0 {
+            out.put_u32(self.own.disk_wait_ms);
+        }
     }
 
     /// Decodes one heartbeat.
@@ -165,12 +178,15 @@ impl Message {
         if ![FORMAT, FORMAT_WITH_USAGE, FORMAT_WITH_REGION_LAG].contains(&format) {
             return Err(WireError::Malformed("format of a heartbeat"));
         }
-        let flags = flags(cursor.u8()?, ELIGIBLE | LEAVING | CLOCK_SKEWED | NEEDS_EVICTION)?;
+        let known = ELIGIBLE | LEAVING | CLOCK_SKEWED | NEEDS_EVICTION | DISK_SLOW | DISK_STALLED;
+        let flags = flags(cursor.u8()?, known)?;
         let version = HeartbeatVersion { generation: cursor.u64()?, counter: cursor.u64()? };
         let (wall, epoch) = (UnixMs(cursor.u64()?), cursor.u64()?);
         let mut own = GossipReport {
             counting: flags & ELIGIBLE != 0,
             needs_eviction: flags & NEEDS_EVICTION != 0,
+            is_disk_stalled: flags & DISK_STALLED != 0,
+            disk_wait_ms: 0,
             epoch,
             processor_percent: cursor.u16()?,
             commands_per_s: cursor.u32()?,
@@ -191,6 +207,9 @@ impl Message {
         }
         if format >= FORMAT_WITH_REGION_LAG {
             own.region_lag_ms = Some(cursor.u32()?);
+        }
+        if flags & DISK_SLOW != 0 {
+            own.disk_wait_ms = cursor.u32()?;
         }
         cursor.end()?;
         let (leaving, clock_skewed) = (flags & LEAVING != 0, flags & CLOCK_SKEWED != 0);
@@ -264,9 +283,17 @@ mod tests {
                         fullness,
                         region_lag_ms: lag_ms.filter(|_| fullness.is_some()),
                         needs_eviction,
+                        ..GossipReport::default()
                     }
                 },
             );
+        let own = (own, any::<Option<u32>>(), any::<bool>()).prop_map(
+            |(own, wait_ms, is_disk_stalled)| GossipReport {
+                disk_wait_ms: wait_ms.unwrap_or(0),
+                is_disk_stalled,
+                ..own
+            },
+        );
         (
             (version(), any::<u64>(), any::<bool>(), any::<bool>(), own),
             proptest::collection::vec(suspect, 0..=SUSPECTS_MAX),
@@ -334,7 +361,7 @@ mod tests {
                 epoch: 4,
                 fullness: None,
                 region_lag_ms: None,
-                needs_eviction: false,
+                ..GossipReport::default()
             },
             suspects: vec![Suspect { node: NodeId(8), generation: 9 }],
             rumours: vec![Rumour {
@@ -360,5 +387,7 @@ mod tests {
         assert_eq!(bytes_of(&message), [&[2], &pinned[1..], &numbers].concat());
         message.own.needs_eviction = true;
         assert_eq!(bytes_of(&message), [&[2, 13], &pinned[2..], &numbers].concat());
+        (message.own.disk_wait_ms, message.own.is_disk_stalled) = (17, true);
+        assert_eq!(bytes_of(&message), [&[2, 61], &pinned[2..], &numbers, &[17, 0, 0, 0]].concat());
     }
 }

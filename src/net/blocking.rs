@@ -1,7 +1,7 @@
 //! A blocking byte stream to a server, in the clear or over TLS.
 
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
-use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::net::{SocketAddr, TcpStream};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
@@ -13,6 +13,7 @@ use socket2::Socket;
 use crate::config::tls::explain::explain;
 use crate::runtime::time::Instant;
 
+use super::resolver::look_up;
 #[cfg(test)]
 use super::simulated::SimulatedSocket;
 use super::tls_session::TlsSession;
@@ -24,7 +25,7 @@ const READ_SIZE: usize = 64 << 10;
 pub enum Timeout {
     /// This long for each attempt to connect, write or read.
     Each(Duration),
-    /// Until this deadline, for everything together.
+    /// Until this deadline, for everything together. The time that name servers take is added.
     Until(Instant),
 }
 
@@ -105,10 +106,15 @@ impl BlockingStream {
     pub fn connect(
         (host, port): (&str, u16),
         tls: Option<ClientConnection>,
-        timeout: Timeout,
+        mut timeout: Timeout,
     ) -> io::Result<BlockingStream> {
+        let started_at = Instant::now();
+        let addresses = look_up(host, port)?;
+        if let Timeout::Until(deadline) = &mut timeout {
+            *deadline += started_at.elapsed();
+        }
         let mut refused = io::Error::new(ErrorKind::NotFound, "the host has no address");
-        for address in (host, port).to_socket_addrs()? {
+        for address in addresses {
             match BlockingSocket::connect(address, timeout.remaining()?) {
                 Ok(socket) => {
                     let (tls, is_local) = (tls.map(TlsSession::new), address.ip().is_loopback());

@@ -4,7 +4,7 @@ use std::fs::{self, Permissions};
 use std::future::poll_fn;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use super::stream::Stream;
 pub enum Listener {
     Tcp(TcpListener),
     #[cfg(test)]
-    Simulated(SimulatedListener),
+    Simulated(Arc<SimulatedListener>),
 }
 
 /// A new connection, without Nagle's delay.
@@ -37,7 +37,7 @@ impl Listener {
     /// # Errors
     /// The address is taken, or not one of this machine.
     pub fn bind(address: SocketAddr, is_v6_only: bool, backlog: i32) -> io::Result<Listener> {
-        if_simulated!(SimulatedListener::bind(address).map(Listener::Simulated));
+        if_simulated!(SimulatedListener::bind(address).map(Arc::new).map(Listener::Simulated));
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
         socket.set_nonblocking(true)?;
         socket.set_reuse_address(true)?;
@@ -47,6 +47,21 @@ impl Listener {
         socket.bind(&address.into())?;
         socket.listen(backlog)?;
         TcpListener::from_std(socket.into()).map(Listener::Tcp)
+    }
+
+    /// The same socket, for the runtime of the calling thread.
+    ///
+    /// # Errors
+    /// No file descriptor is free.
+    pub fn duplicate(&self) -> io::Result<Listener> {
+        match self {
+            Listener::Tcp(listener) => {
+                TcpListener::from_std(listener.as_fd().try_clone_to_owned()?.into())
+                    .map(Listener::Tcp)
+            }
+            #[cfg(test)]
+            Listener::Simulated(listener) => Ok(Listener::Simulated(listener.clone())),
+        }
     }
 
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -86,8 +101,9 @@ pub struct SocketFile {
     path: PathBuf,
     /// The path as text.
     pub name: Arc<str>,
-    /// Tells the file from one that another process has since put at the path.
-    inode: u64,
+    /// Tells the file from one that another process has since put at the path. `None` in a
+    /// duplicate, which leaves the file alone.
+    inode: Option<u64>,
 }
 
 impl SocketFile {
@@ -109,8 +125,14 @@ impl SocketFile {
             listener: UnixListener::from_std(OwnedFd::from(socket).into())?,
             path: path.to_owned(),
             name: path.to_string_lossy().into(),
-            inode: fs::symlink_metadata(path)?.ino(),
+            inode: Some(fs::symlink_metadata(path)?.ino()),
         })
+    }
+
+    /// As [`Listener::duplicate`].
+    pub fn duplicate(&self) -> io::Result<SocketFile> {
+        let listener = UnixListener::from_std(self.listener.as_fd().try_clone_to_owned()?.into())?;
+        Ok(SocketFile { listener, path: self.path.clone(), name: self.name.clone(), inode: None })
     }
 
     pub fn poll_accept(&self, context: &mut Context<'_>) -> Poll<io::Result<Stream>> {
@@ -120,7 +142,7 @@ impl SocketFile {
 
 impl Drop for SocketFile {
     fn drop(&mut self) {
-        if fs::symlink_metadata(&self.path).is_ok_and(|file| file.ino() == self.inode) {
+        if fs::symlink_metadata(&self.path).is_ok_and(|file| Some(file.ino()) == self.inode) {
             let _ = fs::remove_file(&self.path);
         }
     }

@@ -9,6 +9,7 @@
 
 pub mod blocking;
 pub mod listener;
+pub mod resolver;
 pub mod resp_connection;
 #[cfg(test)]
 pub mod simulated;

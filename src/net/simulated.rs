@@ -55,6 +55,8 @@ struct Network {
     cuts: BTreeMap<Edge, Cut>,
     round_trip: Duration,
     client_round_trip: Duration,
+    lookup_time: Duration,
+    do_lookups_fail: bool,
     /// The region of each machine, if there are regions.
     regions: BTreeMap<usize, usize>,
     /// The round trip between regions, and the bytes per second of each such connection.
@@ -212,9 +214,25 @@ pub fn address_of(machine: usize, nth: usize) -> SocketAddr {
 }
 
 /// The only name is `localhost`.
-pub fn resolve(at: &str) -> io::Result<Vec<SocketAddr>> {
-    let address = at.replace("localhost", "127.0.0.1").parse();
-    address.map(|address| vec![address]).map_err(|_| io::Error::other("unknown name"))
+pub fn look_up(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+    if let Ok(ip) = host.parse() {
+        return Ok(vec![SocketAddr::new(ip, port)]);
+    }
+    let time = NETWORK.with_borrow(|network| network.lookup_time);
+    block_on(simulator::sleep_until(Instant::after(time)));
+    match host == "localhost" && !NETWORK.with_borrow(|network| network.do_lookups_fail) {
+        true => Ok(vec![(Ipv4Addr::LOCALHOST, port).into()]),
+        false => Err(io::Error::other("unknown name")),
+    }
+}
+
+/// Sets how long each lookup of a name takes.
+pub fn set_lookup_time(time: Duration) {
+    NETWORK.with_borrow_mut(|network| network.lookup_time = time);
+}
+
+pub fn fail_lookups() {
+    NETWORK.with_borrow_mut(|network| network.do_lookups_fail = true);
 }
 
 pub fn cuts() -> BTreeMap<Edge, Cut> {

@@ -68,15 +68,6 @@ struct TlsWriter {
     unreported: usize,
 }
 
-/// The addresses of `host:port`.
-///
-/// # Errors
-/// The name is unknown.
-pub async fn resolve(at: &str) -> io::Result<Vec<SocketAddr>> {
-    if_simulated!(super::simulated::resolve(at));
-    Ok(tokio::net::lookup_host(at).await?.collect())
-}
-
 impl From<TcpStream> for Stream {
     fn from(socket: TcpStream) -> Stream {
         let (reader, writer) = socket.into_split();

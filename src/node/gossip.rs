@@ -19,11 +19,15 @@ use crate::runtime::time::Ticker;
 
 use super::Node;
 use super::cluster::capabilities::Capability;
+use super::cluster::disk_state::DiskStatus;
 use super::cluster::members::state_name;
 
 /// Minimum time that this node is not quorum-eligible after a long process pause, so that it first
 /// detects the links that broke meanwhile.
 const INELIGIBLE_AFTER_PAUSE_MS: u64 = 1_000;
+
+/// How long a node that returns from a disk stall waits for links to its live peers.
+const RELINK_WAIT_MS_MAX: u64 = 5_000;
 
 const fn suspicion_of(state: MemberState) -> Suspicion {
     match state {
@@ -53,11 +57,37 @@ impl Node {
         if self.cluster.detect_pause(&self.engine) {
             self.replication.broadcast_status(&self.engine);
         }
+        let disk = self.cluster.disk.status();
+        if disk.has_stepped_down() {
+            self.poll_return(disk);
+        }
         let own = self.own_report();
         let now = self.cluster.monotonic_now();
-        self.update_gossip(|gossip, out| gossip.on_tick(now, clock::now(), &own, out));
+        self.update_gossip(|gossip, out| {
+            gossip.set_stepped_down(disk.verdict.must_step_down);
+            gossip.on_tick(now, clock::now(), &own, out);
+        });
         for peer in self.cluster.peers() {
             self.repair.update_peer_state(peer, PeerStateMachine::on_tick);
+        }
+    }
+
+    /// Keeps a node that has stepped down ineligible until it has its links again. Before that it
+    /// would find no peer to catch up with, and serve stale data.
+    fn poll_return(&self, disk: DiskStatus) {
+        self.cluster.update_local_state(&self.engine);
+        let Some(since) = disk.relinking_since else { return };
+        let is_linked =
+            |peer| self.replication.outbox(peer).is_some_and(|link| link.close_reason().is_none());
+        let live = self.cluster.live_reports();
+        let has_links = !live.is_empty() && live.into_keys().all(is_linked);
+        if has_links || self.cluster.monotonic_now().since(since) >= RELINK_WAIT_MS_MAX {
+            self.catch_up_after_absence();
+            self.cluster.disk.update(|status| {
+                status.relinking_since = None;
+                self.update_client_gate(status);
+            });
+            self.cluster.update_local_state(&self.engine);
         }
     }
 
@@ -74,6 +104,9 @@ impl Node {
                 }
                 self.update_gossip(|gossip, out| {
                     gossip.on_message(peer, &message, now, clock::now(), out);
+                    if gossip.state(peer) == Some(MemberState::Alive) {
+                        self.cluster.disk.set_peer(peer, Some(message.own));
+                    }
                 });
             }
             Err(reason) => debug!(%peer, %reason, "cannot decode a heartbeat"),
@@ -124,14 +157,22 @@ impl Node {
                 if links.gossip().format(to) < FORMAT_WITH_USAGE {
                     message.own.fullness = None;
                 }
-                let can_evict = |peer| self.replication.supports(peer, Capability::PeerEviction);
-                message.own.needs_eviction &= self.cluster.routes.index(to).is_some_and(can_evict);
+                let peer = self.cluster.routes.index(to);
+                let supports =
+                    |what| peer.is_some_and(|peer| self.replication.supports(peer, what));
+                message.own.needs_eviction &= supports(Capability::PeerEviction);
+                if !supports(Capability::DiskStalls) {
+                    (message.own.disk_wait_ms, message.own.is_disk_stalled) = (0, false);
+                }
                 let mut bytes = Vec::new();
                 message.encode(&mut bytes);
                 // A heartbeat that cannot be sent now is useless later.
                 let _ = links.gossip().send(to, &bytes);
             }
             Effect::Changed { node, state } => {
+                if state != MemberState::Alive {
+                    self.cluster.disk.set_peer(node, None);
+                }
                 let label = match state {
                     MemberState::Confirmed => "down",
                     state => state_name(state),
@@ -176,6 +217,10 @@ impl Node {
         }
         self.metrics.sleeps.bump();
         warn!(ms, "process was paused; not counting toward quorums until caught up");
+        self.catch_up_after_absence();
+    }
+
+    fn catch_up_after_absence(&self) {
         let until = MonotonicMs(self.cluster.monotonic_now().0 + INELIGIBLE_AFTER_PAUSE_MS);
         self.repair.update_pending_sync(|pending, out| pending.on_process_pause(until, out));
     }

@@ -31,6 +31,7 @@ pub(crate) mod backup;
 pub(crate) mod cluster;
 pub(crate) mod common;
 mod data_limits;
+pub(crate) mod disk_watchdog;
 pub(crate) mod engine;
 mod gossip;
 mod gossip_hello;
@@ -50,6 +51,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::net::listener::Listener;
+use crate::net::resolver::Resolver;
 use crate::runtime::task::{spawn, spawn_blocking};
 use crate::runtime::time::Ticker;
 
@@ -69,6 +71,7 @@ use crate::value::context_token::TokenSigner;
 use access::AccessControl;
 use cluster::Cluster;
 use cluster::apply_topology::peer_addresses;
+use cluster::disk_state::DiskStatus;
 use common::batch::{Batch, ReplyTo, take_once};
 use common::options::Options;
 use common::reply_queue::ReplyQueue;
@@ -96,6 +99,8 @@ pub(crate) struct Node {
     users: topology::users::UserReplication,
     /// Whether the node holds too much, and has no key left that it may evict itself.
     needs_peer_eviction: AtomicBool,
+    /// Set while the node loads its data or has stepped down.
+    may_reject_clients: AtomicBool,
     /// Held while a topology is applied.
     apply_lock: tokio::sync::Mutex<()>,
     /// The users in force, and the security logs.
@@ -174,6 +179,7 @@ impl Node {
             prefix_search: topology::prefix_move::PrefixSearch::default(),
             users: topology::users::UserReplication::default(),
             needs_peer_eviction: AtomicBool::new(false),
+            may_reject_clients: AtomicBool::new(true),
             access: executor.local.access.clone(),
             metrics,
             apply_lock,
@@ -197,6 +203,11 @@ impl Node {
         peer_listeners: Vec<Listener>,
         losses: &DataLoss,
     ) -> std::io::Result<()> {
+        // A node that cannot find its peers yet would consider them down, and serve without them.
+        let (resolver, mut peers) =
+            (Arc::<Resolver>::default(), peer_addresses(&self.cluster.topology()));
+        peers.remove(&self.cluster.id());
+        resolver.preload(peers.values().map(String::as_str).collect()).await;
         self.repair.record_damage(losses);
         let declared_dead = self.engine.node_state.absent_peers().declared_dead;
         let past = StartupState {
@@ -219,7 +230,7 @@ impl Node {
             peer_addresses(&topology),
         );
         let (keyring, encryption) = (self.cluster.keyring.clone(), self.cluster.encryption.clone());
-        let options = peer::options::Options { keyring, encryption, ..options };
+        let options = peer::options::Options { keyring, encryption, resolver, ..options };
         self.linear.apply_topology();
         self.replication.update_peer_formats(&self.engine);
         let inbox = Arc::new(peer_handler::NodePeerHandler::new(self.clone()));
@@ -250,7 +261,20 @@ impl Node {
         self.spawn_meta();
         self.start_users().await;
         self.engine.loading.store(false, Ordering::Release);
+        self.cluster.disk.update(|status| self.update_client_gate(status));
         Ok(())
+    }
+
+    /// The caller holds the lock of `disk`, which orders the updates.
+    fn update_client_gate(&self, disk: &DiskStatus) {
+        let may_reject = self.engine.is_loading() || disk.has_stepped_down();
+        self.may_reject_clients.store(may_reject, Ordering::Release);
+    }
+
+    /// Whether the node is loading or has stepped down: one check for both on every command.
+    #[inline]
+    pub(crate) fn may_reject_clients(&self) -> bool {
+        self.may_reject_clients.load(Ordering::Relaxed)
     }
 
     /// Hands coordination of this node's vnodes over to other replicas. Call before closing the

@@ -298,6 +298,10 @@ impl PeerHandler for NodePeerHandler {
         }))
     }
 
+    fn has_stepped_down(&self) -> bool {
+        self.node.cluster.disk.status().verdict.must_step_down
+    }
+
     fn on_unreachable(&self, peer: NodeId, reason: &DownReason) {
         debug!(%peer, %reason, "peer unreachable");
         if let Some(index) = self.node.cluster.routes.index(peer)

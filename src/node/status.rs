@@ -50,11 +50,21 @@ pub struct MemberStatus {
     pub last_exchange: Option<UnixMs>,
 }
 
+impl MemberStatus {
+    /// Whether its last heartbeat said that its disk has stalled.
+    pub fn is_disk_stalled(&self) -> bool {
+        self.report.is_some_and(|report| report.is_disk_stalled)
+    }
+}
+
 impl Node {
     /// This node's report about itself.
     pub(super) fn own_report(&self) -> GossipReport {
         let own = self.cluster.own_report(self.cluster.is_quorum_eligible(&self.engine));
+        let disk = self.cluster.disk.status().verdict;
         GossipReport {
+            disk_wait_ms: u32::try_from(disk.wait_ms).unwrap_or(u32::MAX),
+            is_disk_stalled: disk.is_stalled || disk.must_step_down,
             fullness: Some(self.engine.usage()),
             region_lag_ms: self.own_region_lag_ms(),
             needs_eviction: self.needs_peer_eviction.load(Ordering::Relaxed),

@@ -362,10 +362,8 @@ async fn connect_at(
     at: &str,
     is_primary: bool,
 ) -> Result<(PeerSocket, u16), DownReason> {
-    let Options { handshake_timeout, gossip_ack_timeout, .. } = shared.options;
-    let mut socket =
-        negotiation::connect(&shared.identity, peer.node, at, handshake_timeout).await?;
-    configure_socket(&socket.stream, gossip_ack_timeout)
+    let mut socket = negotiation::connect(&shared.identity, peer.node, at, &shared.options).await?;
+    configure_socket(&socket.stream, shared.options.gossip_ack_timeout)
         .map_err(|error| DownReason::Broken(error.kind()))?;
     let nonce = shared.identity.nonce();
     let ours = shared.inbox.gossip_hello(peer.node, Some(at).filter(|_| !is_primary));

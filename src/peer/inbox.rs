@@ -68,6 +68,11 @@ pub trait PeerHandler: Send + Sync + 'static {
     /// future completes.
     fn on_messages(&self, peer: NodeId, batch: &mut MessageBatch<'_>) -> Option<PersistFuture>;
 
+    /// Whether this node opens and accepts no data link, because its disk has stalled.
+    fn has_stepped_down(&self) -> bool {
+        false
+    }
+
     /// An attempt to connect to `peer` failed. `DownReason::ConnectionRefused` means that its
     /// process is gone. Only the node with the lower id connects.
     fn on_unreachable(&self, peer: NodeId, reason: &DownReason) {

@@ -343,6 +343,9 @@ async fn connect(
     shared: &LinksShared,
     slot: &Arc<LinkSlot>,
 ) -> Result<(ActiveLink, PeerSocket), DownReason> {
+    if shared.inbox.has_stepped_down() {
+        return Err(DownReason::DiskStalled);
+    }
     let is_refused = |why: &DownReason| *why == DownReason::ConnectionRefused;
     let mut failed = None;
     for at in shared.addresses.candidates(slot.node) {
@@ -369,7 +372,7 @@ async fn connect_at(
     at: &str,
 ) -> Result<(ActiveLink, PeerSocket), DownReason> {
     let limit = shared.options.handshake_timeout;
-    let mut socket = negotiation::connect(&shared.identity, slot.node, at, limit).await?;
+    let mut socket = negotiation::connect(&shared.identity, slot.node, at, &shared.options).await?;
     let outcome = timeout(limit, initiate_handshake(shared, me, slot, at, &mut socket)).await;
     match outcome.unwrap_or(Err(HandshakeError::Timeout)) {
         Ok(link) => Ok((link, socket)),
@@ -531,6 +534,9 @@ async fn accept_data_link(
     peer: &AuthenticatedPeer,
     socket: &mut PeerSocket,
 ) -> Result<ActiveLink, HandshakeError> {
+    if shared.inbox.has_stepped_down() {
+        return Err(HandshakeError::Rejected(DownReason::DiskStalled.to_string()));
+    }
     let guard = slot.admit(&peer.remote).await?;
     let payload = shared.inbox.handshake_payload(slot.node);
     let link = shared.activate_link(slot, guard, &peer.remote, &peer.payload);

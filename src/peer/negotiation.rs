@@ -16,12 +16,13 @@ use tokio::io::AsyncReadExt;
 
 use crate::base::id::NodeId;
 use crate::config::tls::peer::{CERTIFICATE_PROTOCOL, TEMPORARY_KEY_PROTOCOL};
-use crate::net::stream::{self, Stream};
+use crate::net::stream::Stream;
 use crate::net::tls_session::{TlsSession, invalid};
 use crate::runtime::time::timeout;
 
 use super::handshake_error::HandshakeError;
 use super::local_identity::LocalIdentity;
+use super::options::Options;
 use super::protection::Protection;
 use super::socket::PeerSocket;
 use super::state::DownReason;
@@ -36,14 +37,16 @@ const RECORD_SIZE_MAX: usize = (16 << 10) + 256;
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-kvorum-peer-proof";
 
 /// Connects to `peer` at the address `at`, with the best protection that it does not decline.
-/// `limit` applies to each step.
+/// The handshake timeout applies to each step.
 pub(super) async fn connect(
     identity: &LocalIdentity,
     peer: NodeId,
     at: &str,
-    limit: Duration,
+    options: &Options,
 ) -> Result<PeerSocket, DownReason> {
-    let addresses = resolve(at, limit).await?;
+    let limit = options.handshake_timeout;
+    let resolved = options.resolver.resolve(at, limit).await;
+    let addresses = resolved.map_err(|why| DownReason::Unresolved(format!("{at}: {why}")))?;
     let policy = identity.encryption().policy();
     let mut protection = policy.offered;
     loop {
@@ -61,15 +64,6 @@ pub(super) async fn connect(
             Err(error) => return Err(DownReason::Handshake(error)),
         };
     }
-}
-
-async fn resolve(at: &str, limit: Duration) -> Result<Vec<SocketAddr>, DownReason> {
-    let why = match timeout(limit, stream::resolve(at)).await {
-        Ok(Ok(addresses)) => return Ok(addresses),
-        Ok(Err(error)) => error.to_string(),
-        Err(_) => "the resolver does not answer".to_owned(),
-    };
-    Err(DownReason::Unresolved(format!("{at}: {why}")))
 }
 
 async fn connect_tcp(addresses: &[SocketAddr], limit: Duration) -> Result<Stream, DownReason> {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::base::id::{Boot, NodeId};
 use crate::base::limits::PEER_FRAME_SIZE_MAX;
+use crate::net::resolver::Resolver;
 
 use super::encryption::LinkEncryption;
 use super::keyring::Keyring;
@@ -37,6 +38,8 @@ pub struct Options {
     /// Every node of the cluster with its peer address, `host:port`, which is resolved on every
     /// connection attempt. May include this node.
     pub members: BTreeMap<NodeId, String>,
+    /// Resolves those addresses.
+    pub resolver: Arc<Resolver>,
     /// Timeout for each step of connecting, and for the whole of an acceptor's handshakes.
     pub handshake_timeout: Duration,
     /// Initial reconnect backoff. It doubles up to `reconnect_max`, minus random jitter.
@@ -75,6 +78,7 @@ impl Options {
             keyring: Arc::new(Keyring::new(vec![ClusterSecret(secret.into())], None, false)),
             encryption: Arc::default(),
             members,
+            resolver: Arc::default(),
             handshake_timeout: Duration::from_secs(2),
             reconnect_min: Duration::from_millis(50),
             reconnect_max: Duration::from_secs(1),

@@ -553,6 +553,11 @@ impl Outbox {
             let _ = self.send(&Message::Ping { sent_at_us });
         }
     }
+
+    /// Keeps the peer from closing the link as idle, by a ping that measures no round trip.
+    pub fn keep_alive(&self) {
+        self.ping(u64::MAX);
+    }
 }
 
 #[cfg(test)]

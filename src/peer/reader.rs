@@ -124,9 +124,10 @@ impl LinkReadHalf<'_> {
             let close_reason = Some(DownReason::Malformed(close_reason));
             return Ok(DeliveryOutcome { stream_seq, persist, close_reason });
         }
-        if let Some(sent_at_us) = batch.pong {
-            let now = started_at.elapsed().as_micros() as u64;
-            self.counters.round_trip_us.set(now.saturating_sub(sent_at_us));
+        if let Some(sent_at_us) = batch.pong
+            && let Some(took_us) = (started_at.elapsed().as_micros() as u64).checked_sub(sent_at_us)
+        {
+            self.counters.round_trip_us.set(took_us);
         }
         let (ping, stream_seq, goodbye) = (batch.ping, batch.stream_seq(), batch.goodbye);
         if let Some(sent_at_us) = ping {

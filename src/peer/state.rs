@@ -41,6 +41,8 @@ pub enum DownReason {
     Aborted,
     /// This node is shutting down, or the `node` module closed the link.
     ClosedLocally,
+    /// This node has stepped down.
+    DiskStalled,
 }
 
 impl fmt::Display for DownReason {
@@ -62,6 +64,7 @@ impl fmt::Display for DownReason {
             DownReason::Replaced => f.write_str("replaced by a newer link"),
             DownReason::Aborted => f.write_str("the link's task ended abnormally"),
             DownReason::ClosedLocally => f.write_str("closed by this node"),
+            DownReason::DiskStalled => f.write_str("this node's disk has stalled"),
         }
     }
 }

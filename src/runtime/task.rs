@@ -182,6 +182,11 @@ impl TaskThread {
         self.runtime.enter(|| spawn(task))
     }
 
+    /// Runs `act`, whose sockets belong to this thread.
+    pub fn enter<T>(&self, act: impl FnOnce() -> T) -> T {
+        self.runtime.enter(act)
+    }
+
     /// Ends the tasks, and waits for the thread. A second call does nothing.
     pub async fn shutdown(&self) {
         if_simulated!(self.simulated_tasks.abort());

@@ -1,5 +1,5 @@
 //! The accept loop: starts a session for each client, or rejects it when file descriptors run
-//! short.
+//! short. While the disk has stalled, it runs on a standby thread.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -10,12 +10,12 @@ use tokio::sync::watch;
 use tracing::{debug, warn};
 
 use crate::net::stream::Stream;
-use crate::runtime::task::spawn;
+use crate::runtime::task::{TaskThread, spawn};
 use crate::runtime::time::{Instant, sleep};
 
 use super::client_registry::MAX_CLIENTS_ERROR;
 use super::fd_limit::{self, SpareFd};
-use super::handlers::{kv_report, sentinel_events, stats_sampler};
+use super::handlers::{kv_report, sentinel_events, stall_responder, stats_sampler};
 use super::origin::ConnectionOrigin;
 use super::sockets::ClientListeners;
 use super::{Server, session};
@@ -40,6 +40,7 @@ impl Server {
     pub async fn serve(
         self: Arc<Server>,
         mut listeners: ClientListeners,
+        standby: TaskThread,
         mut stop: watch::Receiver<bool>,
     ) {
         kv_report::install(&self);
@@ -50,16 +51,64 @@ impl Server {
             spawn(stats_sampler::sample_loop(self.clone())),
             spawn(sentinel_events::publish_loop(self.clone())),
             spawn(self.clone().wake_on_user_changes()),
+            standby.spawn(stall_responder::disconnect_loop(self.clone())),
+            standby.spawn(self.clone().accept_during_stalls(listeners.clone())),
         ];
+        tokio::select! {
+            biased;
+            () = session::stopped(&mut stop) => {}
+            () = self.accept_between_stalls(&mut listeners) => {}
+        }
+        background.iter().for_each(|task| task.abort());
+        self.clients.drain();
+        let deadline = Instant::now() + session::DRAIN_TIMEOUT;
+        while !self.clients.is_empty() && Instant::now() < deadline {
+            sleep(DRAIN_POLL_INTERVAL).await;
+        }
+        standby.shutdown().await;
+    }
+
+    async fn accept_between_stalls(self: &Arc<Server>, listeners: &mut ClientListeners) {
+        let disk = &self.node.cluster.disk;
+        let start = |stream, origin| drop(spawn(session::run(self.clone(), stream, origin, None)));
+        loop {
+            tokio::select! {
+                biased;
+                () = disk.wait_for(|status| status.verdict.is_stalled) => {}
+                () = self.accept_loop(listeners, &start) => {}
+            }
+            disk.wait_for(|status| !status.verdict.is_stalled).await;
+        }
+    }
+
+    async fn accept_during_stalls(self: Arc<Server>, listeners: ClientListeners) {
+        let disk = &self.node.cluster.disk;
+        let start = |stream, origin| {
+            drop(spawn(stall_responder::run_session(self.clone(), stream, origin)))
+        };
+        loop {
+            disk.wait_for(|status| status.verdict.is_stalled).await;
+            let Ok(mut listeners) = listeners.duplicate() else {
+                sleep(ACCEPT_RETRY).await;
+                continue;
+            };
+            tokio::select! {
+                biased;
+                () = disk.wait_for(|status| !status.verdict.is_stalled) => {}
+                () = self.accept_loop(&mut listeners, &start) => {}
+            }
+        }
+    }
+
+    async fn accept_loop(
+        &self,
+        listeners: &mut ClientListeners,
+        start_session: &(dyn Fn(Stream, ConnectionOrigin) + Sync),
+    ) {
         let mut spare = SpareFd::new();
         let mut warned_at: Option<Instant> = None;
         loop {
-            let accepted = tokio::select! {
-                biased;
-                () = session::stopped(&mut stop) => break,
-                accepted = listeners.accept() => accepted,
-            };
-            match accepted {
+            match listeners.accept().await {
                 Ok((stream, origin)) => {
                     // Descriptors may have become free since the spare one was released.
                     spare.reopen();
@@ -76,7 +125,7 @@ impl Server {
                         let peer = &origin.remote;
                         debug!(%peer, %error, "cannot set a socket option on a client connection");
                     }
-                    spawn(session::run(self.clone(), stream, origin));
+                    start_session(stream, origin);
                 }
                 // The next accept uses the released descriptor.
                 Err(error) if fd_limit::is_out_of_fds(&error) && spare.release() => {}
@@ -87,12 +136,6 @@ impl Server {
                     spare.reopen();
                 }
             }
-        }
-        background.iter().for_each(|task| task.abort());
-        self.clients.drain();
-        let deadline = Instant::now() + session::DRAIN_TIMEOUT;
-        while !self.clients.is_empty() && Instant::now() < deadline {
-            sleep(DRAIN_POLL_INTERVAL).await;
         }
     }
 
@@ -107,7 +150,7 @@ impl Server {
             return Err(io::Error::other("the node has reached its limit of open files"));
         }
         origin.is_tls = false;
-        spawn(session::run(self.clone(), session_end, origin));
+        self.runtime.enter(|| spawn(session::run(self.clone(), session_end, origin, None)));
         Ok(client_end)
     }
 

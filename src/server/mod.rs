@@ -24,7 +24,7 @@ pub(crate) mod user_source;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 use tracing::warn;
 
 use crate::config::settings::Settings;
@@ -32,6 +32,7 @@ use crate::config::tls::ClientAuth;
 use crate::node::Node;
 use crate::node::cluster::advertised_address::ListenerPorts;
 use crate::runtime::lock::{Mutex, RwLock};
+use crate::runtime::task::RuntimeHandle;
 
 use client_pause::ClientPause;
 use client_registry::ClientRegistry;
@@ -45,11 +46,15 @@ use stats::rates::ThroughputSampler;
 use stats::slowlog::Slowlog;
 use tls_acceptor::TlsAcceptor;
 
+/// The threads that reports may leave waiting for a stalled disk.
+const REPORT_THREADS_MAX: usize = 16;
+
 /// Passes the runtime settings to the node.
 fn apply_settings(node: &Node, settings: &Settings) {
     node.engine.set_maxmemory(settings.maxmemory);
     node.set_data_limits(settings.maxdisk, settings.maxmemory_policy);
     node.engine.set_fsync(settings.fsync);
+    node.cluster.disk.set_timeout(settings.disk_stall_timeout);
     node.pubsub.set_push_limit(settings.client_output_buffer_limit.pubsub.hard);
     node.pubsub.set_tracked_keys_max(settings.tracking_table_max_keys);
     node.pubsub.set_slowlog_threshold(settings.slowlog_log_slower_than);
@@ -81,6 +86,9 @@ pub(crate) struct Server {
     pub(crate) import_gate: ImportGate,
     /// Whether other machines can use the peer port without a secret. It is bound at the start.
     is_peer_port_open: bool,
+    /// The runtime of the sessions.
+    runtime: RuntimeHandle,
+    report_threads: Arc<Semaphore>,
     slowlog: Slowlog,
     hot_keys: HotKeySampler,
     latency: LatencyMonitor,
@@ -133,6 +141,8 @@ impl Server {
             tls,
             import_gate: ImportGate::default(),
             is_peer_port_open,
+            runtime: RuntimeHandle::current(),
+            report_threads: Arc::new(Semaphore::new(REPORT_THREADS_MAX)),
             slowlog: Slowlog::default(),
             hot_keys: HotKeySampler::default(),
             latency: LatencyMonitor::default(),

@@ -3,6 +3,7 @@
 use std::future::poll_fn;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use rustix::io::Errno;
@@ -15,9 +16,9 @@ use crate::net::stream::Stream;
 use super::origin::{ConnectionOrigin, Endpoint, ListenerRole};
 
 /// All sockets on which a node accepts clients.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct ClientListeners {
-    all: Vec<ClientListener>,
+    all: Arc<[ClientListener]>,
     /// The listener to poll first, so that a busy one does not starve the others.
     next: usize,
 }
@@ -59,7 +60,18 @@ impl ClientListeners {
             })?;
             all.push(ClientListener::Unix(file));
         }
-        Ok(ClientListeners { all, next: 0 })
+        Ok(ClientListeners { all: all.into(), next: 0 })
+    }
+
+    /// The same sockets, for the runtime of the calling thread.
+    pub(super) fn duplicate(&self) -> io::Result<ClientListeners> {
+        let all = self.all.iter().map(|listener| match *listener {
+            ClientListener::Tcp { ref listener, role, is_tls } => {
+                Ok(ClientListener::Tcp { listener: listener.duplicate()?, role, is_tls })
+            }
+            ClientListener::Unix(ref file) => file.duplicate().map(ClientListener::Unix),
+        });
+        Ok(ClientListeners { all: all.collect::<io::Result<_>>()?, next: 0 })
     }
 
     /// The addresses, for the log.

@@ -31,6 +31,7 @@ mod rules;
 mod scenario;
 mod seeds;
 mod shards;
+mod stalls;
 pub(crate) mod support;
 mod topology;
 mod users;

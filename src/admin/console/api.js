@@ -12,6 +12,7 @@ import { toBinary } from "./format.js";
  * @typedef {{node: string, host: string, port: number, me: number, state: string,
  *   "lag-ms": number, hints: number, "memory-used": number | null, "memory-limit": number | null,
  *   "disk-used": number | null, "disk-limit": number | null, "clock-off": number,
+ *   "disk-stalled"?: number,
  *   "linear-groups"?: Group[], region?: string, "region-lag-ms"?: number}} Member
  * @typedef {{rollback: number, vnodes: number, "vnodes-done": number, bytes: number,
  *   "bytes-done": number, "seconds-left": number | null}} Change

@@ -10,6 +10,9 @@ import { vnodeStates } from "./ring.js";
 /** @type {(member: import("./api.js").Member) => (Finding | false)[]} */
 function memberFindings(member) {
   const { node } = member;
+  if (member["disk-stalled"]) {
+    return [["bad", `The disk of ${node} has stalled.`, "Check its volume, or replace the node."]];
+  }
   if (!isReachable(member)) {
     const remedy = `Restart it or check the network. If it is lost for good, run \`kvorum cluster commit replace ${node} NEW\`.`;
     return [["warn", `${node} is unreachable.`, remedy]];

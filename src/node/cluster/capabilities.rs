@@ -45,6 +45,8 @@ pub(in crate::node) enum Capability {
     Shards = 19,
     /// Eviction for a peer that asks for it in its heartbeats.
     PeerEviction = 20,
+    /// The state of the disk in heartbeats.
+    DiskStalls = 25,
 }
 
 /// A set of up to 64 capabilities. Bits that this release does not know have no effect.
@@ -64,6 +66,7 @@ impl Capabilities {
         Capability::Handover,
         Capability::Linear,
         Capability::LinearDiskFull,
+        Capability::DiskStalls,
         Capability::LinearFileBatches,
         Capability::PartialValues,
         Capability::Users,

@@ -357,6 +357,7 @@ impl Cluster {
         let entry = self.members.entries[usize::from(me)].lock();
         let is_current = self.unsettled.read(PendingSync::is_quorum_eligible)
             && self.config_check.is_compatible()
+            && !self.disk.status().has_stepped_down()
             && !self.is_stopping()
             && !self.is_behind()
             && !self.is_possibly_removed();

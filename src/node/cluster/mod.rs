@@ -10,6 +10,7 @@ pub mod apply_topology;
 pub(super) mod capabilities;
 pub(super) mod config_check;
 pub(crate) mod config_fingerprint;
+pub(crate) mod disk_state;
 pub(super) mod epoch_fence;
 pub(super) mod handover;
 pub(super) mod handshake;
@@ -45,6 +46,7 @@ use active_contracts::ActiveContracts;
 use address_discovery::{AddressChanges, apply_address_changes, own_client_address};
 use advertised_address::AdvertisedAddresses;
 use config_check::ConfigCheck;
+use disk_state::SharedDiskState;
 use epoch_fence::EpochFences;
 use handover::HandoverState;
 use layout::LayoutState;
@@ -77,6 +79,8 @@ pub struct Cluster {
     /// The seed of key hashes.
     seed: HashSeed,
     pub(super) config_check: ConfigCheck,
+    /// Whether the disks of this node and its peers answer in time.
+    pub(crate) disk: SharedDiskState,
     advertised: AdvertisedAddresses,
     address_changes: AddressChanges,
     members: MemberTable,
@@ -116,6 +120,7 @@ impl Cluster {
             encryption: options.encryption.clone(),
             seed: node_state.seed(),
             config_check: ConfigCheck::new(nodes.len()),
+            disk: SharedDiskState::default(),
             advertised: AdvertisedAddresses::new(id, client_address),
             address_changes: AddressChanges::new(moved.clone()),
             members: MemberTable::new(&routes, clock::now()),

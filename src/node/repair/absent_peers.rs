@@ -92,7 +92,11 @@ impl RepairService {
     pub(in crate::node) fn poll_absent_peers(self: &Arc<RepairService>) {
         let now = self.cluster.monotonic_now();
         self.update_pending_sync_for(0..0, |pending, out| pending.on_tick(now, out));
+        // The record is optional, and all readers of the node state would wait for its write.
+        let disk = self.cluster.disk.status();
         if self.engine.log.is_none()
+            || disk.verdict.wait_ms > 0
+            || disk.has_stepped_down()
             || self.engine.is_ignoring_changes()
             || !self.engine.node_state.is_complete()
         {

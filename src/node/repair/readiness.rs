@@ -31,6 +31,9 @@ pub(in crate::node) struct ReadinessLog {
 impl RepairService {
     /// Why this node is not ready, phrased to follow "this node …"; `None` if it is ready.
     pub fn unready_reason(&self) -> Option<String> {
+        if let Some(why) = self.cluster.disk.status().unready_reason() {
+            return Some(why.to_owned());
+        }
         if self.engine.is_loading() {
             return Some("is loading its log".to_owned());
         }

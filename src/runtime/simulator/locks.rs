@@ -15,15 +15,20 @@ use super::{block_on, is_running, sleep_until};
 
 const RETRY_INTERVAL: Duration = Duration::from_micros(200);
 
+/// After so many retries the holder probably waits for a stalled disk, and they become rarer.
+const QUICK_RETRIES: u32 = 500;
+const SLOW_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+
 /// A minute, not counting the time for which the process is paused.
-const RETRIES_MAX: u32 = 300_000;
+const RETRIES_MAX: u32 = QUICK_RETRIES + 3_000;
 
 /// Repeats `attempt` until it succeeds, while other jobs run.
 pub fn retry<T>(mut attempt: impl FnMut() -> Option<T>) -> T {
-    for _ in 0..RETRIES_MAX {
+    for nth in 0..RETRIES_MAX {
         match attempt() {
             Some(taken) => return taken,
-            None => thread::sleep(RETRY_INTERVAL),
+            None if nth < QUICK_RETRIES => thread::sleep(RETRY_INTERVAL),
+            None => thread::sleep(SLOW_RETRY_INTERVAL),
         }
     }
     panic!("deadlock: this job has waited a minute for a lock");

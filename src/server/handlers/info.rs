@@ -499,10 +499,26 @@ fn write_persistence(server: &Server, text: &mut InfoWriter) {
         // A line break would start a new field.
         text.field(name, why.as_deref().unwrap_or_default().replace(['\r', '\n'], " "));
     }
+    write_disk(server, text);
     text.counters(server, MetricSection::Persistence);
     if let Some(loading) = &log.loading {
         text.progress(loading);
     }
+}
+
+fn write_disk(server: &Server, text: &mut InfoWriter) {
+    let disk = server.node.cluster.disk.status();
+    text.field("disk_stalled", u8::from(disk.verdict.is_stalled));
+    text.field("disk_stepped_down", u8::from(disk.has_stepped_down()));
+    text.field("disk_wait_ms", disk.verdict.wait_ms);
+    text.field("disk_stalls", disk.stalls);
+}
+
+/// The text of INFO if its other fields wait for a stalled disk.
+pub(super) fn report_of_stall(server: &Server) -> String {
+    let mut text = InfoWriter("# Persistence\r\n".to_owned());
+    write_disk(server, &mut text);
+    text.0 + "\r\n# Quorum\r\nready:0\r\n"
 }
 
 fn ok_or_err(good: bool) -> &'static str {

@@ -74,6 +74,7 @@ pub(super) fn collect_own(server: &Server, set: &mut MetricSet) {
     add_readiness(Readiness::of(server), set);
     add_process(server, set);
     add_storage(server, set);
+    add_disk(server, set);
     add_replication(server, set);
     add_topology(&server.node, set);
     info::update_peer_gauges(server);
@@ -146,6 +147,17 @@ fn add_storage(server: &Server, set: &mut MetricSet) {
     set.gauge("snapshot_failed", "1 if the last SAVE or BGSAVE failed.", has_failed);
 }
 
+/// Adds the metrics of disk stalls. It never waits for the disk.
+pub(crate) fn add_disk(server: &Server, set: &mut MetricSet) {
+    let disk = server.node.cluster.disk.status();
+    set.gauge("disk_stalled", "1 while the disk does not answer in time.", disk.verdict.is_stalled);
+    let help = "1 while the node leaves its work to others because of its disk.";
+    set.gauge("disk_stepped_down", help, disk.has_stepped_down());
+    let help = "Duration of the running or last slow disk call; 0 for a healthy disk.";
+    set.gauge("disk_wait_seconds", help, Duration::from_millis(disk.verdict.wait_ms));
+    set.counter("disk_stalls", "Times that the disk has stalled.", disk.stalls);
+}
+
 fn add_replication(server: &Server, set: &mut MetricSet) {
     let node = &server.node;
     let help = "Vnodes of this node that may have missed writes.";
@@ -198,6 +210,9 @@ fn add_members(node: &Node, set: &mut MetricSet) {
     };
     add("member_up", "1 if this node reaches the member.", |status| {
         u8::from(is_reachable(status.reachability)).into()
+    });
+    add("member_disk_stalled", "1 if the member last reported a stalled disk.", |status| {
+        u8::from(status.is_disk_stalled()).into()
     });
     add("member_lag_seconds", "Age of the oldest write that the member has yet to acknowledge.", {
         |status| status.lag_ms as f64 / 1e3

@@ -43,6 +43,7 @@ pub(in crate::server) fn run(server: &Server, out: &mut Reply) {
                 remembers.map_or(RespValue::Null, |what| RespValue::bulk(what.to_string()));
             fields.push((RespValue::bulk("remembers"), remembers));
             fields.push((RespValue::bulk("given-up"), flag(declared_dead.contains(&status.node))));
+            fields.push((RespValue::bulk("disk-stalled"), flag(status.is_disk_stalled())));
             if let Some(region) = regions.iter().find(|region| region.name == member.region) {
                 fields.push((RespValue::bulk("region"), RespValue::bulk(region.name.clone())));
                 fields.push((RespValue::bulk("region-lag-ms"), integer(region.lag_ms)));
@@ -158,7 +159,7 @@ pub(in crate::server) fn info_line(status: &MemberStatus) -> (String, String) {
     let text = format!(
         "state={},gossip={},phi={:.2},processor_percent={},commands_per_s={},lag={},lag_ms={},\
          hints_for={},recovering_vnodes={},last_exchange_s={exchanged_s},clock_ms={},\
-         memory_used={},memory_limit={},disk_used={},disk_limit={}",
+         memory_used={},memory_limit={},disk_used={},disk_limit={},disk_stalled={}",
         status.reachability.name(),
         state_name(status.state),
         status.phi,
@@ -173,6 +174,7 @@ pub(in crate::server) fn info_line(status: &MemberStatus) -> (String, String) {
         memory.limit,
         disk.used,
         disk.limit,
+        u8::from(own.is_disk_stalled),
     );
     (format!("member_{}", status.node), text)
 }

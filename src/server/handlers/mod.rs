@@ -26,6 +26,7 @@ pub(super) mod sentinel;
 pub(super) mod sentinel_events;
 pub(super) mod slot_map;
 pub(super) mod slowlog;
+pub(crate) mod stall_responder;
 pub(super) mod stats_sampler;
 pub(super) mod sync;
 pub(super) mod tracking;

@@ -32,9 +32,9 @@ impl MemberRoles {
     /// This node's current view.
     pub(super) fn read(server: &Server) -> MemberRoles {
         let (node, cluster) = (&server.node, &server.node.cluster);
-        let is_loading = node.engine.is_loading();
+        let has_no_view = node.may_reject_clients();
         let is_up = |member: &NodeId| {
-            !is_loading
+            !has_no_view
                 && matches!(
                     cluster.reachability(*member),
                     Reachability::Up | Reachability::LastResort

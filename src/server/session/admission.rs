@@ -13,6 +13,9 @@ use super::Session;
 
 pub(in crate::server) const LOADING_ERROR: &str = "LOADING Redis is loading the dataset in memory";
 
+const STEPPED_DOWN_ERROR: &str =
+    "CLUSTERDOWN this node has stepped down because its disk has stalled, nothing was done";
+
 /// Why a connection may not run a command.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::server) enum SessionRejection {
@@ -21,6 +24,7 @@ pub(in crate::server) enum SessionRejection {
     NoAuth,
     SentinelPort,
     Loading,
+    SteppedDown,
     Denied(Denial),
 }
 
@@ -51,6 +55,7 @@ impl Session {
                 spec.name
             )),
             SessionRejection::Loading => out.error(LOADING_ERROR),
+            SessionRejection::SteppedDown => out.error(STEPPED_DOWN_ERROR),
         }
     }
 }
@@ -120,9 +125,27 @@ impl Session {
                 });
             }
         }
+        if unlikely!(server.node.may_reject_clients() || server.import_gate.rejects(&self.client)) {
+            return self.check_node_state(server, spec);
+        }
+        Ok(())
+    }
+
+    /// Rejects what a node cannot do while it loads its data or has stepped down.
+    #[cold]
+    fn check_node_state(&self, server: &Server, spec: &Spec) -> Result<(), SessionRejection> {
+        let needs_cluster = match spec.run {
+            // PING shows liveness, and a restart would not cure the disk.
+            ExecKind::Session(SessionCommand::Connection(_)) => false,
+            ExecKind::Session(SessionCommand::Pubsub(_) | SessionCommand::Cluster(_)) => true,
+            _ => !spec.flags.has(Flag::Loading),
+        };
+        if needs_cluster && server.node.cluster.disk.status().has_stepped_down() {
+            return Err(SessionRejection::SteppedDown);
+        }
         let is_loading =
             server.node.engine.is_loading() || server.import_gate.rejects(&self.client);
-        if unlikely!(is_loading) && !spec.flags.has(Flag::Loading) {
+        if is_loading && !spec.flags.has(Flag::Loading) {
             return Err(SessionRejection::Loading);
         }
         Ok(())

@@ -152,7 +152,7 @@ impl Session {
 
     /// Takes the newest user table. Returns `false` if the connection must end.
     #[inline]
-    pub(super) fn refresh_user(&mut self, server: &Server) -> bool {
+    pub(in crate::server) fn refresh_user(&mut self, server: &Server) -> bool {
         !server.node.access.has_replaced(&self.login.table) || self.take_new_table(server)
     }
 

@@ -31,7 +31,7 @@ pub(super) mod tracking;
 
 use std::future::poll_fn;
 use std::io;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Poll, Waker};
@@ -215,7 +215,17 @@ enum SessionEvent {
     Rested,
 }
 
-pub(super) async fn run(server: Arc<Server>, stream: Stream, mut origin: ConnectionOrigin) {
+/// Serves the first requests of a connection, and returns it with its unprocessed input.
+pub(super) type SessionPrelude =
+    Box<dyn for<'a> FnOnce(&'a Arc<Server>, &'a mut Session, Stream) -> PreludeFuture<'a> + Send>;
+type PreludeFuture<'a> = Pin<Box<dyn Future<Output = io::Result<(Stream, BytesMut)>> + Send + 'a>>;
+
+pub(super) async fn run(
+    server: Arc<Server>,
+    stream: Stream,
+    mut origin: ConnectionOrigin,
+    prelude: Option<SessionPrelude>,
+) {
     let metrics = server.node.metrics();
     metrics.total_connections_received.bump();
     let Some(mut stream) = TlsAcceptor::secure(server.tls.as_deref(), stream, &mut origin).await
@@ -237,7 +247,16 @@ pub(super) async fn run(server: Arc<Server>, stream: Stream, mut origin: Connect
     let mut session = Session::new(&server, client.clone());
     session.connect_slowlog(&server);
     session.log_in_implicitly(&server, certificate_user);
-    let outcome = unless_killed(&client, session.run_loop(&server, &mut stream)).await;
+    let mut input = BytesMut::with_capacity(READ_SIZE);
+    if let Some(prelude) = prelude {
+        let Ok(rest) = prelude(&server, &mut session, stream).await else { return };
+        (stream, input) = rest;
+    }
+    let outcome = unless_killed(&client, session.run_loop(&server, &mut stream, input)).await;
+    if server.node.may_reject_clients() {
+        // What follows may wait for a stalled disk.
+        drop(stream);
+    }
     session.unsubscribe_all(&server);
     session.stop_monitor(&server);
     session.stop_tracking(&server);
@@ -372,14 +391,18 @@ impl Session {
         self.role != ListenerRole::Sentinel && self.login.is_logged_in()
     }
 
-    async fn run_loop(&mut self, server: &Server, stream: &mut Stream) -> io::Result<()> {
+    async fn run_loop(
+        &mut self,
+        server: &Server,
+        stream: &mut Stream,
+        mut input: BytesMut,
+    ) -> io::Result<()> {
         let Stream { reader, writer } = stream;
-        let mut input = BytesMut::with_capacity(READ_SIZE);
         let mut scanner = RequestScanner::new();
         let mut out = Reply::new(Protocol::Resp2);
         let replies = self.replies.clone();
         let client = self.client.clone();
-        let mut reason = StopReason::Drained;
+        let mut reason = if input.is_empty() { StopReason::Drained } else { StopReason::NewInput };
         loop {
             if !self.refresh_user(server) {
                 return self.close_revoked(server, writer, &mut out).await;

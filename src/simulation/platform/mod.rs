@@ -22,6 +22,7 @@ use crate::net::simulated::{self as network, address_of};
 use crate::runtime::simulator::{self, Machine, ProcessId};
 use crate::storage::log::disk::Disk;
 use crate::storage::log::tests::sim_disk::SimDisk;
+use crate::support::disk_delay::DiskDelay;
 
 use super::harness::nodes::{Addresses, Launch, WAN_ROUND_TRIP};
 
@@ -191,6 +192,14 @@ impl Testbed {
 
     pub(crate) fn set_sync_delay_ms(&self, id: usize, delay_ms: i64) {
         self.hosts[&id].disk.set_sync_time(Duration::from_millis(delay_ms.unsigned_abs()));
+    }
+
+    pub(crate) fn set_disk_delay(&self, id: usize, delay: DiskDelay) {
+        self.hosts[&id].disk.set_delay(delay);
+    }
+
+    pub(crate) fn set_lookup_time(&self, time: Duration) {
+        network::set_lookup_time(time);
     }
 
     /// Unlike the fault test's, it also tears writes and loses changes of directories.

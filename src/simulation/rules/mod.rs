@@ -4,8 +4,10 @@
 //! No periodic exchange runs here, because that would repair what a missing rule has caused.
 
 mod data_loss;
+mod disk_stalls;
 mod failover;
 mod hints;
+mod names;
 mod quorums;
 mod tombstones;
 

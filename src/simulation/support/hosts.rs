@@ -20,6 +20,7 @@ use crate::storage::log::disk::{Disk, FileMode};
 use crate::storage::log::tests::sim_disk::SimDisk;
 
 use super::cluster::{Cluster, Options, Ports};
+use super::disk_delay::DiskDelay;
 
 /// Code takes no time here, so only this keeps clients from sending requests faster than the
 /// simulation can run them.
@@ -112,6 +113,10 @@ impl Cluster {
 
     pub(crate) fn set_sync_delay_ms(&self, node: usize, delay_ms: i64) {
         self.hosts.testbed.set_sync_delay_ms(node, delay_ms);
+    }
+
+    pub(crate) fn set_disk_delay(&self, node: usize, delay: DiskDelay) {
+        self.hosts.testbed.set_disk_delay(node, delay);
     }
 
     pub(crate) fn set_disk_full(&self, node: usize, is_full: bool) {

@@ -10,6 +10,8 @@ pub(crate) mod bank;
 pub(crate) mod client;
 #[path = "../../../tests/blackbox/support/cluster.rs"]
 pub(crate) mod cluster;
+#[path = "../../../tests/blackbox/support/disk_delay.rs"]
+pub(crate) mod disk_delay;
 #[path = "../../../tests/blackbox/support/divergence.rs"]
 pub(crate) mod divergence;
 #[path = "../../../tests/blackbox/support/env.rs"]

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use rustix::fs::statvfs;
 
 use super::file_calls;
+use super::timed_disk::TimedDisk;
 
 /// Bytes copied per read and write.
 const COPY_CHUNK_SIZE: usize = 1 << 20;
@@ -77,8 +78,8 @@ pub struct DiskSpace {
 
 /// The file system of the machine that this process runs on.
 pub(crate) fn local_disk() -> Arc<dyn Disk> {
-    if_simulated!(Arc::new(super::tests::sim_disk::SimDisk::of_current_machine()));
-    Arc::new(RealDisk)
+    if_simulated!(Arc::new(TimedDisk(super::tests::sim_disk::SimDisk::of_current_machine())));
+    Arc::new(TimedDisk(RealDisk))
 }
 
 /// `None` in place of the error that a file or directory does not exist.

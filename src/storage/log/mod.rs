@@ -27,6 +27,7 @@ pub mod segment;
 mod segments;
 mod sync_watermark;
 pub mod syncer;
+pub(crate) mod timed_disk;
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -5,6 +5,7 @@ mod degraded;
 mod linear;
 mod regions;
 mod shards;
+mod stalls;
 
 use std::env;
 use std::fmt;

@@ -18,7 +18,7 @@
 //! `eventual` and `quorum`, and [`linear`] holds that level to its stronger promise. [`degraded`]
 //! runs all levels at their limits and without a member, and checks that they keep serving.
 //! [`regions`] runs them in regions that are far apart, and [`shards`] level `linear` in many
-//! groups.
+//! groups. [`stalls`] adds disks that hang, and a slow name server.
 
 mod bulk_load;
 mod check;
@@ -34,6 +34,7 @@ pub(crate) mod nodes;
 pub(crate) mod regions;
 pub(crate) mod schedule;
 pub(crate) mod shards;
+pub(crate) mod stalls;
 mod workload;
 
 use std::collections::BTreeMap;
@@ -69,6 +70,9 @@ impl Plan {
     /// Adds the conditions, and the build to upgrade from.
     fn launch(&self, launch: Launch) -> Launch {
         let old_program = env::var_os("FAULT_UPGRADE_FROM").map(PathBuf::from);
+        let uses_names = self.opening.iter().any(|fault| schedule::STALLS.contains(fault));
+        let launch =
+            Launch { uses_names, uses_machines: launch.uses_machines || uses_names, ..launch };
         Launch { old_program, conditions: self.conditions, ..launch }
     }
 

@@ -53,6 +53,8 @@ pub(crate) struct Launch {
     pub(crate) old_program: Option<PathBuf>,
     /// Whether the hosts' clocks can jump, and their power can fail.
     pub(crate) uses_machines: bool,
+    /// Whether the nodes know each other by name.
+    pub(crate) uses_names: bool,
     /// If there are any, each node also gets a disk of its own.
     pub(crate) conditions: Option<Conditions>,
 }
@@ -149,7 +151,14 @@ impl Nodes {
     pub(crate) fn member(&self, id: usize) -> String {
         let Node { at, region, .. } = &self.nodes[&id];
         let region = region.map_or(String::new(), |region| format!(";region=r{region}"));
-        format!("{id}={}@{}{region}", at.clients, at.peers.port())
+        // A node that joins announces its address.
+        let clients =
+            if id <= self.launch.size { self.endpoint(at.clients) } else { at.clients.to_string() };
+        format!("{id}={clients}@{}{region}", at.peers.port())
+    }
+
+    fn endpoint(&self, at: SocketAddr) -> String {
+        if self.launch.uses_names { format!("localhost:{}", at.port()) } else { at.to_string() }
     }
 
     /// A node that still runs the old build.
@@ -230,7 +239,7 @@ impl Nodes {
         let Node { at, region, old_program } = &self.nodes[&id];
         let region = region.map_or(String::new(), |region| format!("--region r{region}"));
         let others = self.nodes.iter().filter(|(other, _)| **other != id);
-        let others: Vec<String> = others.map(|(_, node)| node.at.clients.to_string()).collect();
+        let others: Vec<String> = others.map(|(_, node)| self.endpoint(node.at.clients)).collect();
         let membership = match id <= self.launch.size {
             true => format!("--members {}", self.initial_members),
             false => format!("--announce-peer {} --join {}", at.peers, others.join(",")),

@@ -17,7 +17,7 @@ use crate::platform::{Cut, Edge, Instant, thread};
 use super::bulk_load::BulkLoad;
 use super::degradation::Degradation;
 use super::nodes::Nodes;
-use super::{WITHIN, eventually, liveness};
+use super::{WITHIN, eventually, liveness, stalls};
 
 /// How long clients write before the faults and after the heal. Like the duration of a fault these
 /// are part of the schedule: nothing is assumed to be finished afterwards.
@@ -74,6 +74,12 @@ pub(crate) enum Fault {
     /// The same for a member that is cut off, and serves its own clients if it can.
     AwayCutOff,
     FullDisk,
+    /// Some kinds of calls to one disk do not return.
+    HungDisk,
+    SlowDisk,
+    SlowDisks,
+    /// Lookups take seconds from now on, and a node restarts.
+    SlowNames,
 }
 
 use Fault::*;
@@ -85,6 +91,7 @@ pub(crate) const REGIONAL: [Fault; 2] = [CutRegion, KillRegion];
 pub(crate) const POWER: [Fault; 2] = [PowerCut, PowerCutAll];
 pub(crate) const CLOCK: [Fault; 2] = [ClockJump, ClockJumpAll];
 pub(crate) const DEGRADATION: [Fault; 3] = [AwayDead, AwayCutOff, FullDisk];
+pub(crate) const STALLS: [Fault; 4] = [SlowNames, SlowDisks, SlowDisk, HungDisk];
 
 /// How long an [`Outage`] lasts.
 pub(crate) const OUTAGE: Duration = Duration::from_secs(8);
@@ -119,6 +126,10 @@ impl Fault {
             AwayDead => "member away: dead",
             AwayCutOff => "member away: cut off",
             FullDisk => "full disk",
+            HungDisk => "stall: disk hangs",
+            SlowDisk => "stall: slow disk",
+            SlowDisks => "stall: all disks slow",
+            SlowNames => "stall: slow name server",
         }
     }
 }
@@ -236,7 +247,7 @@ impl Schedule {
         }
         let main = match self.deck.pop() {
             None => return Vec::new(),
-            Some(Outage) => return vec![Outage],
+            Some(alone @ (Outage | SlowDisks)) => return vec![alone],
             Some(Join | Remove) if members > self.size => Remove,
             Some(Join | Remove) => Join,
             Some(other) => other,
@@ -286,6 +297,10 @@ impl Round {
     pub(crate) fn may_shorten_ttls(&self) -> bool {
         let is_held_back = self.clock_offset_s < 0 && self.faults.len() > 1;
         self.faults.contains(&ClockJumpAll) || self.faults.contains(&ClockJump) && is_held_back
+    }
+
+    pub(crate) fn has_stall(&self) -> bool {
+        self.faults.iter().any(|fault| STALLS.contains(fault))
     }
 
     /// Begins the faults, lets them last, and heals them.
@@ -359,6 +374,12 @@ impl Round {
                     let begun = Degradation::begin(fault, nodes, observer, &mut rng)?;
                     running.clone_from(&degradation.insert(begun).healthy);
                 }
+                HungDisk | SlowDisk | SlowDisks | SlowNames => {
+                    // Clients that hang with a disk would hold up the report of a failure.
+                    stalls::begin(fault, node, nodes, observer, &mut rng)
+                        .inspect_err(|_| stalls::end(nodes))?;
+                    running.retain(|&id| id != node);
+                }
                 RequireEncryption => nodes.require_encryption()?,
                 Join => nodes.launch(self.joiner.expect("it was reserved"))?,
                 Remove => {
@@ -412,6 +433,9 @@ impl Round {
         if rng.bool() {
             nodes.log("heal");
             nodes.heal();
+        }
+        if self.has_stall() {
+            stalls::end(nodes);
         }
         paused.into_iter().for_each(|node| nodes.signal(node, Signal::CONT));
         down.iter().try_for_each(|&node| nodes.launch(node))?;

@@ -8,6 +8,7 @@ pub(crate) mod cli;
 pub(crate) mod config_changes;
 pub(crate) mod console;
 pub(crate) mod containers;
+pub(crate) mod disk_stalls;
 pub(crate) mod eviction;
 pub(crate) mod hostile_clients;
 pub(crate) mod hostile_peers;

@@ -21,6 +21,7 @@ use tempfile::TempDir;
 
 use crate::harness::nodes::{Addresses, Launch};
 use crate::harness::{WITHIN, eventually};
+use crate::support::disk_delay::DiskDelay;
 use crate::support::hosts::{free_ports, program};
 use crate::support::machine::{self, Machine};
 use crate::support::volume::Volume;
@@ -172,6 +173,15 @@ impl Testbed {
     /// Slows down every sync, until the next power cut.
     pub(crate) fn set_sync_delay_ms(&mut self, id: usize, delay_ms: i64) {
         self.machine(id).set_sync_delay_ms(delay_ms);
+    }
+
+    pub(crate) fn set_disk_delay(&mut self, id: usize, delay: DiskDelay) {
+        self.machine(id).set_disk_delay(delay);
+    }
+
+    /// Sets how long each lookup of a name takes, on the present hosts.
+    pub(crate) fn set_lookup_time(&self, time: Duration) {
+        self.hosts.values().flat_map(|host| &host.machine).for_each(|it| it.set_lookup_time(time));
     }
 
     /// Discards what a killed node had not synced, and returns how many bytes that was.

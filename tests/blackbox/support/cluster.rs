@@ -30,6 +30,8 @@ pub(crate) struct Options {
     pub(crate) joiners: usize,
     /// The region of each node and joiner; empty for a cluster without regions.
     pub(crate) regions: Vec<&'static str>,
+    /// The host of every node in `--members`.
+    pub(crate) host: &'static str,
     pub(crate) n: usize,
     pub(crate) r: usize,
     pub(crate) w: usize,
@@ -65,6 +67,7 @@ impl Options {
             nodes,
             joiners: 0,
             regions: Vec::new(),
+            host: "127.0.0.1",
             n,
             r,
             w,
@@ -196,7 +199,7 @@ impl Cluster {
             let peer_port = self.hosts.relay_port(i, to).unwrap_or(own);
             let region =
                 self.region(to + 1).map_or(String::new(), |name| format!(";region={name}"));
-            format!("{}=127.0.0.1:{port}@{peer_port}{region}", to + 1)
+            format!("{}={}:{port}@{peer_port}{region}", to + 1, self.options.host)
         };
         // A joining node also lists itself, unless the test is about one that does not.
         let is_listed = |to: usize| {

@@ -1,5 +1,5 @@
-// Preloaded into a node, so that a test can set its wall clock and cut its power. `machine.rs`
-// owns the files in $TEST_MACHINE_DIR and describes them.
+// Preloaded into a node, so that a test can set its wall clock, stall its disk and cut its power.
+// `machine.rs` owns the files in $TEST_MACHINE_DIR and describes them.
 
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -23,7 +23,13 @@ struct control {
     int64_t sync_delay_ms;
     int64_t starts;
     int64_t monotonic_lag_s;
+    int64_t delayed_calls;
+    int64_t call_delay_ms;
+    int64_t lookup_ms;
 };
+
+// The bits of `delayed_calls`.
+enum { SYNCS = 1, WRITES = 2, READS = 4, RENAMES = 8 };
 
 static volatile struct control *control;
 static int journal = -1;
@@ -73,12 +79,44 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
     return result;
 }
 
+static void sleep_ms(int64_t ms) {
+    struct timespec left = {ms / 1000, ms % 1000 * 1000000};
+    while (ms > 0 && nanosleep(&left, &left) != 0 && errno == EINTR) {
+    }
+}
+
+// Blocks for as long as this kind of call is delayed.
+static void hold(int call) {
+    const int64_t step_ms = 20;
+    int64_t waited_ms = 0;
+    while (control != NULL && (control->delayed_calls & call) && waited_ms < control->call_delay_ms) {
+        sleep_ms(step_ms);
+        waited_ms += step_ms;
+    }
+}
+
+ssize_t pwrite64(int fd, const void *bytes, size_t size, off64_t offset) {
+    hold(WRITES);
+    return syscall(SYS_pwrite64, fd, bytes, size, offset);
+}
+
+ssize_t pread64(int fd, void *bytes, size_t size, off64_t offset) {
+    hold(READS);
+    return syscall(SYS_pread64, fd, bytes, size, offset);
+}
+
+int rename(const char *from, const char *to) {
+    hold(RENAMES);
+    return renameat(AT_FDCWD, from, AT_FDCWD, to);
+}
+
 // The machine's name server never answers for the host `silent`.
 int getaddrinfo(const char *host, const char *service, const struct addrinfo *hints,
                 struct addrinfo **found) {
     while (host != NULL && strcmp(host, "silent") == 0) {
         pause();
     }
+    sleep_ms(control->lookup_ms);
     __typeof__(getaddrinfo) *libc_getaddrinfo = dlsym(RTLD_NEXT, "getaddrinfo");
     return libc_getaddrinfo(host, service, hints, found);
 }
@@ -99,15 +137,14 @@ static void record(const char *event, const struct stat *file) {
 static int sync_file(long call, int fd) {
     struct stat before;
     if (!is_regular(fd, &before)) {
+        hold(SYNCS);
         if (control != NULL && fstat(fd, &before) == 0) {
             record("synced-directory", &before);
         }
         return syscall(call, fd);
     }
-    int64_t delay_ms = control->sync_delay_ms;
-    struct timespec delay = {delay_ms / 1000, delay_ms % 1000 * 1000000};
-    while (delay_ms > 0 && nanosleep(&delay, &delay) != 0 && errno == EINTR) {
-    }
+    sleep_ms(control->sync_delay_ms);
+    hold(SYNCS);
     int result = syscall(call, fd);
     if (result == 0) {
         record("synced", &before);

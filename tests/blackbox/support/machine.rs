@@ -5,7 +5,7 @@
 //!
 //! | file | |
 //! |---|---|
-//! | `control` | native `i64`: clock offset, delay of each sync, count of starts, monotonic lag |
+//! | `control` | the native `i64` fields of `struct control` |
 //! | `journal` | lines of `EVENT INODE LENGTH`: `synced`, `truncated` or `synced-directory` |
 //! | `boot_id` | what the node reads instead of the kernel's boot id |
 //!
@@ -17,14 +17,19 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use fastrand::Rng;
+
+use super::disk_delay::DiskDelay;
 
 /// Offsets in the control file.
 const CLOCK_OFFSET: u64 = 0;
 const SYNC_DELAY: u64 = 8;
 const STARTS: u64 = 16;
 const MONOTONIC_LAG: u64 = 24;
+const DISK_DELAY: u64 = 32;
+const LOOKUP_TIME: u64 = 48;
 
 const SYNCED_DIRECTORY: &str = "synced-directory";
 
@@ -53,7 +58,7 @@ impl Machine {
     pub(crate) fn new(library: &Path, dir: PathBuf) -> Machine {
         fs::create_dir(&dir).expect("a directory");
         let control = File::create_new(dir.join("control")).expect("a file");
-        control.set_len(MONOTONIC_LAG + 8).expect("a file");
+        control.set_len(LOOKUP_TIME + 8).expect("a file");
         let mut machine = Machine { library: library.to_owned(), dir, control, boots: 0 };
         machine.boot("");
         machine
@@ -101,6 +106,17 @@ impl Machine {
     /// Slows down every sync, until the next power cut.
     pub(crate) fn set_sync_delay_ms(&self, delay_ms: i64) {
         self.control.write_all_at(&delay_ms.to_ne_bytes(), SYNC_DELAY).expect("the control file");
+    }
+
+    pub(crate) fn set_disk_delay(&self, DiskDelay { calls, ms }: DiskDelay) {
+        let fields = [calls.into(), ms.into()].map(i64::to_ne_bytes).concat();
+        self.control.write_all_at(&fields, DISK_DELAY).expect("the control file");
+    }
+
+    /// Sets how long each lookup of a name takes.
+    pub(crate) fn set_lookup_time(&self, time: Duration) {
+        let ms = time.as_millis() as i64;
+        self.control.write_all_at(&ms.to_ne_bytes(), LOOKUP_TIME).expect("the control file");
     }
 
     /// Leaves `data_dir` as a power cut would, and reboots. The node must have been killed. Each

@@ -9,6 +9,7 @@ pub(crate) mod bank;
 pub(crate) mod client;
 pub(crate) mod cluster;
 pub(crate) mod dev_cluster;
+pub(crate) mod disk_delay;
 pub(crate) mod divergence;
 pub(crate) mod env;
 pub(crate) mod filler;

@@ -25,6 +25,7 @@ use std::time::Duration;
 use crate::runtime::lock::{Mutex, MutexGuard};
 use crate::runtime::{simulator, thread};
 use crate::storage::log::disk::{Disk, DiskFile, DiskSpace, FileMode};
+use crate::support::disk_delay::{DiskDelay, READS, RENAMES, SYNCS, WRITES};
 
 /// The unit of atomic writes.
 const SECTOR: usize = 512;
@@ -95,6 +96,7 @@ struct DiskState {
     not_cached: bool,
     /// How long a sync takes in a simulation.
     sync_time: Duration,
+    delay: DiskDelay,
 }
 
 /// An in-memory file system with fault injection. Clones share the same disk.
@@ -118,6 +120,20 @@ impl SimDisk {
 
     pub(crate) fn set_sync_time(&self, time: Duration) {
         self.0.lock().sync_time = time;
+    }
+
+    pub(crate) fn set_delay(&self, delay: DiskDelay) {
+        self.0.lock().delay = delay;
+    }
+
+    /// Blocks for as long as this kind of call is delayed.
+    fn hold(&self, call: u8) {
+        const STEP_MS: u32 = 20;
+        let (mut waited_ms, delay) = (0, || self.0.lock().delay);
+        while delay().calls & call != 0 && waited_ms < delay().ms {
+            thread::sleep(Duration::from_millis(STEP_MS.into()));
+            waited_ms += STEP_MS;
+        }
     }
 
     /// Writes so far.
@@ -546,6 +562,7 @@ impl Disk for SimDisk {
     }
 
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        self.hold(READS);
         let state = self.lock_powered()?;
         Ok(state.inodes[state.file(path)?].live.clone())
     }
@@ -555,6 +572,7 @@ impl Disk for SimDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.hold(RENAMES);
         let mut state = self.lock_powered()?;
         state.check_dir(to.parent().expect("a path below the root"))?;
         let moved = match state.check_dir(from) {
@@ -593,6 +611,7 @@ impl Disk for SimDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        self.hold(SYNCS);
         self.lock_powered()?.sync(|state| {
             state.check_dir(dir)?;
             state.sync_dir(dir);
@@ -621,10 +640,12 @@ impl SimFile {
 
 impl DiskFile for SimFile {
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.disk.hold(WRITES);
         self.lock_powered()?.write(|state| state.write_at(self.number, offset, bytes))
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
+        self.disk.hold(READS);
         let state = self.lock_powered()?;
         if state.read_fails {
             return Err(io::Error::from_raw_os_error(INPUT_OUTPUT));
@@ -637,7 +658,7 @@ impl DiskFile for SimFile {
     }
 
     fn read_if_cached(&self, offset: u64, buffer: &mut [u8]) -> io::Result<Option<usize>> {
-        if self.lock_powered()?.not_cached {
+        if self.lock_powered().map(|state| state.not_cached || state.delay.calls & READS != 0)? {
             return Ok(None);
         }
         let wanted = buffer.len();
@@ -669,6 +690,7 @@ impl DiskFile for SimFile {
 
     fn sync(&self) -> io::Result<()> {
         let (tick, time) = self.lock_powered().map(|state| (state.tick, state.sync_time))?;
+        self.disk.hold(SYNCS);
         if !time.is_zero() {
             thread::sleep(time);
         }

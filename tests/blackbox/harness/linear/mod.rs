@@ -324,7 +324,7 @@ impl Run {
     fn rules(&self, round: Option<&Round>) -> Rules {
         let has_pause = round.is_some_and(|round| round.faults.contains(&Fault::Pause));
         let reply_within = match self.load {
-            _ if has_pause => REPLY_TIMEOUT,
+            _ if has_pause || round.is_some_and(Round::has_stall) => REPLY_TIMEOUT,
             Some(_) => REPLY_WITHIN.max(resume_within()),
             None => REPLY_WITHIN,
         };

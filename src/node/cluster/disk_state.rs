@@ -1,0 +1,125 @@
+//! The state of this node's disk and of its peers' disks ([`crate::membership::disk_stall`]).
+//!
+//! Invariant: nothing here takes a lock that a thread may hold while it waits for the disk.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use crate::base::id::{MemberIndex, NodeId, VnodeId};
+use crate::base::time::MonotonicMs;
+use crate::membership::disk_stall::{DiskVerdict, PeerCover};
+use crate::membership::heartbeat::GossipReport;
+use crate::runtime::lock::Mutex;
+
+use super::Cluster;
+
+/// This node's disk, and what the node has done about it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct DiskStatus {
+    pub verdict: DiskVerdict,
+    /// Since when the node has been waiting for its links, after it had stepped down.
+    pub(in crate::node) relinking_since: Option<MonotonicMs>,
+    /// Stalls since the process started.
+    pub stalls: u64,
+}
+
+impl DiskStatus {
+    /// Whether the node serves no data, and is not quorum-eligible.
+    pub(crate) fn has_stepped_down(&self) -> bool {
+        self.verdict.must_step_down || self.relinking_since.is_some()
+    }
+
+    /// Why the disk makes the node unready, phrased to follow "this node …".
+    pub(crate) fn unready_reason(&self) -> Option<&'static str> {
+        match self.has_stepped_down() {
+            true => Some("has stepped down because its disk has stalled"),
+            false => self.verdict.is_hung.then_some("waits for its disk, which has stalled"),
+        }
+    }
+}
+
+/// What the disk watchdog shares with the rest of the node.
+#[derive(Debug, Default)]
+pub(crate) struct SharedDiskState {
+    status: watch::Sender<DiskStatus>,
+    timeout_ms: AtomicU64,
+    /// The reports of the live peers. A copy, because the gossip thread may wait for the disk
+    /// while it holds its own.
+    peers: Mutex<BTreeMap<NodeId, GossipReport>>,
+}
+
+impl SharedDiskState {
+    pub(crate) fn status(&self) -> DiskStatus {
+        *self.status.borrow()
+    }
+
+    /// Waits for a status that `is_wanted`. Cancel-safe.
+    pub(crate) async fn wait_for(&self, is_wanted: fn(&DiskStatus) -> bool) {
+        // The sender lives as long as `self`.
+        let _ = self.status.subscribe().wait_for(is_wanted).await;
+    }
+
+    pub(in crate::node) fn update(&self, change: impl FnOnce(&mut DiskStatus)) {
+        self.status.send_if_modified(|status| {
+            let before = *status;
+            change(status);
+            *status != before
+        });
+    }
+
+    /// Sets `disk-stall-timeout`.
+    pub(crate) fn set_timeout(&self, timeout: Duration) {
+        self.timeout_ms.store(timeout.as_millis() as u64, Ordering::Relaxed);
+    }
+
+    pub(in crate::node) fn timeout_ms(&self) -> u64 {
+        self.timeout_ms.load(Ordering::Relaxed)
+    }
+
+    /// Records the report of a live peer, or with `None` that it is not alive.
+    pub(in crate::node) fn set_peer(&self, peer: NodeId, report: Option<GossipReport>) {
+        match report {
+            Some(report) => self.peers.lock().insert(peer, report),
+            None => self.peers.lock().remove(&peer),
+        };
+    }
+}
+
+impl Cluster {
+    /// The reports of the peers that are alive.
+    pub(in crate::node) fn live_reports(&self) -> BTreeMap<MemberIndex, GossipReport> {
+        let peers = self.disk.peers.lock();
+        peers
+            .iter()
+            .filter_map(|(node, report)| Some((self.routes.index(*node)?, *report)))
+            .collect()
+    }
+
+    /// How well the peers whose disks take at most `wait_ms_max` can serve without this node.
+    pub(in crate::node) fn peer_cover(&self, wait_ms_max: u64) -> PeerCover {
+        let mut fast = self.live_reports();
+        fast.retain(|_, report| u64::from(report.disk_wait_ms) <= wait_ms_max);
+        let is_covered = |vnode: VnodeId| {
+            let replicas = self.routes.replicas(vnode);
+            let plan = self.quorum().default_for(replicas.len());
+            let required = match self.is_default_linear() {
+                true => replicas.len() / 2 + 1,
+                false => usize::from(plan.write_required().max(plan.read_required())),
+            };
+            let reports = replicas.iter().filter_map(|peer| fast.get(peer));
+            reports.filter(|report| report.counting).count() >= required
+        };
+        let mut main =
+            self.replica_vnodes().take_while(|vnode| vnode.0 < self.routes.main_vnodes());
+        if fast.is_empty() {
+            PeerCover::None
+        } else if main.all(is_covered) {
+            PeerCover::Full
+        } else {
+            PeerCover::Partial
+        }
+    }
+}

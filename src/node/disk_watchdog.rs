@@ -1,0 +1,139 @@
+//! The thread that watches the disk, and takes the node out of the cluster while it has stalled
+//! ([`crate::membership::disk_stall`]).
+//!
+//! ```text
+//!  disk calls ─► detector ─► status ─┬─► data links: closed and refused
+//!      ▲            ▲                ├─► heartbeats: the wait time, and a goodbye
+//!    probe ◄── peers' heartbeats     └─► clients, readiness, INFO, metrics
+//! ```
+//!
+//! Without data links the node is fenced as a coordinator, and deposed in every Raft group. The
+//! goodbye spares its peers the reconnect timeout. It returns like a node that was paused.
+//!
+//! Invariant: this thread never waits for the disk, or for a lock whose holder may. Any other
+//! thread may be stuck. So it does not even log: standard error may be a file on that disk.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tracing::{error, info, warn};
+
+use crate::base::fsync::FsyncPolicy;
+use crate::membership::disk_stall::{DiskVerdict, StallDetector};
+use crate::peer::state::DownReason;
+use crate::runtime::thread::{self, Thread};
+use crate::storage::log::disk::{FileMode, local_disk};
+use crate::storage::log::timed_disk::DiskCalls;
+
+use super::Node;
+
+const TICK_MS: u64 = 100;
+
+/// The file in the data directory that a probe writes and removes.
+const PROBE_FILE: &str = "probe";
+
+/// The state of the watchdog thread.
+#[derive(Debug, Default)]
+pub(crate) struct DiskWatchdog {
+    detector: StallDetector,
+    /// Counts ticks, so it stands still while the process is paused.
+    now_ms: u64,
+    probe: Option<Thread>,
+}
+
+impl DiskWatchdog {
+    /// Watches the disk for as long as `node` lives.
+    ///
+    /// # Errors
+    /// The thread cannot be started.
+    pub(crate) fn spawn(node: &Arc<Node>) -> io::Result<()> {
+        let (node, mut watchdog) = (Arc::downgrade(node), DiskWatchdog::default());
+        let watch = move || {
+            while let Some(node) = node.upgrade() {
+                watchdog.tick(&node);
+                thread::sleep(Duration::from_millis(TICK_MS));
+            }
+        };
+        thread::spawn("disk-watchdog", watch).map(drop)
+    }
+
+    fn tick(&mut self, node: &Node) {
+        let cluster = &node.cluster;
+        self.now_ms += TICK_MS;
+        let replies_await_sync = node.executor.groups.is_any()
+            || node.engine.log.as_ref().is_some_and(|log| log.fsync() == FsyncPolicy::Always);
+        let verdict = self.detector.on_sample(
+            self.now_ms,
+            cluster.disk.timeout_ms(),
+            DiskCalls::of_process().sample(TICK_MS),
+            replies_await_sync,
+            &|wait_ms_max| cluster.peer_cover(wait_ms_max),
+        );
+        publish(node, verdict);
+        let is_suspect = verdict.wait_ms > 0 || verdict.must_step_down;
+        if is_suspect {
+            control_links(node, verdict);
+        }
+        // An idle disk looks healthy. A slow peer compares itself with this one.
+        if is_suspect || cluster.live_reports().values().any(|peer| peer.disk_wait_ms > 0) {
+            self.start_probe(node.engine.node_state.dir());
+        }
+    }
+
+    fn start_probe(&mut self, dir: &Path) {
+        if self.probe.as_ref().is_none_or(Thread::is_finished) {
+            let path = dir.join(PROBE_FILE);
+            self.probe = thread::spawn("disk-probe", move || probe(&path)).ok();
+        }
+    }
+}
+
+fn publish(node: &Node, verdict: DiskVerdict) {
+    let before = node.cluster.disk.status().verdict;
+    node.cluster.disk.update(|status| {
+        status.verdict = verdict;
+        status.stalls += u64::from(verdict.is_stalled && !before.is_stalled);
+        if verdict.must_step_down != before.must_step_down {
+            status.relinking_since = before.must_step_down.then(|| node.cluster.monotonic_now());
+            node.update_client_gate(status);
+        }
+    });
+    if (verdict.is_stalled, verdict.must_step_down) != (before.is_stalled, before.must_step_down) {
+        let _ = thread::spawn("disk-report", move || log_change(verdict));
+    }
+}
+
+fn log_change(DiskVerdict { wait_ms, is_stalled, must_step_down, .. }: DiskVerdict) {
+    match (is_stalled, must_step_down) {
+        (true, true) => error!(wait_ms, "disk has stalled; stepping down so that peers take over"),
+        (true, false) => {
+            error!(wait_ms, "disk has stalled; no peer can take over, so requests may wait")
+        }
+        (false, true) => warn!("disk answers again, but has stalled repeatedly; returning later"),
+        (false, false) => info!("disk answers again; resuming service"),
+    }
+}
+
+/// Closes the data links, or else keeps them open although their readers wait for the disk.
+fn control_links(node: &Node, verdict: DiskVerdict) {
+    let Some(links) = node.replication.running() else { return };
+    for link in links.peers().filter_map(|peer| links.outbox(peer)) {
+        match verdict.must_step_down {
+            true => link.close(DownReason::DiskStalled),
+            false => link.keep_alive(),
+        }
+    }
+}
+
+/// Makes each kind of call once. Only their duration matters: an error is an answer too.
+fn probe(path: &Path) {
+    let disk = local_disk();
+    if let Ok(file) = disk.open_or_create(path, FileMode::Normal) {
+        let _ = file.write_at(0, b"\n");
+        let _ = file.sync();
+        let _ = file.read_at(0, &mut [0]);
+        let _ = disk.remove(path);
+    }
+}

@@ -1,0 +1,224 @@
+//! A [`Disk`] that records its running calls, so that another thread can tell when one hangs.
+//!
+//! A call takes a slot, and leaves its start time there until it returns. That time comes from a
+//! clock that only the observer advances. So a call reads no system clock, and a pause of the whole
+//! process is not blamed on the disk.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
+use crate::membership::disk_stall::DiskSample;
+
+use super::disk::{Disk, DiskFile, DiskSpace, FileMode};
+
+/// Further concurrent calls are not recorded. They are younger than those that are.
+const SLOTS: usize = 1_024;
+
+/// A slot is `FREE`, or has the start time in milliseconds above these bits.
+const KIND_BITS: u32 = 2;
+const FREE: u64 = 0;
+const ACCESS: u64 = 1;
+const SYNC: u64 = 2;
+
+/// The running disk calls of a process.
+#[derive(Debug)]
+pub(crate) struct DiskCalls {
+    /// The observer's time, shifted by `KIND_BITS`.
+    clock: AtomicU64,
+    slots: [AtomicU64; SLOTS],
+}
+
+impl DiskCalls {
+    const fn new() -> DiskCalls {
+        DiskCalls { clock: AtomicU64::new(0), slots: [const { AtomicU64::new(FREE) }; SLOTS] }
+    }
+
+    #[inline]
+    pub(crate) fn of_process() -> &'static DiskCalls {
+        static CALLS: DiskCalls = DiskCalls::new();
+        if_simulated!(tests::calls_of_simulated_process());
+        &CALLS
+    }
+
+    /// Advances the clock, and returns the ages of the oldest calls.
+    pub(crate) fn sample(&self, elapsed_ms: u64) -> DiskSample {
+        let now_ms = self.clock.fetch_add(elapsed_ms << KIND_BITS, Relaxed) >> KIND_BITS;
+        let mut sample = DiskSample::default();
+        for call in self.slots.iter().map(|slot| slot.load(Relaxed)).filter(|call| *call != FREE) {
+            let oldest = if call & SYNC != 0 { &mut sample.sync_ms } else { &mut sample.access_ms };
+            *oldest = now_ms.saturating_sub(call >> KIND_BITS).max(*oldest);
+        }
+        sample
+    }
+
+    #[inline]
+    fn record<T>(&self, kind: u64, call: impl FnOnce() -> T) -> T {
+        let entry = self.clock.load(Relaxed) | kind;
+        let take = |slot: &&AtomicU64| slot.compare_exchange(FREE, entry, Relaxed, Relaxed).is_ok();
+        let slot = self.slots.iter().find(take);
+        let outcome = call();
+        if let Some(slot) = slot {
+            slot.store(FREE, Relaxed);
+        }
+        outcome
+    }
+}
+
+#[inline]
+fn timed<T>(kind: u64, call: impl FnOnce() -> T) -> T {
+    DiskCalls::of_process().record(kind, call)
+}
+
+fn open_timed(
+    open: impl FnOnce() -> io::Result<Arc<dyn DiskFile>>,
+) -> io::Result<Arc<dyn DiskFile>> {
+    Ok(Arc::new(TimedFile(Some(timed(ACCESS, open)?))))
+}
+
+/// Records the calls of a disk and its files in the [`DiskCalls`] of the process.
+#[derive(Debug)]
+pub(super) struct TimedDisk<D>(pub(super) D);
+
+impl<D: Disk> Disk for TimedDisk<D> {
+    fn create_dir(&self, path: &Path) -> io::Result<()> {
+        timed(ACCESS, || self.0.create_dir(path))
+    }
+
+    fn create_private_dir(&self, path: &Path) -> io::Result<()> {
+        timed(ACCESS, || self.0.create_private_dir(path))
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        timed(ACCESS, || self.0.list(dir))
+    }
+
+    fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        open_timed(|| self.0.create(path))
+    }
+
+    fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        open_timed(|| self.0.open(path))
+    }
+
+    fn open_or_create(&self, path: &Path, mode: FileMode) -> io::Result<Arc<dyn DiskFile>> {
+        open_timed(|| self.0.open_or_create(path, mode))
+    }
+
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        timed(ACCESS, || self.0.read(path))
+    }
+
+    fn exists(&self, path: &Path) -> bool {
+        timed(ACCESS, || self.0.exists(path))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        timed(ACCESS, || self.0.rename(from, to))
+    }
+
+    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        timed(ACCESS, || self.0.link(from, to))
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        timed(ACCESS, || self.0.remove(path))
+    }
+
+    fn remove_dir(&self, dir: &Path) -> io::Result<()> {
+        timed(ACCESS, || self.0.remove_dir(dir))
+    }
+
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        timed(SYNC, || self.0.sync_dir(dir))
+    }
+
+    fn space(&self, dir: &Path) -> io::Result<DiskSpace> {
+        timed(ACCESS, || self.0.space(dir))
+    }
+}
+
+/// It is empty only while it is dropped.
+#[derive(Debug)]
+struct TimedFile(Option<Arc<dyn DiskFile>>);
+
+impl TimedFile {
+    fn file(&self) -> &dyn DiskFile {
+        self.0.as_deref().expect("the file is open")
+    }
+}
+
+impl Drop for TimedFile {
+    /// close(2) waits for the disk if the file is unlinked, or on a network file system.
+    fn drop(&mut self) {
+        timed(ACCESS, || self.0 = None);
+    }
+}
+
+impl DiskFile for TimedFile {
+    fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        timed(ACCESS, || self.file().write_at(offset, bytes))
+    }
+
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
+        timed(ACCESS, || self.file().read_at(offset, buffer))
+    }
+
+    fn read_if_cached(&self, offset: u64, buffer: &mut [u8]) -> io::Result<Option<usize>> {
+        timed(ACCESS, || self.file().read_if_cached(offset, buffer))
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        timed(ACCESS, || self.file().len())
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        timed(ACCESS, || self.file().set_len(len))
+    }
+
+    fn reserve(&self, len: u64) -> io::Result<()> {
+        timed(ACCESS, || self.file().reserve(len))
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        timed(SYNC, || self.file().sync())
+    }
+
+    fn is_linked(&self) -> io::Result<bool> {
+        timed(ACCESS, || self.file().is_linked())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+    use std::collections::BTreeMap;
+
+    use crate::runtime::simulator::{ProcessId, current_process};
+
+    use super::*;
+
+    pub(super) fn calls_of_simulated_process() -> &'static DiskCalls {
+        thread_local! {
+            static ALL: RefCell<BTreeMap<ProcessId, &'static DiskCalls>> = RefCell::default();
+        }
+        let new = || &*Box::leak(Box::new(DiskCalls::new()));
+        ALL.with_borrow_mut(|all| *all.entry(current_process()).or_insert_with(new))
+    }
+
+    #[test]
+    fn sample_has_the_oldest_running_call_of_each_kind() {
+        let calls = DiskCalls::new();
+        calls.record(SYNC, || {
+            assert_eq!(calls.sample(100), DiskSample::default());
+            calls.record(ACCESS, || {
+                calls.sample(100);
+                let sample = calls.record(SYNC, || calls.sample(100));
+                assert_eq!(sample, DiskSample { access_ms: 100, sync_ms: 200 });
+            });
+        });
+        assert_eq!(calls.sample(100), DiskSample::default());
+    }
+}

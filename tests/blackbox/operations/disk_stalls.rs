@@ -1,0 +1,43 @@
+//! A node reports a stalled disk even while all threads of its runtime wait for it.
+
+use crate::support::client::Value;
+use crate::support::cluster::{Cluster, Options};
+use crate::support::disk_delay::{ALL_CALLS, DiskDelay};
+use crate::support::hosts::free_ports;
+use crate::support::http;
+use crate::support::poll::until;
+use crate::support::single_node::WITHIN;
+
+#[test]
+fn node_whose_threads_hang_in_writes_answers_probes_and_loses_no_request() {
+    for threads in [1, 4] {
+        let admin = free_ports(1)[0];
+        let args = format!("--threads {threads} --disk-stall-timeout 1 --admin-port {admin}");
+        let cluster =
+            Cluster::with(Options::new(1, 1, 1, 1).on_machines().password("p").args(&args));
+        let mut writers = Vec::from_iter((0..8).map(|_| cluster.client(1)));
+        cluster.machine(1).set_disk_delay(DiskDelay::hang(ALL_CALLS));
+        writers.iter_mut().for_each(|writer| writer.send(&["INCR", "count"]).unwrap());
+        until("the node is not ready", WITHIN, || match http::get(admin, "/readyz").unwrap() {
+            response if response.status == 503 => Ok(()),
+            response => Err(response.body),
+        });
+        assert_eq!(http::get(admin, "/healthz").unwrap().status, 200);
+        assert_eq!(http::get(admin, "/metrics").unwrap().metric("kvorum_disk_stalled"), Some(1.0));
+        let (status, output) = cluster.tool(1, &["status"]);
+        assert!(!status.success() && output.contains("password"), "{output}");
+
+        let mut late = cluster.client(1);
+        assert_eq!(late.info("persistence", "disk_stalled").unwrap(), "1");
+        assert_eq!(late.run("KV.READY").unwrap().error_code(), Some("NOTREADY"));
+        late.send(&["INCR", "count"]).unwrap();
+        writers.push(late);
+
+        cluster.machine(1).set_disk_delay(DiskDelay::default());
+        writers
+            .iter_mut()
+            .for_each(|writer| assert_eq!(writer.receive().unwrap().error_code(), None));
+        assert_eq!(cluster.client(1).run("GET count").unwrap(), Value::bulk("9"));
+        assert!(cluster.log_text(1).contains("disk has stalled"));
+    }
+}
