@@ -109,17 +109,19 @@ fn acl_check_cmd(args: &LuaArgs<'_>) -> mlua::Result<bool> {
     }
     let command = args.values().map(|arg| match arg {
         Value::String(_) | Value::Integer(_) | Value::Number(_) => {
-            Ok(args.lua.coerce_string(arg.clone())?.map(|arg| arg.as_bytes().to_vec()))
+            args.lua.coerce_string(arg.clone())
         }
         _ => Err(reply_error("Lua redis lib command arguments must be strings or integers")),
     });
-    let command: Vec<Vec<u8>> = command.filter_map(Result::transpose).collect::<Result<_, _>>()?;
-    let command: Vec<&[u8]> = command.iter().map(Vec::as_slice).collect();
+    let command: Vec<LuaString> =
+        command.filter_map(Result::transpose).collect::<Result<_, _>>()?;
+    let command: Vec<_> = command.iter().map(LuaString::as_bytes).collect();
+    let command: Vec<&[u8]> = command.iter().map(|arg| &**arg).collect();
     with_host(|calls| calls.may_call(&command))
         .ok_or_else(|| reply_error("Invalid command passed to redis.acl_check_cmd()"))
 }
 
-fn log(args: &LuaArgs<'_>) -> mlua::Result<()> {
+fn log(args: &LuaArgs<'_>, run: &RunContext) -> mlua::Result<()> {
     if args.len() < 2 {
         return Err(reply_error("redis.log() requires two arguments or more."));
     }
@@ -133,6 +135,7 @@ fn log(args: &LuaArgs<'_>) -> mlua::Result<()> {
             if at > 1 {
                 line.push(b' ');
             }
+            run.check_size(line.len() + text.as_bytes().len())?;
             line.extend_from_slice(&text.as_bytes());
         }
     }
@@ -161,7 +164,8 @@ pub(in crate::script) fn redis_table(
     kind: SandboxKind,
 ) -> mlua::Result<Table> {
     let redis = lua.create_table()?;
-    redis.raw_set("log", lua_function(lua, log)?)?;
+    let of = Rc::clone(run);
+    redis.raw_set("log", lua_function(lua, move |args| log(args, &of))?)?;
     for (name, level) in ["LOG_DEBUG", "LOG_VERBOSE", "LOG_NOTICE", "LOG_WARNING"].iter().zip(0..) {
         redis.raw_set(*name, level)?;
     }

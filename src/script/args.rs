@@ -7,6 +7,9 @@ use super::error::argument_error;
 use super::number::to_c_integer;
 use super::run::UnlimitedMemoryGuard;
 
+/// `mlua` reads arguments by negative indexes, and the next ones mean Lua's registry and globals.
+const ARGS_MAX: usize = 9999;
+
 /// The arguments of a call.
 #[derive(Debug)]
 pub(in crate::script) struct LuaArgs<'a> {
@@ -15,14 +18,19 @@ pub(in crate::script) struct LuaArgs<'a> {
     values: MultiValue,
 }
 
-/// Wraps a Rust closure as a Lua function. It runs with the memory limit lifted.
+/// Wraps a Rust closure as a Lua function. It runs with the memory limit lifted, which is
+/// checked afterwards.
 pub(in crate::script) fn lua_function<R: IntoLuaMulti>(
     lua: &Lua,
     body: impl Fn(&LuaArgs<'_>) -> mlua::Result<R> + 'static,
 ) -> mlua::Result<Function> {
     lua.create_function(move |lua, values: MultiValue| {
-        let _unbounded = UnlimitedMemoryGuard::new(lua);
-        body(&LuaArgs { lua, values })
+        if values.len() > ARGS_MAX {
+            return Err(mlua::Error::StackError);
+        }
+        let unlimited = UnlimitedMemoryGuard::new(lua);
+        let results = body(&LuaArgs { lua, values })?;
+        unlimited.check().map(|()| results)
     })
 }
 

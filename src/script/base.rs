@@ -14,30 +14,35 @@ use super::run::RunContext;
 #[derive(Clone, Debug)]
 pub(in crate::script) struct CallbackInvoker {
     pcall: Function,
-    memory_max: usize,
+    run: Rc<RunContext>,
 }
 
 impl CallbackInvoker {
     /// Creates an invoker that uses Lua's own `pcall`, under the memory limit of `run`.
-    pub(in crate::script) fn new(lua: &Lua, run: &RunContext) -> mlua::Result<CallbackInvoker> {
-        Ok(CallbackInvoker { pcall: lua.globals().raw_get("pcall")?, memory_max: run.memory_max })
+    pub(in crate::script) fn new(lua: &Lua, run: &Rc<RunContext>) -> mlua::Result<CallbackInvoker> {
+        Ok(CallbackInvoker { pcall: lua.globals().raw_get("pcall")?, run: Rc::clone(run) })
     }
 
-    /// Calls `body` and returns its first result.
+    /// Calls `body` and returns its first result. The caller holds `buffered` bytes meanwhile.
     pub(in crate::script) fn call(
         &self,
         lua: &Lua,
         body: &Function,
         args: impl IntoLuaMulti,
+        buffered: usize,
     ) -> mlua::Result<Value> {
-        let previous_limit = lua.set_memory_limit(self.memory_max)?;
+        let outer = self.run.buffered.get();
+        self.run.check_size(outer + buffered)?;
+        let previous_limit = lua.set_memory_limit(self.run.memory_max)?;
+        self.run.buffered.set(outer + buffered);
         let called = self.pcall.call((body, args));
+        self.run.buffered.set(outer);
         lua.set_memory_limit(previous_limit)?;
         let (is_ok, value): (bool, Value) = called?;
         match value {
             value if is_ok => Ok(value),
-            Value::Error(error) => Err(*error),
-            value => Err(ScriptError::Value(value).into()),
+            Value::Error(error) => Err(error_report::without_traceback(lua, &self.run, &error)?),
+            value => Err(ScriptError::Value(value.into()).into()),
         }
     }
 }
@@ -57,6 +62,8 @@ pub(in crate::script) fn natives(lua: &Lua, run: &Rc<RunContext>) -> mlua::Resul
     let of = Rc::clone(run);
     natives
         .raw_set("is_over", lua.create_function(move |_, ()| Ok(of.abort_reason().is_some()))?)?;
+    let of = Rc::clone(run);
+    natives.raw_set("poll", lua.create_function(move |_, ()| of.poll_interrupt())?)?;
     let fail =
         |lua: &Lua, text: LuaString| Err::<(), _>(error_outside_prelude(lua, text.as_bytes()));
     natives.raw_set("fail", lua.create_function(fail)?)?;
@@ -97,12 +104,17 @@ pub(in crate::script) fn error_message(error: &mlua::Error) -> String {
 /// The results of `loadstring`: the function, or nil and an error message.
 fn load_result(
     args: &LuaArgs<'_>,
+    run: &RunContext,
     source: &[u8],
     name: &[u8],
     globals: &Table,
 ) -> mlua::Result<MultiValue> {
     let name = String::from_utf8_lossy(error_report::until_nul(name)).into_owned();
-    match compile(args.lua, source, &name, globals) {
+    // Compiled code can be many times as large as its source.
+    let previous_limit = args.lua.set_memory_limit(run.memory_max)?;
+    let compiled = compile(args.lua, source, &name, globals);
+    args.lua.set_memory_limit(previous_limit)?;
+    match compiled {
         Ok(function) => function.into_lua_multi(args.lua),
         Err(error) => (Value::Nil, error_message(&error)).into_lua_multi(args.lua),
     }
@@ -119,7 +131,8 @@ fn load(
     let name = if args.value(2).is_nil() { None } else { Some(args.string(2)?) };
     let mut source = Vec::new();
     loop {
-        match caller.call(args.lua, reader, ()) {
+        run.poll_interrupt()?;
+        match caller.call(args.lua, reader, (), source.len()) {
             Ok(Value::Nil) => break,
             Ok(piece @ (Value::String(_) | Value::Integer(_) | Value::Number(_))) => {
                 let piece = args.lua.coerce_string(piece)?;
@@ -143,11 +156,12 @@ fn load(
         }
     }
     let name = name.as_ref().map(LuaString::as_bytes);
-    load_result(args, &source, name.as_deref().unwrap_or(b"=(load)"), globals)
+    load_result(args, run, &source, name.as_deref().unwrap_or(b"=(load)"), globals)
 }
 
 /// `collectgarbage`. The server controls the collector: scripts may trigger it, but not stop it.
-fn collectgarbage(args: &LuaArgs<'_>) -> mlua::Result<Value> {
+fn collectgarbage(args: &LuaArgs<'_>, run: &RunContext) -> mlua::Result<Value> {
+    run.poll_interrupt()?;
     let option = if args.value(1).is_nil() { None } else { Some(args.string(1)?) };
     let option = option.as_ref().map(LuaString::as_bytes);
     match option.as_deref().unwrap_or(b"collect") {
@@ -185,19 +199,21 @@ pub(in crate::script) fn install(
         "tonumber",
         "tostring",
         "type",
+        "unpack",
     ] {
         into.raw_set(name, lua.globals().raw_get::<Value>(name)?)?;
     }
-    for name in ["pairs", "pcall", "rawget", "rawset", "setmetatable", "unpack", "xpcall"] {
+    for name in ["pairs", "pcall", "rawget", "rawset", "setmetatable", "xpcall"] {
         into.raw_set(name, prelude.raw_get::<Value>(name)?)?;
     }
-    into.raw_set("collectgarbage", lua_function(lua, collectgarbage)?)?;
+    let of = Rc::clone(run);
+    into.raw_set("collectgarbage", lua_function(lua, move |args| collectgarbage(args, &of))?)?;
     into.raw_set("gcinfo", lua_function(lua, |args| Ok(args.lua.used_memory() / 1024))?)?;
-    let env = globals.clone();
+    let (env, of) = (globals.clone(), Rc::clone(run));
     let loadstring = move |args: &LuaArgs<'_>| {
         let source = args.string(1)?;
         let name = if args.value(2).is_nil() { source.clone() } else { args.string(2)? };
-        load_result(args, &source.as_bytes(), &name.as_bytes(), &env)
+        load_result(args, &of, &source.as_bytes(), &name.as_bytes(), &env)
     };
     into.raw_set("loadstring", lua_function(lua, loadstring)?)?;
     let (env, of, caller) = (globals.clone(), Rc::clone(run), CallbackInvoker::new(lua, run)?);

@@ -8,7 +8,7 @@ use mlua::{BString, Function, Table, Value};
 
 use super::base::{compile, error_message};
 use super::error::ScriptFailure;
-use super::error_report::until_nul;
+use super::error_report::{KILLED, until_nul};
 use super::flags::{RunConditions, ScriptFlags};
 use super::host::LuaHost;
 use super::library::{FunctionInfo, FunctionLibrary, load};
@@ -136,6 +136,7 @@ impl ScriptEngine {
         }
         let compiled = compile(&self.state.lua, script.code(), "@user_script", &self.state.eval);
         let compiled = compiled.map_err(|error| {
+            self.collect_garbage();
             format!("ERR Error compiling script (new function): {}", error_message(&error))
         })?;
         self.scripts.put(script.digest, compiled.clone());
@@ -196,6 +197,7 @@ impl ScriptEngine {
                 self.run(&ready, request, calls, reply)
             }
             Err(text) => {
+                self.collect_garbage();
                 reply.error(text);
                 ScriptOutcome::Replied
             }
@@ -210,7 +212,8 @@ impl ScriptEngine {
         code: &[u8],
         is_timed_out: &mut dyn FnMut() -> bool,
     ) -> Result<Vec<FunctionInfo>, String> {
-        let (info, functions) = load(&self.state, code, is_timed_out)?;
+        let (info, functions) =
+            load(&self.state, code, is_timed_out).inspect_err(|_| self.collect_garbage())?;
         self.libraries.put(digest, functions);
         Ok(info)
     }
@@ -238,7 +241,12 @@ impl ScriptEngine {
         }
         if let Err(error) = result {
             reply.bytes.truncate(start);
-            reply.error(error_reply_text(&ready.name, failure, &error));
+            reply.error(match run.abort_reason() {
+                Some(AbortReason::OutOfMemory) => error_reply_text(&ready.name, None, NO_MEMORY),
+                // It was killed while its reply was written.
+                Some(_) if failure.is_none() => format!("ERR {KILLED}").into_bytes(),
+                _ => error_reply_text(&ready.name, failure, &error),
+            });
         }
         self.collect_garbage();
         ScriptOutcome::Replied

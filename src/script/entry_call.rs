@@ -40,7 +40,7 @@ impl LuaSandbox {
                 _ = self.lua.set_memory_limit(0);
                 match has_failed {
                     true => ffi::lua_insert(state, 1),
-                    false => write(state, self.run.protocol.get(), reply),
+                    false => write(state, &self.run, reply),
                 }
                 ffi::lua_settop(state, has_failed.into());
             })

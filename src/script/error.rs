@@ -4,19 +4,23 @@
 //! that catches errors for a script converts the object to the string or table that it represents
 //! (`error_report.rs`).
 
+use std::cell::RefCell;
 use std::fmt;
 
 use mlua::{Lua, Value};
 
 /// An error raised by Rust code, while it propagates through Lua.
+///
+/// The object that carries it lives until it is collected, and the collector does not know its
+/// size. So catching the error takes out what a script has supplied.
 #[derive(Clone, Debug)]
 pub(in crate::script) enum ScriptError {
     /// A string.
-    Text(Vec<u8>),
+    Text(RefCell<Vec<u8>>),
     /// A table whose field `err` is an error reply's text.
     Reply(ScriptReplyError),
     /// A value that a script function threw while Rust code was calling it.
-    Value(Value),
+    Value(RefCell<Value>),
     /// The run was aborted. Scripts cannot catch this.
     Aborted,
 }
@@ -42,9 +46,9 @@ pub(in crate::script) struct ScriptFailure {
 impl fmt::Display for ScriptError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            ScriptError::Text(text) => f.write_str(&String::from_utf8_lossy(text)),
+            ScriptError::Text(text) => f.write_str(&String::from_utf8_lossy(&text.borrow())),
             ScriptError::Reply(error) => f.write_str(&String::from_utf8_lossy(&error.text)),
-            ScriptError::Value(value) => write!(f, "{value:?}"),
+            ScriptError::Value(value) => write!(f, "{:?}", value.borrow()),
             ScriptError::Aborted => f.write_str("the script was aborted"),
         }
     }
@@ -60,6 +64,9 @@ impl From<ScriptError> for mlua::Error {
 
 /// The Lua stack level of the current function's caller.
 pub(in crate::script) const CALLER: usize = 1;
+
+/// How far up the stack an error's position is sought. Each of millions of tail calls is a level.
+pub(in crate::script) const LEVELS_SEARCHED: usize = 1000;
 
 /// `chunk:line: ` for the function at `level`, or nothing if it has no line information.
 fn position(lua: &Lua, level: usize) -> Vec<u8> {
@@ -82,7 +89,7 @@ pub(in crate::script) fn lua_error(lua: &Lua, text: impl AsRef<[u8]>) -> mlua::E
 pub(in crate::script) fn error_at(lua: &Lua, level: usize, text: impl AsRef<[u8]>) -> mlua::Error {
     let mut message = position(lua, level);
     message.extend_from_slice(text.as_ref());
-    ScriptError::Text(message).into()
+    ScriptError::Text(message.into()).into()
 }
 
 /// The chunk name of `prelude.lua`.
@@ -97,7 +104,7 @@ pub(in crate::script) fn error_outside_prelude(lua: &Lua, text: impl AsRef<[u8]>
             |source: Option<&str>| source == Some(PRELUDE) || source == Some("=(tail call)");
         lua.inspect_stack(level, |frame| is_prelude(frame.source().source.as_deref())) == Some(true)
     };
-    let level = (CALLER..).find(|&level| !is_inside(level)).unwrap_or(CALLER);
+    let level = (CALLER..LEVELS_SEARCHED).find(|&level| !is_inside(level)).unwrap_or(CALLER);
     error_at(lua, level, text)
 }
 

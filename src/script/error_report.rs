@@ -3,8 +3,33 @@
 
 use mlua::{IntoLuaMulti, Lua, MultiValue, Value};
 
-use super::error::{PRELUDE, ScriptError, ScriptFailure, ScriptReplyError};
-use super::run::{NO_MEMORY, RunContext};
+use super::error::{LEVELS_SEARCHED, PRELUDE, ScriptError, ScriptFailure, ScriptReplyError};
+use super::run::{AbortReason, NO_MEMORY, RunContext};
+
+/// The error of a script that was killed, without its code.
+pub(in crate::script) const KILLED: &str = "Script killed by user with SCRIPT KILL...";
+
+/// A traceback names about twenty functions, so only absurdly long names reach this size.
+const TRACEBACK_MAX: usize = 64 << 10;
+
+/// The cause of a caught error. `mlua` keeps a traceback for each outside Lua's memory, so this
+/// also runs the collector when those add up.
+pub(in crate::script) fn without_traceback(
+    lua: &Lua,
+    run: &RunContext,
+    error: &mlua::Error,
+) -> mlua::Result<mlua::Error> {
+    let mlua::Error::CallbackError { traceback, cause } = error else { return Ok(error.clone()) };
+    run.tracebacks.set(run.tracebacks.get() + traceback.len());
+    if run.tracebacks.get() > run.memory_max / 4 {
+        run.tracebacks.set(0);
+        lua.gc_collect()?;
+    }
+    if traceback.len() > TRACEBACK_MAX {
+        return Err(run.abort(AbortReason::OutOfMemory));
+    }
+    Ok(mlua::Error::clone(cause))
+}
 
 /// An error reply as a table.
 pub(in crate::script) fn error_table(lua: &Lua, error: &ScriptReplyError) -> mlua::Result<Value> {
@@ -31,10 +56,11 @@ pub(in crate::script) fn to_lua_value(
         return Err(ScriptError::Aborted.into());
     }
     let Value::Error(error) = value else { return Ok(value) };
+    let error = without_traceback(lua, run, &error)?;
     match error.downcast_ref::<ScriptError>() {
-        Some(ScriptError::Text(text)) => Ok(Value::String(lua.create_string(text)?)),
+        Some(ScriptError::Text(text)) => Ok(Value::String(lua.create_string(text.take())?)),
         Some(ScriptError::Reply(error)) => error_table(lua, error),
-        Some(ScriptError::Value(value)) => Ok(value.clone()),
+        Some(ScriptError::Value(value)) => Ok(value.take()),
         Some(ScriptError::Aborted) => Err(ScriptError::Aborted.into()),
         None => Ok(Value::String(lua.create_string(root_message(&error))?)),
     }
@@ -81,10 +107,11 @@ pub(in crate::script) fn record_failure(
     value: Value,
 ) -> mlua::Result<()> {
     // Library functions have no line numbers, so report the nearest frame that has one.
-    let location =
-        (1..).map_while(|level| location_at(lua, level)).find(|location| !location.is_internal);
+    let location = (1..LEVELS_SEARCHED)
+        .map_while(|level| location_at(lua, level))
+        .find(|location| !location.is_internal);
     let value = if run.abort_reason().is_some() {
-        Value::String(lua.create_string("Script killed by user with SCRIPT KILL...")?)
+        Value::String(lua.create_string(KILLED)?)
     } else {
         to_lua_value(lua, run, value)?
     };

@@ -1,6 +1,6 @@
 //! The `cjson` library and its settings.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::rc::Rc;
 
 use mlua::{Lua, LuaString, MultiValue, Table, Value};
@@ -27,7 +27,6 @@ pub(in crate::script) struct JsonSettings {
     pub(in crate::script) decode_invalid: Cell<bool>,
     pub(in crate::script) digits: Cell<i32>,
     keeps_buffer: Cell<bool>,
-    buffer: RefCell<Vec<u8>>,
 }
 
 /// How infinities and NaN are encoded.
@@ -50,7 +49,6 @@ impl Default for JsonSettings {
             decode_invalid: Cell::new(true),
             digits: Cell::new(14),
             keeps_buffer: Cell::new(true),
-            buffer: RefCell::default(),
         }
     }
 }
@@ -126,12 +124,12 @@ fn encode(
     if args.len() != 1 {
         return Err(args.argument_error(1, "expected 1 argument"));
     }
-    let mut buffer = settings.buffer.take();
+    let mut buffer = run.json.take();
     buffer.clear();
     let text = json_encode::encode(args.lua, run, settings, args.value(1), &mut buffer)
         .and_then(|()| args.lua.create_string(&buffer));
     if buffer.capacity() <= RETAINED_BUFFER_MAX {
-        settings.buffer.replace(buffer);
+        run.json.replace(buffer);
     }
     text
 }

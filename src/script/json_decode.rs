@@ -290,6 +290,7 @@ impl<'a> JsonDecoder<'a> {
         let mut token = self.reader.next();
         loop {
             self.run.step().map_err(|_| JsonDecodeError::Aborted)?;
+            self.run.sample_memory(self.lua).map_err(|_| JsonDecodeError::Memory)?;
             // `token` begins a value.
             match token {
                 JsonToken::String(text) => unsafe { push_string(state, &text) },

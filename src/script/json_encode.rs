@@ -126,6 +126,7 @@ impl JsonEncoder<'_> {
             self.out.extend_from_slice(&bytes[plain..at]);
             self.out.extend_from_slice(&[b'\\', short]);
             if short == b'u' {
+                self.check_size(0)?;
                 let digit = |half: u8| b"0123456789abcdef"[usize::from(half)];
                 self.out.extend_from_slice(&[b'0', b'0', digit(byte >> 4), digit(byte & 15)]);
             }

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use mlua::{BString, Function, Lua, Table, Value};
+use mlua::{Function, Lua, Table, Value};
 
 use super::args::LuaArgs;
 use super::base::{CallbackInvoker, compile, error_message};
@@ -13,7 +13,7 @@ use super::error::{ScriptError, reply_error};
 use super::error_report::to_lua_value;
 use super::flags::{ScriptFlags, split_shebang};
 use super::host::{CallOutcome, Interrupt, LuaHost, ScriptAccess, ScriptCallError, ScriptLogLevel};
-use super::run::with_run;
+use super::run::{RunContext, with_run};
 use super::source::ScriptSha;
 use super::state::LuaSandbox;
 use crate::resp::reply::Reply;
@@ -141,10 +141,12 @@ impl FunctionLibrary {
 }
 
 /// Functions that a library registers while its code runs.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(in crate::script) struct RegisteredFunctions {
     infos: Vec<FunctionInfo>,
-    functions: Vec<Function>,
+    by_name: Table,
+    /// Bytes of the names and descriptions in `infos`.
+    size: usize,
 }
 
 /// What `redis.register_function` fills while a library is loaded.
@@ -153,6 +155,7 @@ pub(in crate::script) type FunctionRegistry = Rc<RefCell<Option<RegisteredFuncti
 /// `redis.register_function`, with positional or named arguments.
 pub(in crate::script) fn register_function(
     args: &LuaArgs<'_>,
+    run: &RunContext,
     registry: &FunctionRegistry,
 ) -> mlua::Result<()> {
     let mut registry = registry.borrow_mut();
@@ -179,12 +182,14 @@ pub(in crate::script) fn register_function(
     if !is_valid_name(&info.name) {
         return Err(reply_error(BAD_NAME));
     }
-    if registered.infos.iter().any(|other| other.name == info.name) {
+    let name = args.lua.create_string(&info.name)?;
+    if registered.by_name.contains_key(&name)? {
         return Err(reply_error("Function already exists in the library"));
     }
+    registered.size += info.name.len() + info.description.as_ref().map_or(0, Vec::len);
+    run.check_size(registered.size)?;
     registered.infos.push(info);
-    registered.functions.push(function);
-    Ok(())
+    registered.by_name.raw_set(name, function)
 }
 
 fn text(lua: &Lua, value: &Value) -> mlua::Result<Option<Vec<u8>>> {
@@ -268,30 +273,23 @@ pub(in crate::script) fn load(
     let chunk = compile(lua, code, "@user_function", &state.functions)
         .map_err(|error| format!("ERR Error compiling function: {}", error_message(&error)))?;
     state.run.begin(ScriptAccess::ReadOnly, 0);
-    *state.registry.borrow_mut() = Some(RegisteredFunctions::default());
-    let result = with_run(&state.run, &mut LoadHost(is_timed_out), || {
-        state.with_load_globals(|| {
-            CallbackInvoker::new(lua, &state.run)?.call(lua, &chunk, ()).map(|_| ())
-        })
-    });
-    let registered = state.registry.borrow_mut().take().unwrap_or_default();
     let failed = |error: mlua::Error| {
         let text = load_error_text(state, error);
         format!("ERR Error registering functions: {text}")
     };
+    let functions = lua.create_table().map_err(failed)?;
+    let registered = RegisteredFunctions { infos: Vec::new(), by_name: functions.clone(), size: 0 };
+    state.registry.replace(Some(registered));
+    let result = with_run(&state.run, &mut LoadHost(is_timed_out), || {
+        state.with_load_globals(|| {
+            CallbackInvoker::new(lua, &state.run)?.call(lua, &chunk, (), 0).map(|_| ())
+        })
+    });
+    let mut infos = state.registry.take().map(|registered| registered.infos).unwrap_or_default();
     result.map_err(failed)?;
-    if registered.infos.is_empty() {
+    if infos.is_empty() {
         return Err("ERR No functions registered".to_owned());
     }
-    let by_name = || -> mlua::Result<Table> {
-        let table = lua.create_table()?;
-        for (infos, function) in registered.infos.iter().zip(&registered.functions) {
-            table.raw_set(BString::from(infos.name.as_slice()), function)?;
-        }
-        Ok(table)
-    };
-    let functions = by_name().map_err(failed)?;
-    let mut infos = registered.infos;
     infos.sort_by(|a, b| a.name.cmp(&b.name));
     Ok((infos, functions))
 }

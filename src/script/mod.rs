@@ -36,6 +36,7 @@ mod stack;
 mod state;
 mod strings;
 mod structs;
+mod tables;
 mod to_reply;
 
 #[cfg(test)]

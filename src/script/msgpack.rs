@@ -48,7 +48,7 @@ impl MsgpackError {
                  use unpack_one or unpack_limit instead.)",
             ),
             // Lua throws this one itself, without a position.
-            MsgpackError::Key(text) => ScriptError::Text(text.into()).into(),
+            MsgpackError::Key(text) => ScriptError::Text(Vec::from(text).into()).into(),
             MsgpackError::Memory => mlua::Error::MemoryError(NO_MEMORY.to_owned()),
             MsgpackError::Aborted => ScriptError::Aborted.into(),
         }
@@ -239,6 +239,7 @@ impl<'a> MsgpackDecoder<'a> {
     /// `state` is a valid Lua state with its memory limit lifted.
     unsafe fn value(&mut self, state: *mut lua_State, depth: usize) -> Result<(), MsgpackError> {
         self.run.step().map_err(|_| MsgpackError::Aborted)?;
+        self.run.sample_memory(self.lua).map_err(|_| MsgpackError::Memory)?;
         let tag = self.take(1)?[0];
         let number = match tag {
             0x00..0x80 => f64::from(tag),

@@ -8,7 +8,7 @@
 use mlua::{Lua, Value};
 use smallvec::SmallVec;
 
-use super::error::lua_error;
+use super::error::error_outside_prelude;
 use super::run::RunContext;
 
 /// Maximum number of captures in a pattern.
@@ -68,7 +68,7 @@ impl<'a> PatternMatcher<'a> {
 
     #[cold]
     fn error(&self, text: &str) -> mlua::Error {
-        lua_error(self.lua, text)
+        error_outside_prelude(self.lua, text)
     }
 
     /// The pattern's byte, or zero past its end.
@@ -334,6 +334,14 @@ impl<'a> PatternMatcher<'a> {
                 _ => return Ok(Value::Integer(capture.start as i64 + 1)),
             },
         };
+        // Captures may overlap, so together they can be many times as long as the text.
+        if index > 0 {
+            let len = |capture: &Capture| match capture.len {
+                CaptureLen::Bytes(len) => len,
+                _ => 0,
+            };
+            self.run.check_size(self.captures[..=index].iter().map(len).sum())?;
+        }
         self.lua.create_string(text).map(Value::String)
     }
 }

@@ -8,10 +8,9 @@
 local native = ...
 
 local by_pcall, fail, is_over, mistyped = native.by_pcall, native.fail, native.is_over, native.mistyped
-local note, plain = native.note, native.plain
+local note, plain, poll = native.note, native.plain, native.poll
 local error, getmetatable, next, pcall, rawget, rawset = error, getmetatable, next, pcall, rawget, rawset
-local select, setmetatable, tonumber, type = select, setmetatable, tonumber, type
-local unpack, xpcall = unpack, xpcall
+local select, setmetatable, type, xpcall = select, setmetatable, type, xpcall
 local create, resume = coroutine.create, coroutine.resume
 
 local READONLY = "Attempt to modify a readonly table"
@@ -20,15 +19,20 @@ local READONLY = "Attempt to modify a readonly table"
 local DEPTH_MAX = 6
 local depth = 0
 
--- The capacity of Lua's stack, which holds the arguments of `unpack` and its results.
-local STACK_MAX = 8000
+-- Each coroutine counts its own instructions, so many short ones would never reach the hook.
+local RESUMES_PER_POLL = 32
+local resumes = 0
 
-local INT_MAX = 2147483647
+local function descend()
+  resumes = (resumes + 1) % RESUMES_PER_POLL
+  if resumes == 0 then poll() end
+  depth = depth + 1
+end
 
 -- Maps each read-only proxy to its contents. A proxy is empty, so every write hits `__newindex`.
 local contents = setmetatable({}, { __mode = "k" })
 
-local own = {}
+local own = { proxies = contents }
 
 function own.guard(table)
   local guarded = {}
@@ -74,7 +78,7 @@ end
 function own.resume(co, ...)
   if type(co) ~= "thread" then fail("bad argument #1 to 'resume' (coroutine expected)") end
   if depth == DEPTH_MAX then return false, "C stack overflow" end
-  depth = depth + 1
+  descend()
   return resumed(depth - 1, resume(co, ...))
 end
 
@@ -91,7 +95,7 @@ function own.wrap(f)
   if not created then fail("bad argument #1 to 'wrap' (Lua function expected)") end
   return function(...)
     if depth == DEPTH_MAX then fail("C stack overflow") end
-    depth = depth + 1
+    descend()
     return unwrapped(depth - 1, resume(co, ...))
   end
 end
@@ -131,25 +135,48 @@ function own.setmetatable(t, ...)
   return setmetatable(t, metatable)
 end
 
-function own.unpack(t, from, to)
-  if type(t) ~= "table" then mistyped("unpack", 1, "table", t) end
-  local given = to ~= nil and 3 or from ~= nil and 2 or 1
-  if from == nil then from = 1 end
-  if to == nil then to = #t end
-  if type(from) ~= "number" then
-    from = tonumber(from) or mistyped("unpack", 2, "number", from)
+function own.index(t, key)
+  return t[key]
+end
+
+-- The iterator of `string.gmatch`. Its strings are upvalues, because Rust can refer to only 8,000
+-- values. `match_from` returns the next offset, and then the captures.
+function own.matches(match_from, text, pattern)
+  local offset = 0
+  local function advance(to, ...)
+    offset = to
+    return ...
   end
-  if type(to) ~= "number" then
-    to = tonumber(to) or mistyped("unpack", 3, "number", to)
+  return function() return advance(match_from(text, pattern, offset)) end
+end
+
+-- These loops are in Lua so that they can be killed. A sparse table may have a length of 2^31, and
+-- `next` may cycle in a table that ran out of memory while it grew.
+function table.foreachi(t, visit)
+  if type(t) ~= "table" then mistyped("foreachi", 1, "table", t) end
+  if type(visit) ~= "function" then mistyped("foreachi", 2, "function", visit) end
+  for index = 1, #t do
+    local result = visit(index, rawget(t, index))
+    if result ~= nil then return result end
   end
-  if from > to then return end
-  -- Lua's own range checks are subject to integer overflow.
-  if to - from >= STACK_MAX - given or from < -INT_MAX or to >= INT_MAX then
-    fail("too many results to unpack")
+end
+
+function table.foreach(t, visit)
+  if type(t) ~= "table" then mistyped("foreach", 1, "table", t) end
+  if type(visit) ~= "function" then mistyped("foreach", 2, "function", visit) end
+  for key, value in next, t do
+    local result = visit(key, value)
+    if result ~= nil then return result end
   end
-  if given == 1 then return unpack(t) end
-  if given == 2 then return unpack(t, from) end
-  return unpack(t, from, to)
+end
+
+function table.maxn(t)
+  if type(t) ~= "table" then mistyped("maxn", 1, "table", t) end
+  local max = 0
+  for key in next, t do
+    if type(key) == "number" and key > max then max = key end
+  end
+  return max
 end
 
 -- Records the error that terminates a script.

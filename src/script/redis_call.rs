@@ -24,7 +24,7 @@ use super::error_report::until_nul;
 use super::host::CallOutcome;
 use super::number::{NumberText, format_argument, strtod};
 use super::run::{AbortReason, RunContext, current_run, with_host};
-use super::stack::{push_string, string};
+use super::stack::{poll_at, push_string, string};
 use crate::resp::reply::Reply;
 
 /// `redis.call` and `redis.pcall`.
@@ -142,6 +142,9 @@ unsafe fn run_command(state: *mut lua_State, run: &RunContext) -> NativeCallResu
             }
         });
     }
+    if args.iter().map(|arg| arg.len()).sum::<usize>() > run.output_max() {
+        return reject(&mut reply, "ERR not enough memory for the arguments of this command");
+    }
     match with_host(|calls| calls.call(&args, run.access.get(), &mut reply)) {
         CallOutcome::Replied => {}
         CallOutcome::Refused(error) => {
@@ -253,6 +256,7 @@ unsafe fn push_reply(state: *mut lua_State, reader: &mut ReplyReader<'_>) -> Opt
                 for index in 1..=count {
                     push_reply(state, reader)?;
                     ffi::lua_rawseti(state, -2, index.into());
+                    poll_at(state, index as usize);
                 }
             }
             b'-' => push_error(state, text, true),
@@ -289,7 +293,8 @@ unsafe fn push_reply(state: *mut lua_State, reader: &mut ReplyReader<'_>) -> Opt
                         let count = reader.count(text, 1 + usize::from(is_map))?;
                         push_string(state, if is_map { b"map" } else { b"set" });
                         ffi::lua_createtable(state, 0, 0);
-                        for _ in 0..count {
+                        for index in 1..=count {
+                            poll_at(state, index as usize);
                             push_reply(state, reader)?;
                             if is_map {
                                 push_reply(state, reader)?;

@@ -36,13 +36,19 @@ pub(in crate::script) struct RunContext {
     pub(in crate::script) failure: RefCell<Option<ScriptFailure>>,
     /// Buffer for command replies before they are converted to Lua values.
     pub(in crate::script) reply: RefCell<Reply>,
+    /// Buffer of `cjson.encode`, shared by all instances of the library.
+    pub(in crate::script) json: RefCell<Vec<u8>>,
+    /// Bytes that Rust functions have buffered while they wait for a callback, which may nest.
+    pub(in crate::script) buffered: Cell<usize>,
+    /// Bytes in the tracebacks of caught errors that may not have been collected yet.
+    pub(in crate::script) tracebacks: Cell<usize>,
     /// A panic that was caught above Lua's frames, to be resumed after the run.
     pub(in crate::script) panic: RefCell<Option<Box<dyn Any + Send>>>,
     /// Steps until the next interrupt poll.
     steps: Cell<u32>,
     /// The state of `math.random`.
     pub(in crate::script) rng: Cell<u64>,
-    /// Limit in bytes on Lua's memory, and on what a Rust function may buffer outside it.
+    /// Limit in bytes on Lua's memory, and on what Rust functions may buffer outside it.
     pub(in crate::script) memory_max: usize,
 }
 
@@ -53,6 +59,8 @@ pub(in crate::script) enum AbortReason {
     Stopped,
     /// It was killed.
     Killed,
+    /// Its reply, its call stack or one of its errors is too large.
+    OutOfMemory,
 }
 
 impl RunContext {
@@ -64,6 +72,9 @@ impl RunContext {
             abort_reason: Cell::new(None),
             failure: RefCell::new(None),
             reply: RefCell::default(),
+            json: RefCell::default(),
+            buffered: Cell::new(0),
+            tracebacks: Cell::new(0),
             panic: RefCell::new(None),
             steps: Cell::new(STEPS_PER_POLL),
             rng: Cell::new(0),
@@ -81,6 +92,7 @@ impl RunContext {
         self.protocol.set(Protocol::Resp2);
         self.abort_reason.set(None);
         self.failure.take();
+        self.buffered.set(0);
         self.rng.set(random);
     }
 
@@ -133,10 +145,22 @@ impl RunContext {
         self.check_size(lua.used_memory())
     }
 
+    /// Checks Lua's memory periodically while a decoder creates many small values, one per step.
+    #[inline]
+    pub(in crate::script) fn sample_memory(&self, lua: &Lua) -> mlua::Result<()> {
+        if self.steps.get().is_multiple_of(1024) { self.check_memory(lua) } else { Ok(()) }
+    }
+
     /// Fails if `size` exceeds `memory_max`.
     #[inline]
     pub(in crate::script) fn check_size(&self, size: usize) -> mlua::Result<()> {
         if size > self.memory_max { Err(no_memory()) } else { Ok(()) }
+    }
+
+    /// Limit in bytes on a script's reply, and on the arguments of one of its commands. Only values
+    /// that are repeated can reach it.
+    pub(in crate::script) fn output_max(&self) -> usize {
+        self.memory_max.saturating_mul(2)
     }
 }
 
@@ -161,6 +185,20 @@ impl UnlimitedMemoryGuard<'_> {
     /// Lifts the limit of `lua`.
     pub(in crate::script) fn new(lua: &Lua) -> UnlimitedMemoryGuard<'_> {
         UnlimitedMemoryGuard { lua, saved_limit: lua.set_memory_limit(0).unwrap_or_default() }
+    }
+
+    /// Fails if live values exceed the lifted limit. Lua would notice only at its next allocation,
+    /// and a script can keep results without one.
+    #[inline]
+    pub(in crate::script) fn check(&self) -> mlua::Result<()> {
+        let is_exceeded = || self.saved_limit > 0 && self.lua.used_memory() > self.saved_limit;
+        if is_exceeded() {
+            self.lua.gc_collect()?;
+            if is_exceeded() {
+                return Err(no_memory());
+            }
+        }
+        Ok(())
     }
 }
 

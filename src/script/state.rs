@@ -11,7 +11,7 @@
 
 use std::rc::Rc;
 
-use mlua::{Function, HookTriggers, Lua, LuaOptions, StdLib, Table, Value, VmState};
+use mlua::{Function, Lua, LuaOptions, StdLib, Table, Value};
 
 use super::api::{SandboxKind, redis_table};
 use super::args::{LuaArgs, lua_function};
@@ -20,10 +20,7 @@ use super::error::{PRELUDE, lua_error};
 use super::error_report::until_nul;
 use super::library::{FunctionRegistry, register_function};
 use super::run::{RunContext, with_host};
-use super::{bits, json, math_random, msgpack, strings, structs};
-
-/// Number of Lua instructions between two interrupt polls: some tens of microseconds.
-const INSTRUCTIONS_PER_POLL: u32 = 20_000;
+use super::{bits, json, math_random, msgpack, stack, strings, structs, tables};
 
 /// A Lua state with everything that scripts need.
 #[derive(Debug)]
@@ -89,8 +86,8 @@ impl SandboxBuilder {
         let proxy = self.read_only_proxy(&real)?;
         let redis = redis_table(lua, run, &self.version, kind)?;
         if kind == SandboxKind::Loading {
-            let into = Rc::clone(&self.registry);
-            let body = move |args: &LuaArgs<'_>| register_function(args, &into);
+            let (into, run) = (Rc::clone(&self.registry), Rc::clone(run));
+            let body = move |args: &LuaArgs<'_>| register_function(args, &run, &into);
             redis.raw_set("register_function", lua_function(lua, body)?)?;
             self.make_strict(&redis)?;
         } else {
@@ -139,10 +136,14 @@ impl LuaSandbox {
         let lua = Lua::new_with(libraries, LuaOptions::new())?;
         let run = Rc::new(RunContext::new(memory_max));
         let globals = lua.globals();
-        strings::install(&lua, &run, &globals.raw_get("string")?)?;
         math_random::install(&lua, &run, &globals.raw_get("math")?)?;
         let prelude = compile(&lua, include_bytes!("prelude.lua"), PRELUDE, &globals)?;
         let prelude_exports: Table = prelude.call(natives(&lua, &run)?)?;
+        strings::install(&lua, &run, &prelude_exports, &globals.raw_get("string")?)?;
+        tables::install(&lua, &globals, prelude_exports.raw_get("proxies")?)?;
+        // Lua creates these messages in a coroutine but outside its protected call, where a failed
+        // allocation ends the process. A string that exists already needs none.
+        lua.set_named_registry_value("messages", ["error in error handling", "C stack overflow"])?;
         let (registry, version) = (FunctionRegistry::default(), version.to_owned());
         let builder = SandboxBuilder { lua, run, prelude_exports, registry, version };
         let (eval_real, eval) = builder.globals(SandboxKind::Eval)?;
@@ -150,11 +151,7 @@ impl LuaSandbox {
         let (loading_real, _) = builder.globals(SandboxKind::Loading)?;
         let functions_metatable = functions.metatable().expect("a proxy has a metatable");
         let SandboxBuilder { lua, run, prelude_exports, registry, .. } = builder;
-        let hook_run = Rc::clone(&run);
-        let triggers = HookTriggers::new().every_nth_instruction(INSTRUCTIONS_PER_POLL);
-        lua.set_global_hook(triggers, move |_, _| {
-            hook_run.poll_interrupt().map(|()| VmState::Continue)
-        })?;
+        stack::install_poll_hook(&lua)?;
         let error_handler = prelude_exports.raw_get("note")?;
         lua.gc_collect()?;
         lua.set_memory_limit(memory_max)?;

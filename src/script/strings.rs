@@ -1,6 +1,5 @@
 //! The functions of `string` that search, replace and repeat.
 
-use std::cell::Cell;
 use std::rc::Rc;
 
 use mlua::{Function, IntoLuaMulti, Lua, LuaString, MultiValue, Table, Value};
@@ -54,28 +53,33 @@ fn search(args: &LuaArgs<'_>, run: &RunContext, finds: bool) -> mlua::Result<Mul
     Value::Nil.into_lua_multi(args.lua)
 }
 
-fn gmatch(args: &LuaArgs<'_>, run: &Rc<RunContext>) -> mlua::Result<Function> {
-    let (text, pattern) = (args.string(1)?, args.string(2)?);
-    let (next, run) = (Cell::new(0), Rc::clone(run));
-    args.lua.create_function(move |lua, ()| {
-        let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
-        let mut matcher = PatternMatcher::new(lua, &run, &text, &pattern);
-        for start in next.get()..=text.len() {
-            if let Some(end) = matcher.match_at(start)? {
-                next.set(end + usize::from(end == start));
-                return Ok(MultiValue::from_iter(matcher.captures(start, end)?));
-            }
+/// A step of `gmatch`: the offset for the next step, and the captures of the first match at or
+/// after `from`.
+fn match_from(
+    lua: &Lua,
+    run: &RunContext,
+    (text, pattern, from): (LuaString, LuaString, usize),
+) -> mlua::Result<(usize, MultiValue)> {
+    let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
+    let mut matcher = PatternMatcher::new(lua, run, &text, &pattern);
+    for start in from..=text.len() {
+        if let Some(end) = matcher.match_at(start)? {
+            let captures = MultiValue::from_iter(matcher.captures(start, end)?);
+            return Ok((end + usize::from(end == start), captures));
         }
-        next.set(text.len() + 1);
-        Value::Nil.into_lua_multi(lua)
-    })
+    }
+    Ok((text.len() + 1, Value::Nil.into_lua_multi(lua)?))
 }
 
-fn gsub(
-    args: &LuaArgs<'_>,
-    run: &RunContext,
-    caller: &CallbackInvoker,
-) -> mlua::Result<(LuaString, i64)> {
+/// What `gsub` needs to compute replacements.
+struct ReplaceContext {
+    run: Rc<RunContext>,
+    caller: CallbackInvoker,
+    /// Indexes a table in Lua, so that its metamethod runs under the memory limit.
+    index: Function,
+}
+
+fn gsub(args: &LuaArgs<'_>, context: &ReplaceContext) -> mlua::Result<(LuaString, i64)> {
     let (text, pattern) = (args.string(1)?, args.string(2)?);
     let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
     let replacement = match args.value(3) {
@@ -87,14 +91,14 @@ fn gsub(
     };
     let max_count = args.integer_or(4, text.len() as i64 + 1)? as i32;
     let (pattern, is_anchored) = strip_anchor(&pattern);
-    let mut matcher = PatternMatcher::new(args.lua, run, &text, pattern);
+    let mut matcher = PatternMatcher::new(args.lua, &context.run, &text, pattern);
     let (mut out, mut at, mut count) = (Vec::with_capacity(text.len()), 0, 0);
     while count < max_count {
         let end = matcher.match_at(at)?;
         if let Some(end) = end {
             count += 1;
-            replace(args.lua, caller, &matcher, &text, (at, end), &replacement, &mut out)?;
-            run.check_size(out.len())?;
+            context.run.check_size(out.len())?;
+            replace(args.lua, context, &matcher, &text, (at, end), &replacement, &mut out)?;
         }
         match end {
             Some(end) if end > at => at = end,
@@ -115,7 +119,7 @@ fn gsub(
 /// Writes the replacement for the match from `start` to `end`.
 fn replace(
     lua: &Lua,
-    caller: &CallbackInvoker,
+    ReplaceContext { run, caller, index }: &ReplaceContext,
     matcher: &PatternMatcher<'_>,
     text: &[u8],
     (start, end): (usize, usize),
@@ -124,12 +128,29 @@ fn replace(
 ) -> mlua::Result<()> {
     let value = match replacement {
         Value::String(template) => {
-            return expand_template(lua, matcher, text, (start, end), &template.as_bytes(), out);
+            return expand_template(
+                lua,
+                run,
+                matcher,
+                text,
+                (start, end),
+                &template.as_bytes(),
+                out,
+            );
         }
-        Value::Table(table) => table.get(matcher.capture(0, start, end)?)?,
-        Value::Function(body) => {
-            caller.call(lua, body, MultiValue::from_iter(matcher.captures(start, end)?))?
+        Value::Table(table) => {
+            let key = matcher.capture(0, start, end)?;
+            match table.raw_get(&key)? {
+                Value::Nil => caller.call(lua, index, (table, key), out.len())?,
+                found => found,
+            }
         }
+        Value::Function(body) => caller.call(
+            lua,
+            body,
+            MultiValue::from_iter(matcher.captures(start, end)?),
+            out.len(),
+        )?,
         _ => Value::Nil,
     };
     match value {
@@ -150,6 +171,7 @@ fn replace(
 /// Writes `template`, in which `%0` to `%9` stand for captures.
 fn expand_template(
     lua: &Lua,
+    run: &RunContext,
     matcher: &PatternMatcher<'_>,
     text: &[u8],
     (start, end): (usize, usize),
@@ -162,6 +184,8 @@ fn expand_template(
             out.push(byte);
             continue;
         }
+        run.step()?;
+        run.check_size(out.len())?;
         match bytes.next().copied().unwrap_or(0) {
             b'0' => out.extend_from_slice(&text[start..end]),
             digit @ b'1'..=b'9' => {
@@ -183,10 +207,11 @@ fn rep(args: &LuaArgs<'_>, run: &RunContext) -> mlua::Result<LuaString> {
     args.lua.create_string(text.repeat(count))
 }
 
-/// Installs these functions into `string`.
+/// Installs these functions into `string`. `prelude` is the table that `prelude.lua` returned.
 pub(in crate::script) fn install(
     lua: &Lua,
     run: &Rc<RunContext>,
+    prelude: &Table,
     string: &Table,
 ) -> mlua::Result<()> {
     let of = Rc::clone(run);
@@ -194,12 +219,17 @@ pub(in crate::script) fn install(
     let of = Rc::clone(run);
     string.raw_set("match", lua_function(lua, move |args| search(args, &of, false))?)?;
     let of = Rc::clone(run);
-    let gmatch = lua_function(lua, move |args| gmatch(args, &of))?;
+    let step = lua.create_function(move |lua, args| match_from(lua, &of, args))?;
+    let matches: Function = prelude.raw_get("matches")?;
+    let gmatch = lua_function(lua, move |args| {
+        matches.call::<Function>((&step, args.string(1)?, args.string(2)?))
+    })?;
     string.raw_set("gmatch", &gmatch)?;
     // Its name in Lua 5.0.
     string.raw_set("gfind", gmatch)?;
-    let (of, caller) = (Rc::clone(run), CallbackInvoker::new(lua, run)?);
-    string.raw_set("gsub", lua_function(lua, move |args| gsub(args, &of, &caller))?)?;
+    let (caller, index) = (CallbackInvoker::new(lua, run)?, prelude.raw_get("index")?);
+    let context = ReplaceContext { run: Rc::clone(run), caller, index };
+    string.raw_set("gsub", lua_function(lua, move |args| gsub(args, &context))?)?;
     let of = Rc::clone(run);
     string.raw_set("rep", lua_function(lua, move |args| rep(args, &of))?)
 }

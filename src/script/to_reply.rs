@@ -3,26 +3,34 @@
 #![allow(unsafe_code)]
 
 use std::ffi::c_int;
+use std::ops::Range;
 
 use mlua::ffi::{self, lua_State};
 
 use super::error_report::until_nul;
 use super::number::to_c_integer;
-use super::stack::{pop, push_string, string};
+use super::run::{AbortReason, RunContext};
+use super::stack::{poll_at, poll_or_throw, pop, push_string, string};
 use crate::resp::reply::{Protocol, Reply};
 
 /// Maximum nesting depth. Redis stops only at the Lua stack limit, thousands of levels deeper than
 /// any client reads.
 const DEPTH_MAX: usize = 256;
 
-/// Writes the value on top of the stack as one reply, and pops it. `script` is the protocol that
-/// the script selected, which determines how booleans are converted.
+/// Bytes of a reply between two checks of its size, and interrupt polls.
+const BYTES_PER_CHECK: usize = 256 << 10;
+
+/// Writes the value on top of the stack as one reply, and pops it. Aborts the run and throws if the
+/// reply is too large: a table that contains itself twice has 2^256 elements.
 ///
 /// # Safety
 ///
 /// `state` has a value on top and is inside a protected call.
-pub(in crate::script) unsafe fn write(state: *mut lua_State, script: Protocol, reply: &mut Reply) {
-    unsafe { LuaReplyWriter { script, reply }.value(state, 0) }
+pub(in crate::script) unsafe fn write(state: *mut lua_State, run: &RunContext, reply: &mut Reply) {
+    let start = reply.bytes.len();
+    unsafe {
+        LuaReplyWriter { run, reply, start, check_at: start + BYTES_PER_CHECK }.value(state, 0)
+    }
 }
 
 fn boolean(flag: bool, script: Protocol, reply: &mut Reply) {
@@ -34,8 +42,11 @@ fn boolean(flag: bool, script: Protocol, reply: &mut Reply) {
 }
 
 struct LuaReplyWriter<'a> {
-    script: Protocol,
+    run: &'a RunContext,
     reply: &'a mut Reply,
+    /// The offsets in `reply` of this reply, and of the next check.
+    start: usize,
+    check_at: usize,
 }
 
 /// Pushes the field `name` of the table on top of the stack and returns its type.
@@ -48,6 +59,26 @@ unsafe fn push_field(state: *mut lua_State, name: &[u8]) -> c_int {
 }
 
 impl LuaReplyWriter<'_> {
+    #[cold]
+    unsafe fn check(&mut self, state: *mut lua_State) {
+        self.check_at = self.reply.bytes.len() + BYTES_PER_CHECK;
+        if self.reply.bytes.len() - self.start > self.run.output_max() {
+            // Truncating would keep the allocation.
+            self.reply.bytes = self.reply.bytes[..self.start].into();
+            self.run.abort(AbortReason::OutOfMemory);
+        }
+        unsafe { poll_or_throw(state) }
+    }
+
+    /// Replaces the header at `old` by one for `count` items.
+    #[cold]
+    fn rewrite_header(&mut self, old: Range<usize>, header: fn(&mut Reply, usize), count: usize) {
+        let items = self.reply.bytes.split_off(old.end);
+        self.reply.bytes.truncate(old.start);
+        header(self.reply, count);
+        self.reply.bytes.extend_from_slice(&items);
+    }
+
     /// Writes the value on top of the stack, at nesting level `depth`, and pops it.
     ///
     /// # Safety
@@ -55,11 +86,18 @@ impl LuaReplyWriter<'_> {
     /// `state` has a value on top and is inside a protected call.
     unsafe fn value(&mut self, state: *mut lua_State, depth: usize) {
         unsafe {
+            if self.reply.bytes.len() > self.check_at {
+                self.check(state);
+            }
             match ffi::lua_type(state, -1) {
                 ffi::LUA_TSTRING => self.reply.bulk(string(state, -1)),
                 ffi::LUA_TNUMBER => self.reply.integer(to_c_integer(ffi::lua_tonumber(state, -1))),
                 ffi::LUA_TBOOLEAN => {
-                    boolean(ffi::lua_toboolean(state, -1) != 0, self.script, self.reply);
+                    boolean(
+                        ffi::lua_toboolean(state, -1) != 0,
+                        self.run.protocol.get(),
+                        self.reply,
+                    );
                 }
                 ffi::LUA_TTABLE if depth == DEPTH_MAX || ffi::lua_checkstack(state, 8) == 0 => {
                     self.reply.error("ERR reached lua stack limit");
@@ -115,15 +153,11 @@ impl LuaReplyWriter<'_> {
             }
             ffi::lua_settop(state, top);
             if push_field(state, b"map") == ffi::LUA_TTABLE {
-                let count = self.count(state);
-                self.reply.map(count);
                 self.pairs(state, true, depth);
                 return true;
             }
             ffi::lua_settop(state, top);
             if push_field(state, b"set") == ffi::LUA_TTABLE {
-                let count = self.count(state);
-                self.reply.set(count);
                 self.pairs(state, false, depth);
                 return true;
             }
@@ -139,13 +173,18 @@ impl LuaReplyWriter<'_> {
             while ffi::lua_next(state, -2) != 0 {
                 pop(state);
                 count += 1;
+                poll_at(state, count);
             }
         }
         count
     }
 
-    /// Writes the keys of the table on top of the stack, and their values if `with_values`.
+    /// Writes the table on top of the stack as a map if `with_values`, or else its keys as a set.
     unsafe fn pairs(&mut self, state: *mut lua_State, with_values: bool, depth: usize) {
+        let header = if with_values { Reply::map } else { Reply::set };
+        let (start, declared_len) = (self.reply.bytes.len(), unsafe { self.count(state) });
+        header(self.reply, declared_len);
+        let (body, mut count) = (self.reply.bytes.len(), 0);
         unsafe {
             ffi::lua_pushnil(state);
             while ffi::lua_next(state, -2) != 0 {
@@ -156,7 +195,12 @@ impl LuaReplyWriter<'_> {
                 } else {
                     pop(state);
                 }
+                count += 1;
             }
+        }
+        // The collector may have removed entries of a weak table meanwhile.
+        if count != declared_len {
+            self.rewrite_header(start..body, header, count);
         }
     }
 
@@ -181,10 +225,7 @@ impl LuaReplyWriter<'_> {
             }
         }
         if count != declared_len {
-            let items = self.reply.bytes.split_off(body);
-            self.reply.bytes.truncate(start);
-            self.reply.array(count);
-            self.reply.bytes.extend_from_slice(&items);
+            self.rewrite_header(start..body, Reply::array, count);
         }
     }
 }

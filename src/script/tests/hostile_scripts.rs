@@ -11,9 +11,10 @@ use crate::script::flags::RunConditions;
 use crate::script::host::{CallOutcome, Interrupt, LuaHost, ScriptAccess, ScriptLogLevel};
 use crate::script::source::ScriptSource;
 
-const MEMORY_MAX: usize = 16 << 20;
+pub(super) const MEMORY_MAX: usize = 16 << 20;
 
-/// Replies to every command with a status, aborts the run at `stop`, and kills it after some polls.
+/// Replies to `many` with a long array and to other commands with a status, aborts the run at
+/// `stop`, and kills it after some polls.
 #[derive(Default)]
 pub(in crate::script) struct MockHost {
     /// Number of polls until the script is killed; 0 means never.
@@ -22,12 +23,23 @@ pub(in crate::script) struct MockHost {
     polls: Cell<u32>,
 }
 
+impl MockHost {
+    pub(super) fn killing_after(polls: u32) -> MockHost {
+        MockHost { kill_after_polls: polls, ..MockHost::default() }
+    }
+}
+
 impl LuaHost for MockHost {
     fn call(&mut self, args: &[&[u8]], _: ScriptAccess, reply: &mut Reply) -> CallOutcome {
         self.calls += 1;
         match args[0] {
             b"stop" => return CallOutcome::Stop,
             b"panic" => panic!("injected panic"),
+            b"many" => {
+                reply.array(100_000);
+                (0..100_000).for_each(|number| reply.integer(number));
+                return CallOutcome::Replied;
+            }
             _ => {}
         }
         reply.simple("PONG");
@@ -68,11 +80,44 @@ pub(in crate::script) fn run(
 }
 
 /// Runs `work` on a thread with the stack size that scripts require.
-fn with_stack(work: impl FnOnce() + Send + 'static) {
+pub(super) fn with_stack(work: impl FnOnce() + Send + 'static) {
     let thread = thread::Builder::new().stack_size(STACK_SIZE).spawn(work).expect("a thread");
     if let Err(panic) = thread.join() {
         std::panic::resume_unwind(panic);
     }
+}
+
+/// Whether `reply` is exactly one RESP2 value.
+pub(super) fn is_one_reply(mut reply: &[u8]) -> bool {
+    let mut missing = 1;
+    while missing > 0 {
+        let Some(end) = memchr::memchr2(b'\r', b'\n', reply) else { return false };
+        let count = String::from_utf8_lossy(&reply[1..end]).parse::<usize>().ok();
+        let end = match (reply[0], count) {
+            (b'$', Some(len)) => end + 2 + len,
+            (b'*', Some(count)) => {
+                missing += count;
+                end
+            }
+            _ => end,
+        };
+        let Some([b'\r', b'\n', rest @ ..]) = reply.get(end..) else { return false };
+        (reply, missing) = (rest, missing - 1);
+    }
+    reply.is_empty()
+}
+
+/// Runs the scripts on one engine. Each must give one reply, which contains the text beside it.
+pub(super) fn assert_replies(cases: &[(impl AsRef<str>, &'static str)]) {
+    let cases = Vec::from_iter(cases.iter().map(|(text, part)| (text.as_ref().to_owned(), *part)));
+    with_stack(move || {
+        let mut engine = engine();
+        for (text, part) in cases {
+            let (_, reply) = run(&mut engine, &mut MockHost::default(), &text);
+            assert!(reply.contains(part), "{text}: {reply:.200}");
+            assert!(is_one_reply(reply.as_bytes()), "{text}: {reply:.200}");
+        }
+    });
 }
 
 #[test]

@@ -45,6 +45,24 @@ fn wait_in_script_answers_that_no_replica_has_its_writes() {
     }
 }
 
+#[test]
+fn script_beyond_a_limit_fails_and_every_node_goes_on() {
+    let options = Options::new(3, 3, 1, 2).together().args("--vnodes 32 --maxmemory 64mb");
+    let cluster = Cluster::with(options);
+    for (script, error) in [
+        ("return #{unpack({}, -2147483647, 0/0)}", "too many results to unpack"),
+        ("table.insert({}, -2^31, 1)", "too many elements to move"),
+        ("local t = {('x'):rep(1e6)} t[2] = t return t", "not enough memory"),
+        ("local function f() return (('x'):gsub('x', f)) end f()", "stack overflow"),
+    ] {
+        for node in 1..=3 {
+            let reply = cluster.client(node).call(&["EVAL", script, "1", "k"]).expect("an answer");
+            assert!(reply.text().contains(error), "n{node}: {script}: {:.200}", reply.text());
+        }
+    }
+    assert_keyless_requests_run(&cluster);
+}
+
 fn assert_keyless_requests_run(cluster: &Cluster) {
     for node in 1..=3 {
         let mut client = cluster.client(node);
