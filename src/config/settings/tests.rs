@@ -515,7 +515,7 @@ fn a_child_reads_the_same_settings() {
 /// given as flags or variables instead.
 #[test]
 fn settings_of_a_released_version_mean_the_same() {
-    for version in ["056c764", "32b84df", "7fadfef4"] {
+    for version in ["056c764", "32b84df", "7fadfef4", "5e1c5cde"] {
         let root = env!("CARGO_MANIFEST_DIR");
         assert_settings_mean_the_same(&format!("{root}/tests/released/{version}/settings.toml"));
     }

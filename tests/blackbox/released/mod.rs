@@ -9,6 +9,8 @@
 //!   alone.txt    one/node-1  killed/node-1       replies, and two nodes that gave them
 //!   three.txt    three/node-1 … node-3           the same for a cluster
 //!                grown/node-1 … node-4           from 32b84df on: after a node joined
+//!                three.backup                    from 5e1c5cde on, where three.txt is for all five
+//!   regions.txt  regions/node-1 … node-3         from 5e1c5cde on: one node in each region
 //!   flags.txt  commands.txt  config.txt  info.txt  settings.toml
 //! ```
 
@@ -18,7 +20,7 @@ mod stores;
 use std::path::{Path, PathBuf};
 
 /// Every released version, oldest first.
-const RELEASES: [&str; 3] = ["056c764", "32b84df", "7fadfef4"];
+const RELEASES: [&str; 4] = ["056c764", "32b84df", "7fadfef4", "5e1c5cde"];
 
 /// The fixture directory of version `name`.
 fn release(name: &str) -> PathBuf {

@@ -29,12 +29,17 @@ fn open(
     let release = release(version);
     let copy = TempDir::with_prefix("kvorum-").expect("a directory");
     copy_all(&release.join(dir), copy.path());
-    let options =
-        Options::new(nodes, nodes.min(3), 1, nodes.min(2)).data_root(copy.path()).joiners(joiners);
+    let options = match dir {
+        "regions" => Options::new(nodes, 1, 1, 1).regions("eu us ap"),
+        _ => Options::new(nodes, nodes.min(3), 1, nodes.min(2)),
+    };
+    let options = options.data_root(copy.path()).joiners(joiners);
     // Each store is opened with the layout that was the default of its version.
     let options = if version == "056c764" { options } else { options.together() };
     let options = options.secret("the secret of stored data");
-    let options = options.args("--cluster compat --vnodes 256 --segment-size 1mb");
+    // Fewer vnodes mean fewer shards, each of which has a directory.
+    let vnodes = if version == "5e1c5cde" { 16 } else { 256 };
+    let options = options.args(&format!("--cluster compat --vnodes {vnodes} --segment-size 1mb"));
     let cluster = Cluster::with(options);
     let transcript = Transcript::read(&release.join(transcript));
     ReleaseFixture { cluster, transcript, _copy: copy }
@@ -139,6 +144,49 @@ fn grown_cluster_of_7fadfef4_answers_as_before() {
 #[test]
 fn cluster_of_7fadfef4_answers_as_before_after_members_change() {
     answers_after_members_change("7fadfef4");
+}
+
+#[test]
+fn stopped_node_of_5e1c5cde_answers_as_before() {
+    answers_as_before("5e1c5cde", "one", 1, "three.txt");
+}
+
+#[test]
+fn killed_node_of_5e1c5cde_answers_as_before() {
+    answers_as_before("5e1c5cde", "killed", 1, "three.txt");
+}
+
+#[test]
+fn cluster_of_5e1c5cde_answers_as_before() {
+    answers_as_before("5e1c5cde", "three", 3, "three.txt");
+}
+
+#[test]
+fn grown_cluster_of_5e1c5cde_answers_as_before() {
+    answers_as_before("5e1c5cde", "grown", 4, "three.txt");
+}
+
+#[test]
+fn regional_cluster_of_5e1c5cde_answers_as_before() {
+    answers_as_before("5e1c5cde", "regions", 3, "regions.txt");
+}
+
+#[test]
+fn cluster_of_5e1c5cde_answers_as_before_after_members_change() {
+    answers_after_members_change("5e1c5cde");
+}
+
+#[test]
+fn restored_backup_of_5e1c5cde_answers_as_before() {
+    let release = release("5e1c5cde");
+    let cluster = Cluster::with(Options::new(3, 3, 1, 2).together().args("--vnodes 16"));
+    let backup = release.join("three.backup");
+    let (status, output) = cluster.tool(1, &["restore", backup.to_str().expect("a path")]);
+    assert!(status.success(), "{output}");
+    let transcript = Transcript::read(&release.join("three.txt"));
+    if let Err(difference) = transcript.replay(&[cluster.address(1)], NodeChoice::Fixed(0)) {
+        panic!("{difference}");
+    }
 }
 
 /// One node joins and another leaves while clients write, as in a newly created cluster.
