@@ -2,12 +2,11 @@
 
 use std::process::ExitCode;
 
-use tikv_jemallocator::Jemalloc;
-
 /// jemalloc returns memory to the system after a node's data has shrunk, which glibc's allocator
 /// does not.
+#[cfg(not(feature = "system-allocator"))]
 #[global_allocator]
-static ALLOCATOR: Jemalloc = Jemalloc;
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// Background threads return free memory after a tenth of a second, because paging frees hundreds
 /// of megabytes per second; by default the next allocating thread would, after ten seconds. macOS
