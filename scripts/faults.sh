@@ -18,6 +18,7 @@
 #   FAULT_SEED=17                 the first seed (default: the time)
 #   FAULT_SETUP=quorum-spread-5   only set-ups whose name contains this
 #   FAULT_CLUSTERS=2              how many clusters run at once (default: 4, or 2 of the last four kinds)
+#   FAULT_THREADS=4               the threads of every node (default: 1 to 8, by seed and node)
 #   FAULT_SKIP=clock,power        no faults whose name contains one of these: partition, kill,
 #                                 pause, restart, disk, join, replacement, power, clock, transfer,
 #                                 away
@@ -29,7 +30,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 source scripts/stages.sh
 
-usage() { sed -n '2,27s/^# \{0,1\}//p' "$0"; }
+usage() { sed -n '2,/^set /s/^# \{0,1\}//p' "$0"; }
 [[ ${1-} != --help ]] || { usage; exit; }
 test=faults::no_acknowledged_write_is_lost
 if [[ ${1-} == linear ]]; then

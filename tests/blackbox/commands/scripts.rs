@@ -116,7 +116,8 @@ fn await_reply_prefix(client: &mut Client, words: &str, prefix: &str) {
 
 #[test]
 fn endless_script_blocks_only_requests_for_its_keys() {
-    let cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--busy-reply-threshold 300"));
+    let cluster =
+        Cluster::with(Options::new(1, 1, 1, 1).args("--threads 1 --busy-reply-threshold 300"));
     let mut client = cluster.client(1);
     assert_eq!(client.call(&["SET", "held", "1"]).expect("an answer"), Value::ok());
     let mut looping = cluster.client(1);
@@ -150,7 +151,8 @@ fn endless_script_blocks_only_requests_for_its_keys() {
 
 #[test]
 fn endless_script_over_many_keys_leaves_a_thread_for_script_kill() {
-    let cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--busy-reply-threshold 300"));
+    let cluster =
+        Cluster::with(Options::new(1, 1, 1, 1).args("--threads 1 --busy-reply-threshold 300"));
     let mut looping = cluster.client(1);
     let text = "local i = 0 while true do i = i + 1 redis.call('get', 'key' .. i % 5000) end";
     looping.send(&["EVAL", text, "0"]).expect("it is sent");
@@ -168,7 +170,8 @@ fn endless_script_over_many_keys_leaves_a_thread_for_script_kill() {
 
 #[test]
 fn script_can_be_killed_through_any_node() {
-    let cluster = Cluster::with(Options::new(3, 3, 1, 2).args("--busy-reply-threshold 300"));
+    let cluster =
+        Cluster::with(Options::new(3, 3, 1, 2).args("--threads 1 --busy-reply-threshold 300"));
     let library =
         "#!lua name=lib\nredis.register_function('loop', function() while true do end end)";
     let loaded = cluster.client(1).call(&["FUNCTION", "LOAD", library]).expect("an answer");
@@ -209,7 +212,9 @@ fn script_can_be_killed_through_any_node() {
 fn endless_script_without_keys_holds_up_only_transactions() {
     for r in [1, 2] {
         let cluster = Cluster::with(
-            Options::new(3, 3, r, 2).together().args("--vnodes 32 --busy-reply-threshold 100"),
+            Options::new(3, 3, r, 2)
+                .together()
+                .args("--vnodes 32 --threads 1 --busy-reply-threshold 100"),
         );
         cluster.await_settled();
         for node in [1, 2] {
@@ -313,7 +318,8 @@ fn script_that_writes_many_keys_loses_none() {
 
 #[test]
 fn script_that_has_written_is_stopped_only_by_shutdown() {
-    let mut cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--busy-reply-threshold 300"));
+    let mut cluster =
+        Cluster::with(Options::new(1, 1, 1, 1).args("--threads 1 --busy-reply-threshold 300"));
     let mut client = cluster.client(1);
     assert_eq!(client.run("SET kept 1").expect("an answer"), Value::ok());
     let mut looping = cluster.client(1);

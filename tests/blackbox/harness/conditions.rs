@@ -51,6 +51,6 @@ impl Conditions {
             Limits::Memory(policy) => memory(policy),
             Limits::MemoryAndDisk(policy) => format!("{} --maxdisk {MAXDISK}", memory(policy)),
         };
-        format!("--threads 2 --segment-size 1mb --stream-backlog-size 8mb {limits}")
+        format!("--lanes 1 --segment-size 1mb --stream-backlog-size 8mb {limits}")
     }
 }

@@ -59,6 +59,7 @@ pub(crate) fn run(setup: Setup, plan: &Plan, seed: u64, totals: &Totals) -> Resu
         size: setup.nodes,
         regions: setup.regions,
         flags,
+        threads_seed: seed,
         ..Launch::default()
     });
     let mut schedule = plan.schedule(&launch, &[], seed);

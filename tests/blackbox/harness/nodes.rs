@@ -11,6 +11,7 @@ use rustix::process::Signal;
 
 use crate::platform::{Cut, Edge, Testbed};
 use crate::support::client::{Client, Value, pairs, text};
+use crate::support::env::env_or;
 
 use super::conditions::{Conditions, Limits};
 use super::{WITHIN, eventually};
@@ -49,6 +50,8 @@ pub(crate) struct Launch {
     pub(crate) regions: usize,
     /// Flags of every node, separated by spaces.
     pub(crate) flags: String,
+    /// Decides how many threads each node has.
+    pub(crate) threads_seed: u64,
     /// The build that the initial members start on, if not the one under test.
     pub(crate) old_program: Option<PathBuf>,
     /// Whether the hosts' clocks can jump, and their power can fail.
@@ -57,6 +60,15 @@ pub(crate) struct Launch {
     pub(crate) uses_names: bool,
     /// If there are any, each node also gets a disk of its own.
     pub(crate) conditions: Option<Conditions>,
+}
+
+impl Launch {
+    /// The number of threads of a node. In the layout `spread` it also decides the number of lanes,
+    /// which is all that it changes in the simulation.
+    fn threads_of(&self, id: usize) -> u64 {
+        let mut rng = Rng::with_seed(self.threads_seed ^ (id as u64) << 48);
+        env_or("FAULT_THREADS", rng.u64(1..=8))
+    }
 }
 
 /// The members of a cluster, and nodes that are about to join it.
@@ -235,7 +247,8 @@ impl Nodes {
 
     /// Starts a node without waiting for it. Nodes other than the initial members join.
     pub(crate) fn launch(&mut self, id: usize) -> Result<(), String> {
-        self.log(&format!("start n{id}"));
+        let threads = self.launch.threads_of(id);
+        self.log(&format!("start n{id} with {threads} threads"));
         let Node { at, region, old_program } = &self.nodes[&id];
         let region = region.map_or(String::new(), |region| format!("--region r{region}"));
         let others = self.nodes.iter().filter(|(other, _)| **other != id);
@@ -247,7 +260,7 @@ impl Nodes {
         let (port, peer_port) = (at.clients.port(), at.peer_listener.port());
         let flags = format!(
             "--node-id {id} --port {port} --peer-port {peer_port} --vnodes {VNODES} \
-             --secret {SECRET} {membership} {region} {}",
+             --threads {threads} --secret {SECRET} {membership} {region} {}",
             self.launch.flags
         );
         self.testbed.start(id, &flags, old_program.as_deref())

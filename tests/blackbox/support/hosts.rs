@@ -15,6 +15,7 @@ use socket2::{Domain, Socket, Type};
 use tempfile::TempDir;
 
 use super::cluster::{Cluster, Options, Ports, SECRET, local};
+use super::env::env_or;
 use super::links::Link;
 use super::machine::{self, Machine};
 use super::permits::{self, Permit};
@@ -97,6 +98,8 @@ impl Cluster {
         }
         command.arg("server").arg("--data-dir").arg(self.data_dir(node));
         command.args(self.server_args(node));
+        // On a small machine the default is one thread, which hides races. A flag overrides this.
+        command.env("KVORUM_THREADS", env_or("KVORUM_TEST_NODE_THREADS", 3).to_string());
         command
     }
 

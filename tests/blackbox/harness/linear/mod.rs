@@ -145,7 +145,8 @@ impl fmt::Display for Setup {
 pub(crate) fn run(setup: Setup, plan: &Plan, seed: u64, totals: &Totals) -> Result<(), String> {
     let others = [POWER, CLOCK, [Fault::Outage, Fault::Transfer]].concat();
     let schedule = plan.schedule(&setup.launch(), &others, seed).growing_by(setup.growth);
-    Run::new(setup, plan.launch(setup.launch())).complete(schedule, plan.duration, totals)
+    let launch = Launch { threads_seed: seed, ..setup.launch() };
+    Run::new(setup, plan.launch(launch)).complete(schedule, plan.duration, totals)
 }
 
 /// Repeats a fault until the checker has found an anomaly in each of these workloads.
