@@ -33,6 +33,9 @@ pub struct RequestTraits<B> {
     pub writes: bool,
     /// Whether it may wait for a write, which only the coordinator sees at once.
     pub blocks: bool,
+    /// Whether it must see several keys at one instant. A quorum round merges them one by one, so
+    /// on any replica but the coordinator it could fetch a part of a write.
+    pub is_multi_key: bool,
     /// R and W as requested by the client.
     pub requested: QuorumOverride,
     /// Whether any replica may serve the request from its local data.
@@ -40,6 +43,13 @@ pub struct RequestTraits<B> {
     /// Whether it is a blind write, independent of the key's previous value. Evaluated only if no
     /// replica is quorum-eligible.
     pub is_blind: B,
+}
+
+impl<B> RequestTraits<B> {
+    /// Whether the coordinator runs it even at level `quorum`.
+    fn needs_coordinator(&self) -> bool {
+        self.writes || self.blocks || self.is_multi_key
+    }
 }
 
 /// Why a peer forwarded a request to this node.
@@ -138,7 +148,7 @@ impl Admission<'_> {
         request: &RequestTraits<impl Fn() -> bool>,
     ) -> RouteDecision {
         let me = self.routes.me();
-        match self.executing_node(vnode, request.writes || request.blocks) {
+        match self.executing_node(vnode, request.needs_coordinator()) {
             Some(peer) if peer == me => RouteDecision::Local,
             _ if self.can_read_locally(vnode, request) => RouteDecision::ReplicaRead,
             Some(peer) if !self.routes.reachability(peer).is_linked() => {
@@ -167,7 +177,7 @@ impl Admission<'_> {
         let (me, routes) = (self.routes.me(), self.routes);
         let is_eligible = routes.reachability(me).is_quorum_eligible();
         // At level `quorum` any replica may run a read.
-        if (request.writes || request.blocks || !self.quorum.is_strict())
+        if (request.needs_coordinator() || !self.quorum.is_strict())
             && reason != ForwardReason::AsFallback
             && let Some(to) = routes.route(vnode).coordinator
             && to != me
@@ -381,6 +391,7 @@ mod tests {
 
     fn request(writes: bool, blind: bool) -> RequestTraits<impl Fn() -> bool> {
         RequestTraits {
+            is_multi_key: false,
             writes,
             blocks: false,
             requested: QuorumOverride::default(),

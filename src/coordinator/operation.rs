@@ -76,6 +76,12 @@ pub enum ReplicaResponse {
         /// The current state of the operation's keys.
         current: KeySnapshots,
     },
+    /// The same for one of several keys. They are reread once, after the peer's last response;
+    /// comparing them all after each would take quadratic time.
+    Merged {
+        /// The digest of the peer's entry.
+        theirs: Digest,
+    },
 }
 
 /// An action that an operation requests from its node, in order.
@@ -112,6 +118,8 @@ struct PeerResponses {
     /// Whether any entry differed; and whether the peer lacked part of the state.
     differs: bool,
     is_behind: bool,
+    /// Whether an entry was merged that the snapshot may lack.
+    needs_reread: bool,
 }
 
 /// An event that is delivered after the keys have been reread.
@@ -119,6 +127,8 @@ struct PeerResponses {
 enum DeferredEvent {
     /// A peer had an entry with this digest.
     Entry(ReplicaRequest, Digest),
+    /// A peer's last response.
+    LastResponse(ReplicaRequest),
     Unblocked,
 }
 
@@ -236,7 +246,11 @@ impl QuorumOperation {
         match response {
             ReplicaResponse::Same => self.record_response(request, out),
             ReplicaResponse::Rejected => self.dispatch(OperationEvent::Rejected(request.to), out),
-            ReplicaResponse::Summary { .. } | ReplicaResponse::Entry { .. } if is_probe => {
+            ReplicaResponse::Summary { .. }
+            | ReplicaResponse::Entry { .. }
+            | ReplicaResponse::Merged { .. }
+                if is_probe =>
+            {
                 self.dispatch(OperationEvent::Rejected(request.to), out);
             }
             ReplicaResponse::Summary { theirs, local } if request.revision.is_some() => {
@@ -246,8 +260,14 @@ impl QuorumOperation {
                 self.on_check_summary(request, &theirs, local.as_ref(), out)
             }
             // This node had no entry for the peer to store.
-            ReplicaResponse::Entry { .. } if request.revision.is_some() => {
+            ReplicaResponse::Entry { .. } | ReplicaResponse::Merged { .. }
+                if request.revision.is_some() =>
+            {
                 self.record_response(request, out)
+            }
+            ReplicaResponse::Merged { theirs } => {
+                self.responses(request.to).needs_reread = true;
+                self.dispatch_deferred(DeferredEvent::Entry(request, theirs), out)
             }
             ReplicaResponse::Entry { theirs, current } => {
                 let event = DeferredEvent::Entry(request, theirs);
@@ -424,6 +444,12 @@ impl QuorumOperation {
     /// Counts one response. The peer's last one produces an event for the state machine.
     fn record_response(&mut self, request: ReplicaRequest, out: &mut Vec<Effect>) {
         let responses = self.responses(request.to);
+        if responses.outstanding == 1 && std::mem::take(&mut responses.needs_reread) {
+            return match self.machine.can_grow() {
+                true => self.reread(DeferredEvent::LastResponse(request), out),
+                false => self.record_response(request, out),
+            };
+        }
         responses.outstanding = responses.outstanding.saturating_sub(1);
         if responses.outstanding > 0 {
             return;
@@ -455,6 +481,7 @@ impl QuorumOperation {
                 let behind = theirs != self.digest(request.key_index);
                 self.record_mismatch(request, behind, out);
             }
+            DeferredEvent::LastResponse(request) => self.record_response(request, out),
             DeferredEvent::Unblocked => self.dispatch(OperationEvent::Unblocked, out),
         }
     }

@@ -86,9 +86,9 @@ pub enum ExecKind {
     Slot(CommandFn),
     /// Atomically on the coordinator of all its keys, with all of them locked.
     Atomic(AtomicCommand),
-    /// Split into one part per key, each run on that key's coordinator. A part is `[name, key]`, or
-    /// `[name, key, value]` with `stride` 2. An argument count that is not a multiple of the stride
-    /// is an arity error.
+    /// As one part per key: atomically if one node coordinates all keys, else each on its own
+    /// coordinator. A part is `[name, key]`, or `[name, key, value]` with `stride` 2. An argument
+    /// count that is not a multiple of the stride is an arity error.
     PerKey {
         /// Arguments per part: 1 or 2.
         stride: usize,
@@ -299,8 +299,15 @@ impl Spec {
         }
     }
 
+    /// Whether this is a well-formed MGET, MSET, DEL, UNLINK, EXISTS or TOUCH of several keys.
+    #[inline]
+    pub(crate) fn is_multi_key(&self, args: &[&[u8]]) -> bool {
+        matches!(self.run, ExecKind::PerKey { stride, .. }
+            if args.len() > 1 + stride && (args.len() - 1).is_multiple_of(stride))
+    }
+
     /// Whether this is an MSET, DEL or UNLINK of several distinct keys in one slot. Such a request
-    /// runs atomically; other requests of these commands are split by key.
+    /// is atomic in the layout `spread` too.
     pub(crate) fn is_single_slot_write(&self, args: &[&[u8]]) -> bool {
         let ExecKind::PerKey { stride, .. } = self.run else { return false };
         let mut others = args.iter().skip(1 + stride).step_by(stride);

@@ -118,7 +118,7 @@ pub const SPECS: &[Spec] = &[
     .fast_get()
     .keys(&[KeySpec::from(1, 1, &[Ro, Exposed])])
     .tips(&["request_policy:multi_shard"])
-    .docs(CommandGroup::String, "1.0.0", PER_KEY, "Reads several strings, each key independently")
+    .docs(CommandGroup::String, "1.0.0", PER_KEY, "Reads several strings")
     .args(&[KEYS]),
     string_spec(
         "mset",
@@ -129,12 +129,7 @@ pub const SPECS: &[Spec] = &[
     .fast_put()
     .keys(&[KeySpec::from(1, 2, &[Ow, Update])])
     .tips(&["request_policy:multi_shard", "response_policy:all_succeeded"])
-    .docs(
-        CommandGroup::String,
-        "1.0.1",
-        PER_KEY,
-        "Writes several strings, atomically if all keys are in one slot",
-    )
+    .docs(CommandGroup::String, "1.0.1", PER_KEY, "Writes several strings")
     .args(PAIRS),
     string_spec("msetnx", -3, &[Write, Denyoom], ExecKind::Slot(string::msetnx))
         .keys(&[KeySpec::from(1, 2, &[Ow, Insert])])

@@ -119,6 +119,19 @@ fn read_reruns_when_peer_has_newer_state() {
 }
 
 #[test]
+fn several_keys_are_reread_once_after_the_last_response() {
+    let (mut read, _) = begin(false, &plan(3, 2, 2), small(&[7, 7, 7]));
+    let merged = ReplicaResponse::Merged { theirs: Digest(8) };
+    assert_eq!(respond(&mut read, request(A, 0, None), merged.clone()), []);
+    assert_eq!(respond(&mut read, request(A, 1, None), merged), []);
+    assert_eq!(respond(&mut read, request(A, 2, None), ReplicaResponse::Same), [Effect::Reread]);
+    let puts = [0, 1, 2].map(|key| request(A, key, SECOND));
+    assert_eq!(effects(|out| read.on_reread(small(&[8, 8, 7]), out)), puts.map(Effect::Put));
+    let last = puts.map(|put| respond(&mut read, put, ReplicaResponse::Same));
+    assert_eq!(last.concat(), [Effect::Reply]);
+}
+
+#[test]
 fn stale_peer_gets_write_back_before_reply() {
     let (mut read, _) = begin(false, &plan(3, 2, 2), small(&[7]));
     let put = request(A, 0, FIRST);

@@ -47,6 +47,8 @@ pub(in crate::node) enum Capability {
     PeerEviction = 20,
     /// The state of the disk in heartbeats.
     DiskStalls = 25,
+    /// Multi-key commands that are forwarded whole.
+    MultiKey = 27,
 }
 
 /// A set of up to 64 capabilities. Bits that this release does not know have no effect.
@@ -58,6 +60,7 @@ impl Capabilities {
     pub(in crate::node) const SUPPORTED: Capabilities = Capabilities::of(&[
         Capability::GcWatermarks,
         Capability::Txns,
+        Capability::MultiKey,
         Capability::Databases,
         Capability::LayoutTogether,
         Capability::LargeRecords,
@@ -80,7 +83,8 @@ impl Capabilities {
     ]);
 
     /// What is assumed of a peer until its first handshake.
-    pub(in crate::node) const ASSUMED: Capabilities = Capabilities::of(&[Capability::Databases]);
+    pub(in crate::node) const ASSUMED: Capabilities =
+        Capabilities::of(&[Capability::Databases, Capability::MultiKey]);
 
     const fn of(list: &[Capability]) -> Capabilities {
         match list {

@@ -38,7 +38,7 @@ use super::slab::SlabKey;
 use super::watched_keys::WatchedKeys;
 
 /// Sent to a peer in place of a reply that exceeds the frame size.
-const TOO_LONG_REPLY: &[u8] =
+pub(in crate::node) const REPLY_TOO_LONG: &[u8] =
     b"-ERR the reply is too long to be passed on: send the request to the key's coordinator (see KV.EXPLAIN)\r\n";
 
 /// The destination of a deferred reply.
@@ -301,6 +301,9 @@ pub struct Batch {
     pub(crate) is_barrier: bool,
     /// Whether the current request has waited for locked slots, and is next.
     pub(in crate::node) has_lock_turn: bool,
+    /// Whether a multi-key command loads cold values under its locks. Otherwise values that do not
+    /// fit in memory together might be spilled again before every attempt.
+    pub(in crate::node) loads_under_locks: bool,
     /// What must be in the WAL before the batch's output is sent.
     pub(in crate::node) commit: CommitPoint,
     /// The output of its commands in each `linear` group, and which of them is running one now.
@@ -347,6 +350,7 @@ impl Batch {
             has_run: false,
             is_barrier: false,
             has_lock_turn: false,
+            loads_under_locks: false,
             commit: CommitPoint::default(),
             held: Vec::new(),
             holding: None,
@@ -436,6 +440,18 @@ impl Batch {
         }
     }
 
+    /// Runs a request that has had its chance to wait for the disk without locks.
+    #[inline]
+    pub(in crate::node) fn with_loads_under_locks<T>(
+        &mut self,
+        run: impl FnOnce(&mut Batch) -> T,
+    ) -> T {
+        let before = std::mem::replace(&mut self.loads_under_locks, true);
+        let ran = run(self);
+        self.loads_under_locks = before;
+        ran
+    }
+
     /// Delivers `reply` to its destination, or holds it while a group's command runs.
     pub(in crate::node) fn complete(
         &mut self,
@@ -455,7 +471,7 @@ impl Batch {
                 self.replies.fill_run_part(*part, (status != FwdStatus::Ok).then_some(reply))
             }
             ReplyTo::Peer { peer, id } => {
-                let reply = if reply.len() > FORWARD_SIZE_MAX { TOO_LONG_REPLY } else { &reply };
+                let reply = if reply.len() > FORWARD_SIZE_MAX { REPLY_TOO_LONG } else { &reply };
                 self.to(peer).send(&Message::FwdReply { id, status, reply });
             }
             ReplyTo::Part { gather, index } => {

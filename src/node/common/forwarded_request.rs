@@ -62,10 +62,18 @@ pub(in crate::node) struct ReadRetry {
     pub(in crate::node) options: ForwardOptions,
     pub(in crate::node) request: Box<[u8]>,
     pub(in crate::node) since: MonotonicMs,
+    pub(in crate::node) is_multi_key: bool,
     /// Its coordinator is lost, and the successor must run it again.
     pub(in crate::node) is_lost: bool,
     /// Set once a second replica has been asked.
     pub(in crate::node) race: Option<Arc<ReadRace>>,
+}
+
+impl ReadRetry {
+    /// Whether another replica than the coordinator may run the read.
+    pub(in crate::node) fn can_hedge(&self) -> bool {
+        self.quorum.is_strict() && !self.is_multi_key
+    }
 }
 
 /// A forwarded request that may block on the node that runs it.

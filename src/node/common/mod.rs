@@ -25,9 +25,9 @@ pub mod watched_keys;
 use smallvec::SmallVec;
 
 use crate::base::id::{Slot, VnodeId};
-use crate::command::spec::Spec;
 use crate::command::spec::flags::Flag;
 use crate::command::spec::keyspec::KeyPositions;
+use crate::command::spec::{ExecKind, Spec};
 use crate::coordinator::admission::RequestTraits;
 use crate::coordinator::quorum::QuorumOverride;
 use crate::peer::message::FwdStatus;
@@ -56,8 +56,8 @@ pub struct Request<'a> {
     pub touches: bool,
 }
 
-/// A request and the vnode by which it is routed. Its spec says how it runs: by a handler, as one
-/// part of a split command, or as a transaction.
+/// A request and the vnode by which it is routed. Its spec says how it runs: by a handler, as a
+/// multi-key command or one part of it, or as a transaction.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct VnodeRequest<'r, 'a> {
     pub(super) request: &'r Request<'a>,
@@ -185,6 +185,18 @@ impl Request<'_> {
         self.spec.flags.has(Flag::Write)
     }
 
+    /// Whether it is a [multi-key command](Spec::is_multi_key).
+    #[inline]
+    pub(super) fn is_multi_key(&self) -> bool {
+        self.spec.is_multi_key(self.args)
+    }
+
+    /// Whether it may have keys outside the vnode by which it is routed.
+    #[inline]
+    pub(super) fn may_span_vnodes(&self) -> bool {
+        matches!(self.spec.run, ExecKind::Atomic(_)) || self.is_multi_key()
+    }
+
     /// Whether it waits if it finds nothing.
     pub(super) fn can_block(&self) -> bool {
         self.spec.can_block(self.args)
@@ -196,6 +208,7 @@ impl Request<'_> {
         RequestTraits {
             writes: self.writes(),
             blocks: self.can_block(),
+            is_multi_key: self.is_multi_key(),
             requested: self.quorum_override,
             readonly: self.readonly,
             is_blind,

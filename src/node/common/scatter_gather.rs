@@ -14,6 +14,10 @@ use super::batch::ReplyTo;
 use super::column_merge::ColumnMerge;
 use super::reply_queue::{COORDINATOR_LOST_REPLY, ReplyBytes};
 
+/// The reply to a write that has failed for only some of its keys.
+pub(in crate::node) const PARTLY_WRITTEN_REPLY: &[u8] =
+    b"-UNCERTAIN a part of the keys failed, the others may have been written\r\n";
+
 /// How the parts' replies are merged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::node) enum MergeRule {
@@ -119,8 +123,7 @@ fn failure(writes: bool, parts: &[(FwdStatus, &[u8])]) -> Option<(FwdStatus, Rep
         return Some((FwdStatus::Uncertain, SmallVec::from_slice(COORDINATOR_LOST_REPLY)));
     }
     if writes && parts.len() > 1 && !none_ran {
-        let text = b"-UNCERTAIN a part of the keys failed, the others may have been written\r\n";
-        return Some((FwdStatus::Uncertain, SmallVec::from_slice(text)));
+        return Some((FwdStatus::Uncertain, SmallVec::from_slice(PARTLY_WRITTEN_REPLY)));
     }
     Some((first.0, SmallVec::from_slice(first.1)))
 }

@@ -6,7 +6,6 @@ use tracing::error;
 
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
-use crate::command::spec::ExecKind;
 use crate::command::spec::flags::Flag;
 use crate::node::common::batch::Batch;
 use crate::node::common::{ColdKeys, Request, keys_of};
@@ -56,11 +55,9 @@ impl Engine {
         vnode: VnodeId,
         mut predicate: impl FnMut(VnodeId) -> bool,
     ) -> bool {
-        match request.spec.run {
-            ExecKind::Atomic(_) => {
-                self.keys_with_vnodes(request, vnode).any(|(vnode, _)| predicate(vnode))
-            }
-            _ => predicate(vnode),
+        match request.may_span_vnodes() {
+            true => self.keys_with_vnodes(request, vnode).any(|(vnode, _)| predicate(vnode)),
+            false => predicate(vnode),
         }
     }
 
@@ -71,9 +68,9 @@ impl Engine {
         request: &Request<'a>,
         vnode: VnodeId,
     ) -> impl Iterator<Item = (VnodeId, &'a [u8])> {
-        let is_txn = matches!(request.spec.run, ExecKind::Atomic(_));
+        let may_span = request.may_span_vnodes();
         keys_of(request)
-            .map(move |key| (if is_txn { self.store.vnode_of(key) } else { vnode }, key))
+            .map(move |key| (if may_span { self.store.vnode_of(key) } else { vnode }, key))
     }
 
     /// Runs `act` until it meets no cold key, loading values from the page cache. Returns `Err`

@@ -24,7 +24,7 @@ use crate::coordinator::admission::AdmissionError;
 use crate::coordinator::quorum::QuorumOverride;
 use crate::metrics::counters::Metrics;
 use crate::node::cluster::Cluster;
-use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo};
+use crate::node::common::batch::{Batch, REPLY_TOO_LONG, ReplyTo, TakeReplyTo};
 use crate::node::common::blocked_clients::BlockedAt;
 use crate::node::common::forwarded_request::{ForwardedRequest, RemoteBlock};
 use crate::node::common::held_output::LeaderForward;
@@ -276,7 +276,7 @@ impl Forwarder {
             Failover::Replica(vnode) => (self.read_retry_state(batch, request, vnode, mode), None),
             Failover::Leader(forward) => (None, Some(forward)),
         };
-        let can_hedge = retry.as_ref().is_some_and(|retry| retry.quorum.is_strict());
+        let can_hedge = retry.as_ref().is_some_and(|retry| retry.can_hedge());
         let id = {
             let mut forwards = self.inflight.forwards.lock();
             if writes && self.inflight.is_leaving.load(Ordering::Relaxed) {
@@ -380,7 +380,9 @@ impl Executor {
         });
         batch.events.forwarded = None;
         if let RequestOutcome::Replied(status) = outcome {
-            batch.to(peer).send(&Message::FwdReply { id, status, reply: &reply.bytes });
+            let reply =
+                if reply.bytes.len() > FORWARD_SIZE_MAX { REPLY_TOO_LONG } else { &reply.bytes };
+            batch.to(peer).send(&Message::FwdReply { id, status, reply });
         }
     }
 
@@ -406,7 +408,7 @@ impl Executor {
             || request.args.get(request.first_key()).map(|key| self.cluster.vnode_of(key));
         let vnode = match request.spec.run {
             ExecKind::Slot(_) => of_first_key(),
-            ExecKind::PerKey { .. } if mode.is_part => of_first_key(),
+            ExecKind::PerKey { .. } if mode.is_part || request.is_multi_key() => of_first_key(),
             ExecKind::Atomic(_) => self.local.routing_vnode(request).ok().flatten(),
             ExecKind::FanOut(_) | ExecKind::Admin(_) if mode.is_fan_out => {
                 return self

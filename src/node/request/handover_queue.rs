@@ -99,6 +99,13 @@ impl HandoverQueue {
                 && self.waiting_vnodes.lock().contains(&vnode)
     }
 
+    /// The same for a request. A multi-key command follows all that are queued.
+    pub(super) fn must_queue(&self, task: VnodeRequest<'_, '_>) -> bool {
+        self.is_paused()
+            || unlikely!(self.has_waiting_vnodes.load(Ordering::Relaxed))
+                && (task.request.is_multi_key() || self.has_queued_requests(task.vnode))
+    }
+
     #[inline]
     fn is_paused(&self) -> bool {
         self.is_paused.load(Ordering::Acquire)
@@ -142,6 +149,8 @@ impl Router {
         {
             return reply_unblocked(batch, reply_to, request.protocol, ending);
         }
+        // It holds up only the vnode of its first key, so its session holds up the others.
+        batch.is_barrier |= request.is_multi_key() && reply_to.peer().is_none();
         let deadline = self.local.routing_deadline(batch, request.size());
         let request = OwnedRequest::of(request);
         queued.push_back(QueuedRequest { request, vnode, mode, reply_to, deadline });
@@ -248,7 +257,7 @@ impl Router {
         self.serve_peer(batch, task, mode, out, &mut take_once(|| reply_to))
     }
 
-    fn serve_peer(
+    pub(super) fn serve_peer(
         &self,
         batch: &mut Batch,
         task: VnodeRequest<'_, '_>,
@@ -257,6 +266,9 @@ impl Router {
         reply_to: TakeReplyTo<'_>,
     ) -> RequestOutcome {
         let VnodeRequest { request, vnode } = task;
+        if self.must_split(request) {
+            return self.execute_each(batch, request, Some(mode), out, reply_to);
+        }
         match self.cluster.admission_for(request).route_peer_request(
             vnode,
             &request.traits(),
@@ -368,6 +380,9 @@ impl Router {
                     // It has waited long enough, so do not queue it again.
                     RouteDecision::Rejected(error) => self.coordinator.reject(out, error),
                     _ if batch.origin.is_some() => self.serve_peer(batch, task, mode, out, take),
+                    _ if self.must_split(request) => {
+                        self.execute_each(batch, request, None, out, take)
+                    }
                     RouteDecision::Local => self.coordinate(batch, task, out, take),
                     RouteDecision::Forward { to, is_fallback: false } => {
                         self.forwarder.forward(batch, request, Some(vnode), to, mode, take())

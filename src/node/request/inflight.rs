@@ -11,7 +11,7 @@ use crate::base::id::MemberIndex;
 use crate::base::time::MonotonicMs;
 use crate::coordinator::tally::{AckTally, TallyOutcome};
 use crate::metrics::counters::Metrics;
-use crate::node::common::batch::{AckWaiter, Batch, PendingWrite, ReplyTo};
+use crate::node::common::batch::{AckWaiter, Batch, PendingWrite, REPLY_TOO_LONG, ReplyTo};
 use crate::node::common::forwarded_request::ForwardedRequest;
 use crate::node::common::held_output::{LeaderForward, WaitingRequest};
 use crate::node::common::reply_queue::{COORDINATOR_LOST_REPLY, ReplyBytes, ReplyQueue};
@@ -340,6 +340,9 @@ impl Executor {
         status: FwdStatus,
         reply: &[u8],
     ) {
+        if unlikely!(reply == REPLY_TOO_LONG) {
+            self.router.split_long_read(batch, SlabKey::of(id));
+        }
         let messages = std::mem::take(&mut batch.forwarded_messages);
         if let Some(reply_to) = self.inflight.take_answered(batch, peer, id, status) {
             let reply_to = self.local.with_messages(messages, reply_to);

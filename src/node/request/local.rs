@@ -5,8 +5,8 @@
 use std::sync::Arc;
 
 use crate::base::id::VnodeId;
-use crate::base::time::UnixMs;
 use crate::command::spec::ExecKind;
+use crate::command::spec::fast_path::FastPath;
 use crate::node::access::AccessControl;
 use crate::node::cluster::Cluster;
 use crate::node::common::batch::Batch;
@@ -20,6 +20,7 @@ use crate::ring::slot::slot_of;
 use crate::runtime::lock::Mutex;
 
 use super::group::GroupScope;
+use super::multi_key::MultiKeyCommand;
 use super::parked::ColdRequests;
 use super::txn::loads_on_demand;
 use super::txn::script::Scripting;
@@ -37,7 +38,7 @@ pub(crate) struct LocalExecutor {
     pub(in crate::node) blocked: Arc<BlockedClients>,
     /// Lua scripts and function libraries.
     pub(crate) scripting: Scripting,
-    /// Held by a transaction that may touch any key.
+    /// Held by a transaction that may touch any key, and to wait for one vnode while holding another.
     pub(super) exclusive_txn: Mutex<()>,
     /// Tracks which expiries have been announced.
     pub(in crate::node) expired_events: Arc<ExpiredEvents>,
@@ -63,12 +64,15 @@ impl LocalExecutor {
         &self,
         request: &Request<'_>,
         vnode: VnodeId,
-        now: UnixMs,
+        batch: &Batch,
     ) -> Result<(), ColdKeys> {
-        if loads_on_demand(request) {
+        let is_mget = || matches!(request.spec.fast_path, FastPath::Get);
+        if loads_on_demand(request)
+            || request.is_multi_key() && (batch.loads_under_locks || !is_mget())
+        {
             return Ok(());
         }
-        let cold = self.engine.cold_among(self.engine.keys_with_vnodes(request, vnode), now);
+        let cold = self.engine.cold_among(self.engine.keys_with_vnodes(request, vnode), batch.now);
         if cold.is_empty() { Ok(()) } else { Err(cold) }
     }
 
@@ -86,7 +90,24 @@ impl LocalExecutor {
         }
         match task.request.spec.run {
             ExecKind::Atomic(_) => self.run_txn(batch, task.request, out),
+            _ if task.request.is_multi_key() => {
+                MultiKeyCommand::with(self, task.request, |command| command.run(batch, out))
+            }
             _ => self.write_locked(batch, task, out),
+        }
+    }
+
+    /// Runs a routed read that needs no other replica. `Err` lists the cold keys that it needs.
+    #[inline]
+    pub(super) fn read_locally(
+        &self,
+        batch: &mut Batch,
+        task: VnodeRequest<'_, '_>,
+        out: &mut Reply,
+    ) -> Result<(), ColdKeys> {
+        match task.request.is_multi_key() {
+            true => MultiKeyCommand::with(self, task.request, |command| command.run(batch, out)),
+            false => self.run_read(batch, task, out),
         }
     }
 

@@ -21,6 +21,7 @@ mod handover_queue;
 mod inflight;
 mod invoke;
 pub(crate) mod local;
+mod multi_key;
 mod offload;
 mod parked;
 mod peer_report;

@@ -306,7 +306,9 @@ impl Router {
                 let ran = parked.request.with(|request| {
                     let task = VnodeRequest { request, vnode: parked.vnode };
                     self.local.run_timed(batch, origin.as_ref(), request, |batch| {
-                        self.run_resumed(batch, task, out, &mut *take)
+                        batch.with_loads_under_locks(|batch| {
+                            self.run_resumed(batch, task, out, &mut *take)
+                        })
                     })
                 });
                 match ran {

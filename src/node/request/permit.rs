@@ -6,6 +6,7 @@
 
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
+use crate::command::spec::ExecKind;
 use crate::command::spec::flags::Flag;
 use crate::coordinator::quorum::{Quorum, QuorumOverride};
 use crate::node::common::{LocatedKey, Request};
@@ -85,7 +86,14 @@ impl Permit {
         if !allows_large && router.coordinator.must_throttle_write(request, vnode) {
             return None;
         }
-        let plan = router.coordinator.admit(request, vnode, now).ok()?;
+        let admit = |request: &Request<'_>| router.coordinator.admit(request, vnode, now).ok();
+        let plan = match request.spec.run {
+            // `covers` checks the other keys, which are already located.
+            ExecKind::PerKey { stride, .. } => {
+                admit(&Request { args: &request.args[..=stride], ..*request })
+            }
+            _ => admit(request),
+        }?;
         let is_ring_wide = vnode.0 < routes.main_vnodes()
             && !engine.damaged.any()
             && (routes.members() == 1 || routes.common_replica_set().is_some());

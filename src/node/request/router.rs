@@ -10,9 +10,10 @@ use smallvec::SmallVec;
 
 use super::local::LocalExecutor;
 use crate::base::id::{Slot, VnodeId};
-use crate::command::spec::{ExecKind, ReplyMerge};
+use crate::command::spec::ExecKind;
 use crate::coordinator::admission::{AdmissionError, RouteDecision};
 use crate::node::cluster::Cluster;
+use crate::node::cluster::capabilities::Capability;
 use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::node::common::scatter_gather::{MergeRule, ScatterGather};
 use crate::node::common::{ColdKeys, DONE, Request, RequestOutcome, VnodeRequest, reply_error};
@@ -29,6 +30,7 @@ use super::group::dispatch::{CROSS_GROUP, GroupConflict};
 use super::group::slot_locks::wanted_slots;
 use super::handover_queue::HandoverQueue;
 use super::invoke::run_keyless;
+use super::multi_key::MultiKeyCommand;
 use super::permit::Permits;
 use super::quorum::QuorumCoordinator;
 use super::shard::gather::GatherBudget;
@@ -110,17 +112,35 @@ impl Router {
                 }
                 Err(why) => reply_error(out, why),
             },
+            ExecKind::PerKey { .. } if self.can_route_whole(request) => {
+                let vnode = self.cluster.locate(request.args[1], request.slot).vnode;
+                let task = VnodeRequest { request, vnode };
+                self.execute_at(batch, task, ForwardMode::WHOLE, out, reply_to)
+            }
             ExecKind::PerKey { .. } if self.is_atomic_write(request) => {
                 self.execute_as_txn(batch, request, out, reply_to)
             }
-            ExecKind::PerKey { stride, merge, .. } => {
-                self.execute_each(batch, request, stride, merge, out, reply_to)
-            }
+            ExecKind::PerKey { .. } => self.execute_each(batch, request, None, out, reply_to),
             ExecKind::FanOut(whole) => self.execute_fan_out(batch, request, whole, out, reply_to),
             ExecKind::Admin(_) | ExecKind::Session(_) | ExecKind::Peer(_) => {
                 unreachable!("{} is run by the node or the session", request.spec.name)
             }
         }
+    }
+
+    /// Whether a request is a multi-key command that its coordinator, and any successor, runs whole.
+    #[inline]
+    fn can_route_whole(&self, request: &Request<'_>) -> bool {
+        request.is_multi_key()
+            && MultiKeyCommand::can_run(&self.local, request)
+            && self.cluster.peers().all(|it| self.replication.supports(it, Capability::MultiKey))
+    }
+
+    /// Whether a command that was routed whole must be split after all, as after a change of the
+    /// layout.
+    #[inline]
+    pub(super) fn must_split(&self, request: &Request<'_>) -> bool {
+        unlikely!(request.is_multi_key()) && !self.can_route_whole(request)
     }
 
     pub(super) fn execute_at(
@@ -138,14 +158,14 @@ impl Router {
                     || matches!(
                         decision,
                         RouteDecision::Local | RouteDecision::Forward { is_fallback: false, .. }
-                    ) && self.handover.has_queued_requests(vnode) =>
+                    ) && self.handover.must_queue(task) =>
             {
                 self.queue_for_coordinator(batch, task, mode, reply_to())
             }
             RouteDecision::Local => self.coordinate(batch, task, out, reply_to),
             RouteDecision::ReplicaRead => {
                 let once = |batch: &mut Batch, out: &mut Reply| {
-                    self.local.run_read(batch, task, out).map(|()| DONE)
+                    self.local.read_locally(batch, task, out).map(|()| DONE)
                 };
                 self.run_or_park(batch, task, out, reply_to, once)
             }
@@ -209,11 +229,16 @@ impl Router {
         reply_to: TakeReplyTo<'_>,
     ) -> Result<RequestOutcome, ColdKeys> {
         let VnodeRequest { request, vnode } = task;
+        // Its parts would queue behind later requests for their keys.
+        if self.must_split(request) {
+            return Ok(self.coordinator.reject(out, AdmissionError::CoordinatorChanging));
+        }
         match self.cluster.admission_for(request).reroute(vnode, &request.traits()) {
-            RouteDecision::ReplicaRead => self.local.run_read(batch, task, out).map(|()| DONE),
+            RouteDecision::ReplicaRead => self.local.read_locally(batch, task, out).map(|()| DONE),
             RouteDecision::Rejected(error) => Ok(self.coordinator.reject(out, error)),
             RouteDecision::Forward { to, is_fallback: false } => {
-                let is_part = matches!(request.spec.run, ExecKind::PerKey { .. });
+                let is_part =
+                    matches!(request.spec.run, ExecKind::PerKey { .. }) && !request.is_multi_key();
                 let mode = ForwardMode { is_part, ..ForwardMode::WHOLE };
                 Ok(self.forwarder.forward(batch, request, Some(vnode), to, mode, reply_to()))
             }
@@ -246,15 +271,18 @@ impl Router {
         has_run
     }
 
-    fn execute_each(
+    /// Splits a command by key. `forwarded` is its mode, if a peer has sent it whole.
+    pub(super) fn execute_each(
         &self,
         batch: &mut Batch,
         request: &Request<'_>,
-        stride: usize,
-        merge: ReplyMerge,
+        forwarded: Option<ForwardMode>,
         out: &mut Reply,
         reply_to: TakeReplyTo<'_>,
     ) -> RequestOutcome {
+        let ExecKind::PerKey { stride, merge, .. } = request.spec.run else {
+            unreachable!("{} has no parts", request.spec.name)
+        };
         let name = request.args[0];
         let parts = request.args[1..].chunks_exact(stride);
         if !parts.remainder().is_empty() {
@@ -291,13 +319,15 @@ impl Router {
                 });
                 ReplyTo::Part { gather: combined.clone(), index }
             };
-            let outcome = self.execute_at(
-                batch,
-                VnodeRequest { request: &request, vnode },
-                ForwardMode::PART,
-                &mut scratch,
-                later,
-            );
+            let task = VnodeRequest { request: &request, vnode };
+            let outcome = match forwarded {
+                None => self.execute_at(batch, task, ForwardMode::PART, &mut scratch, later),
+                Some(mode) => {
+                    // The hops so far led to the coordinator of the first key only.
+                    let mode = ForwardMode { is_part: true, is_reforwarded: false, ..mode };
+                    self.serve_peer(batch, task, mode, &mut scratch, later)
+                }
+            };
             match outcome {
                 RequestOutcome::Replied(status) => ends.push((scratch.bytes.len(), status)),
                 RequestOutcome::Pending => {

@@ -34,6 +34,7 @@ use crate::peer::message::FwdStatus;
 use crate::resp::reply::Reply;
 
 use super::Executor;
+use super::multi_key::MultiKeyCommand;
 use super::permit::{Permit, Permits};
 use super::router::Router;
 use super::txn::{LocalTxn, TxnBody, sorted_vnodes};
@@ -384,6 +385,7 @@ impl<'r> RunRequest<'r> {
             ExecKind::Atomic(what) => {
                 !matches!(what, AtomicCommand::Watch | AtomicCommand::Function)
             }
+            ExecKind::PerKey { .. } => return self.keys_of_multi_key(router),
             _ => false,
         };
         let mut keys = is_taken.then(|| Vec::with_capacity(8))?;
@@ -398,6 +400,17 @@ impl<'r> RunRequest<'r> {
             _ => cluster.locate_keys(&self.request.command(), &mut keys),
         }
         (!keys.is_empty()).then_some(keys)
+    }
+
+    /// The same for a multi-key command. A `linear` group runs that as a transaction.
+    #[inline(never)]
+    fn keys_of_multi_key(&self, router: &Router) -> Option<Vec<LocatedKey<'r>>> {
+        let is_taken = MultiKeyCommand::can_run(&router.local, self.request)
+            && !router.groups.contains(VnodeId(0))
+            && !self.is_prechecked;
+        let mut keys = is_taken.then(|| Vec::with_capacity(self.request.args.len()))?;
+        router.cluster.locate_keys(&self.request.command(), &mut keys);
+        Some(keys)
     }
 
     /// Bytes of its arguments.
@@ -423,6 +436,9 @@ impl<'r> RunRequest<'r> {
         keys: &[LocatedKey<'_>],
         out: &mut Reply,
     ) -> Option<()> {
+        if matches!(self.request.spec.run, ExecKind::PerKey { .. }) {
+            return MultiKeyCommand::new(&router.local, self.request, keys).run(batch, out).ok();
+        }
         let (request, mark, can_block) = (self.request, out.bytes.len(), self.request.can_block());
         // Earlier clients are served first.
         if can_block && keys.iter().any(|one| router.local.blocked.any_at(&[one.key])) {

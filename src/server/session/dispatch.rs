@@ -26,6 +26,7 @@ use crate::node::common::{Request, Submitted};
 use crate::node::request::run::{ReplyState, RunRequest};
 use crate::node::request::txn::TxnBody;
 use crate::resp::reply::Reply;
+use crate::ring::database::name_of;
 use crate::ring::key_placement::KeyPlacement;
 use crate::ring::slot::slot_of;
 use crate::runtime::time::Instant;
@@ -460,10 +461,11 @@ impl Session {
         }
         // A later read runs on this replica under READONLY, or if it also names a `quorum` key.
         let is_fifo = is_linear || !asks_replicas && !readonly && !cluster.strictest().is_strict();
-        let (has_override, executor_of) =
-            (ordered != QuorumOverride::default(), executor_lookup(server));
+        let is_unordered =
+            ordered != QuorumOverride::default() || !is_fifo && may_run_whole(server, spec, args);
+        let executor_of = executor_lookup(server);
         let ordered =
-            OrderedRequest { spec, args, slot, has_override, routes_version, executor_of };
+            OrderedRequest { spec, args, slot, is_unordered, routes_version, executor_of };
         self.order.record(&ordered, self.pending, is_fifo);
     }
 
@@ -547,12 +549,18 @@ impl Session {
             spec,
             args,
             slot: None,
-            has_override: is_unordered,
+            is_unordered: is_unordered || may_run_whole(server, spec, args),
             routes_version,
             executor_of,
         };
         self.order.conflicts(&ordered)
     }
+}
+
+/// Whether a multi-key command may be one quorum operation, which is in no key's queue.
+#[inline]
+fn may_run_whole(server: &Server, spec: &Spec, args: &[&[u8]]) -> bool {
+    spec.is_multi_key(args) && !server.node.cluster.is_spread(name_of(args[1]))
 }
 
 /// Looks up which node currently executes requests for a key.

@@ -128,8 +128,8 @@ pub(in crate::server) struct OrderedRequest<'r, F> {
     pub(in crate::server) args: &'r [&'r [u8]],
     /// The slot of the first argument, if it is known.
     pub(in crate::server) slot: Option<Slot>,
-    /// Whether it overrides R or W.
-    pub(in crate::server) has_override: bool,
+    /// Whether no node orders it by key, as when it overrides R or W.
+    pub(in crate::server) is_unordered: bool,
     pub(in crate::server) routes_version: u64,
     pub(in crate::server) executor_of: F,
 }
@@ -158,7 +158,7 @@ impl<F: Fn(&[u8], Slot, bool) -> Option<NodeId>> OrderedRequest<'_, F> {
             ExecKind::Slot(_) => count == 1,
             _ => false,
         };
-        in_parts && !self.has_override && !self.spec.flags.has(Flag::Blocking)
+        in_parts && !self.is_unordered && !self.spec.flags.has(Flag::Blocking)
     }
 
     fn kind(&self, at: usize, is_ordered: bool) -> OrderedBy {
@@ -287,7 +287,7 @@ mod tests {
             spec: resolve(args).unwrap(),
             args,
             slot: None,
-            has_override: false,
+            is_unordered: false,
             routes_version: 0,
             executor_of,
         }
@@ -338,7 +338,7 @@ mod tests {
         let mut order = KeyOrder::default();
         order.record(&request(&args), 0, false);
         assert!(!order.conflicts(&request(&args)));
-        assert!(order.conflicts(&OrderedRequest { has_override: true, ..request(&args) }));
+        assert!(order.conflicts(&OrderedRequest { is_unordered: true, ..request(&args) }));
         let moved: Runner = |_, _, _| Some(NodeId(2));
         assert!(order.conflicts(&OrderedRequest { executor_of: moved, ..request(&args) }));
         let no_executor: Runner = |_, _, _| None;

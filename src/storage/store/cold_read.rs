@@ -180,6 +180,11 @@ impl Store {
 }
 
 impl VnodeRead<'_> {
+    /// The bytes that loading `key` reads; `None` unless it is cold.
+    pub fn cold_size(&self, key: &[u8]) -> Option<usize> {
+        self.cold_record(key).map(|cold| cold.size)
+    }
+
     fn cold_record(&self, key: &[u8]) -> Option<ColdRecord> {
         ColdRecord::of(self.find(self.seed.hash_key(key), key)?)
     }
@@ -206,6 +211,13 @@ pub(super) fn block_of(
 }
 
 impl VnodeWrite<'_> {
+    /// Whether the record of a cold key is readable. Blocks on disk I/O, and leaves the key cold.
+    pub(super) fn can_load(&self, key: &[u8]) -> bool {
+        let cold = self.read().cold_record(key);
+        let (Some(cold), Some(log)) = (cold, self.store.log()) else { return true };
+        read(log, self.journal.vnode, &cold, ReadMode::Blocking).is_ok()
+    }
+
     /// Loads a cold key, blocking on disk I/O while holding the vnode's lock.
     pub(super) fn load_locked(&mut self, key: &[u8]) -> io::Result<()> {
         let cold = self.read().cold_record(key);

@@ -21,7 +21,7 @@ use super::table::{TableReadGuard, TableWriteGuard};
 use super::{Store, VnodeState};
 
 /// Most scripts finish within this time, and handing off tasks would cost more.
-const SPIN_MAX: Duration = Duration::from_millis(1);
+pub(super) const SPIN_MAX: Duration = Duration::from_millis(1);
 
 /// The running scripts, and the waiters that know of none.
 #[derive(Debug, Default)]
@@ -53,6 +53,16 @@ impl Store {
             });
         }
         ScriptGuard(count)
+    }
+
+    /// Waits a moment for the threads that are blocked on a table. Its lock prefers readers, so long
+    /// reads that overlap would never let a writer in. The caller must hold no vnode lock.
+    pub(super) fn let_waiters_pass(&self) {
+        let is_any = || self.running_scripts.blocked_threads.load(Ordering::Relaxed) > 0;
+        let Some(started_at) = is_any().then(Instant::now) else { return };
+        while is_any() && started_at.elapsed() < SPIN_MAX {
+            thread::yield_now();
+        }
     }
 
     /// Whether any script is running.

@@ -67,6 +67,7 @@ mod state_parts;
 pub(super) mod table;
 pub mod txn;
 pub mod vnode_read;
+pub mod vnode_set;
 pub mod vnode_write;
 mod watched_absence;
 

@@ -129,6 +129,24 @@ impl<'a> LockedVnode<'a> {
     }
 }
 
+/// So many locked vnodes are searched one by one.
+const SCANNED_VNODES_MAX: usize = 16;
+
+/// Finds a locked vnode. They are in ascending order, except for those that were locked later.
+#[inline(always)]
+fn find_locked<'l, 'a>(
+    all: &'l mut [LockedVnode<'a>],
+    vnode: VnodeId,
+) -> Option<&'l mut LockedVnode<'a>> {
+    if unlikely!(all.len() > SCANNED_VNODES_MAX)
+        && let Ok(at) = all.binary_search_by_key(&vnode, |locked| locked.vnode)
+        && all[at].vnode == vnode
+    {
+        return Some(&mut all[at]);
+    }
+    all.iter_mut().find(|locked| locked.vnode == vnode)
+}
+
 /// A transaction: exclusive access to a set of vnodes, committed to the log on drop. Keys of other
 /// vnodes are not visible.
 pub struct TxnGuard<'a> {
@@ -165,19 +183,8 @@ impl Store {
         act: impl FnOnce(&mut TxnGuard<'_>) -> T,
     ) -> T {
         assert!(vnodes.is_sorted_by(|a, b| a < b), "locks are taken in order");
-        act(&mut TxnGuard {
-            store: self,
-            now,
-            tracks_access: self.sweep.has_budget(),
-            missing: ColdMisses::default(),
-            staged: self.log().map(|_| StagedFrames {
-                prewritten: prewritten.map(Box::new),
-                ..StagedFrames::default()
-            }),
-            locked: vnodes.iter().map(|&vnode| LockedVnode::lock(self, vnode, now)).collect(),
-            sees_all: false,
-            unlocked_reads: RefCell::default(),
-        })
+        let locked = vnodes.iter().map(|&vnode| LockedVnode::lock(self, vnode, now)).collect();
+        act(&mut TxnGuard::new(self, locked, now, prewritten))
     }
 
     /// Prewrites a large record to the log before its vnode's lock is taken. `None` if it is too
@@ -199,7 +206,39 @@ impl Store {
     }
 }
 
-impl TxnGuard<'_> {
+impl<'a> TxnGuard<'a> {
+    /// Begins a transaction on tables that are already locked.
+    pub(super) fn on_tables(
+        store: &'a Store,
+        tables: impl Iterator<Item = (VnodeId, TableWriteGuard<'a>)>,
+        now: UnixMs,
+    ) -> TxnGuard<'a> {
+        let locked = tables.map(|(vnode, table)| LockedVnode { vnode, table, now, state: None });
+        TxnGuard::new(store, locked.collect(), now, None)
+    }
+
+    #[inline(always)]
+    fn new(
+        store: &'a Store,
+        locked: Vec<LockedVnode<'a>>,
+        now: UnixMs,
+        prewritten: Option<PrewrittenFrame>,
+    ) -> TxnGuard<'a> {
+        TxnGuard {
+            store,
+            now,
+            tracks_access: store.sweep.has_budget(),
+            missing: ColdMisses::default(),
+            staged: store.log().map(|_| StagedFrames {
+                prewritten: prewritten.map(Box::new),
+                ..StagedFrames::default()
+            }),
+            locked,
+            sees_all: false,
+            unlocked_reads: RefCell::default(),
+        }
+    }
+
     /// Whether a locked vnode has a cold key.
     pub fn has_cold(&mut self) -> bool {
         self.locked.iter_mut().any(|locked| locked.state(self.store).has_cold())
@@ -212,7 +251,7 @@ impl TxnGuard<'_> {
 
     /// Write access to a vnode; `None` if it is not locked.
     pub fn write_vnode(&mut self, vnode: VnodeId) -> Option<VnodeWrite<'_>> {
-        let locked = self.locked.iter_mut().find(|locked| locked.vnode == vnode)?;
+        let locked = find_locked(&mut self.locked, vnode)?;
         Some(VnodeWrite {
             last_accessed: Default::default(),
             has_viewed_large: Default::default(),
@@ -320,6 +359,11 @@ impl TxnGuard<'_> {
         self.write_key(key).map_or(Ok(()), |mut keys| keys.load_locked(key))
     }
 
+    /// Whether the disk has what [`Self::load`] would read. Blocks on disk I/O.
+    pub fn can_load(&mut self, key: &[u8]) -> bool {
+        self.write_key(key).is_none_or(|keys| keys.can_load(key))
+    }
+
     /// Bytes of the frames staged so far.
     pub fn size(&self) -> usize {
         self.staged.as_ref().map_or(0, |staged| staged.frames.borrow().len())
@@ -359,7 +403,7 @@ impl TxnGuard<'_> {
             false => PositionMap::all(append_atomically(log, self.vnodes(), &frames)),
         };
         for (from, header, frame) in frames_of(&frames) {
-            let locked = self.locked.iter_mut().find(|locked| locked.vnode == header.vnode);
+            let locked = find_locked(&mut self.locked, header.vnode);
             let (locked, payload) =
                 (locked.expect("a changed vnode is locked"), &frame[HEADER_SIZE..]);
             let state = locked.state(self.store);

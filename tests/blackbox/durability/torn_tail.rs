@@ -92,6 +92,14 @@ fn two_key_commands_in_one_slot_are_atomic_in_the_log() {
 }
 
 #[test]
+fn multi_key_writes_across_slots_are_atomic_in_the_log() {
+    for nodes in [1, 2] {
+        assert_undone_whole(nodes, "RPUSH", "MSET {t}b 1 elsewhere 2", "LLEN");
+        assert_undone_whole(nodes, "RPUSH", "UNLINK {t}a elsewhere {t}other", "LLEN");
+    }
+}
+
+#[test]
 fn two_key_commands_are_atomic_in_the_log_of_a_replica() {
     assert_undone_whole(2, "RPUSH", "LMOVE {t}a {t}b LEFT LEFT", "LLEN");
     assert_undone_whole(2, "RPUSH", "DEL {t}a {t}other", "LLEN");

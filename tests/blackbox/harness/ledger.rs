@@ -79,10 +79,10 @@ pub(crate) struct Call {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Write {
-    /// Several in a transaction or script.
+    /// Several in a transaction, script or MSET.
     pub(crate) items: Vec<Item>,
     pub(crate) call: Call,
-    /// The one attempt to remove its only item, begun after the write was acknowledged.
+    /// The one attempt to remove its items, begun after the write was acknowledged.
     pub(crate) removal: Option<Call>,
 }
 

@@ -1,5 +1,6 @@
 //! The clients: which requests they send, and what they record of each reply.
 
+use std::env;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -71,6 +72,21 @@ fn probe(Item { kind, key, name }: &Item) -> Option<Command> {
     })
 }
 
+/// A command on all keys of an MSET; `None` for the items of another write.
+fn on_all_keys(name: &str, items: &[Item]) -> Option<Command> {
+    let keys = items.iter().map(|item| (item.kind == Kind::Key).then(|| item.key.clone()));
+    [Some(name.to_owned())].into_iter().chain(keys).collect()
+}
+
+/// How many of its keys a multi-key command has found.
+fn found_keys(reply: &Value) -> usize {
+    match reply {
+        Value::Array(values) => values.iter().filter(|value| !value.is_nil()).count(),
+        Value::Integer(count) => *count as usize,
+        _ => 0,
+    }
+}
+
 pub(crate) fn connect(address: SocketAddr, uses_w1: bool) -> Option<Client> {
     let mut client = Client::connect_within(address, REPLY_TIMEOUT).ok()?;
     (!uses_w1 || client.run("KV.QUORUM W 1").ok()? == Value::ok()).then_some(client)
@@ -80,9 +96,14 @@ pub(crate) fn connect(address: SocketAddr, uses_w1: bool) -> Option<Client> {
 #[derive(Debug)]
 enum Purpose {
     Add(Vec<Item>),
+    /// An MSET that may be split by key.
+    AddEach(Vec<Item>),
     Remove(usize),
     Probe(usize),
-    Register { key: String, write: Option<u64> },
+    Register {
+        key: String,
+        write: Option<u64>,
+    },
 }
 
 /// One connection to one node.
@@ -159,6 +180,7 @@ impl<'a> Worker<'a> {
                 let item = self.ledger.new_item(Kind::Stream, group);
                 Some((add(&item), Purpose::Add(vec![item])))
             }
+            14 => Some(self.mset(group)),
             _ => None,
         };
         request.unwrap_or_else(|| {
@@ -167,20 +189,36 @@ impl<'a> Worker<'a> {
         })
     }
 
-    /// Removes or looks for the item of an acknowledged write of any client.
+    fn mset(&mut self, group: usize) -> (Command, Purpose) {
+        let count = self.rng.usize(2..=5);
+        let items: Vec<Item> = (0..count).map(|_| self.ledger.new_item(Kind::Key, group)).collect();
+        let mut mset = command(&["MSET"]);
+        mset.extend(items.iter().flat_map(|item| [item.key.clone(), item.name.clone()]));
+        let is_atomic =
+            self.ledger.setup.is_together && env::var_os("FAULT_UPGRADE_FROM").is_none();
+        (mset, if is_atomic { Purpose::Add(items) } else { Purpose::AddEach(items) })
+    }
+
+    /// Removes or looks for the items of an acknowledged write of any client.
     fn about_earlier_write(&mut self, removes: bool) -> Option<(Command, Purpose)> {
         let mut entries = self.ledger.entries();
         let count = entries.writes.len();
         let end = if self.rng.u8(..5) == 0 { count.min(CANDIDATES) } else { count };
         let index = self.rng.choice(end.saturating_sub(CANDIDATES)..end)?;
         let write = &mut entries.writes[index];
-        let ([item], Outcome::Acknowledged) = (&write.items[..], write.call.outcome) else {
-            return None;
+        let command = match (&write.items[..], removes) {
+            _ if write.call.outcome != Outcome::Acknowledged => None,
+            ([item], false) => probe(item),
+            ([item], true) => remove(item),
+            (items, false) => on_all_keys(self.rng.choice(["MGET", "EXISTS", "TOUCH"])?, items),
+            // At level `eventual`, repair may have brought the coordinator only some of the keys.
+            (_, true) if !self.ledger.setup.is_quorum => None,
+            (items, true) => on_all_keys(self.rng.choice(["DEL", "UNLINK"])?, items),
         };
         if !removes {
-            return Some((probe(item)?, Purpose::Probe(index)));
+            return Some((command?, Purpose::Probe(index)));
         }
-        let command = remove(item).filter(|_| write.removal.is_none())?;
+        let command = command.filter(|_| write.removal.is_none())?;
         write.removal = Some(self.call(self.ledger.now(), Outcome::Uncertain));
         Some((command, Purpose::Remove(index)))
     }
@@ -250,15 +288,25 @@ impl<'a> Worker<'a> {
             Outcome::Uncertain => entries.counts.uncertain += 1,
         }
         let answer = reply.filter(|_| outcome == Outcome::Acknowledged);
-        let is_absent = answer.as_ref().map(|v| v.is_nil() || *v == Value::Integer(0));
+        let is_absent = answer.as_ref().map(|v| match v {
+            Value::Array(_) | Value::Integer(_) => found_keys(v) == 0,
+            _ => v.is_nil(),
+        });
+        let is_part_of = |write: &Write| {
+            answer.as_ref().is_some_and(|v| (1..write.items.len()).contains(&found_keys(v)))
+        };
         // Only level `quorum` promises that a request sees the writes acknowledged before it.
         let is_strict = self.ledger.setup.is_quorum;
         match purpose {
             Purpose::Add(items) => entries.writes.push(Write { items, call, removal: None }),
+            Purpose::AddEach(items) => {
+                let write = |item| Write { items: vec![item], call, removal: None };
+                entries.writes.extend(items.into_iter().map(write));
+            }
             Purpose::Remove(index) => {
                 let write = &mut entries.writes[index];
                 let has_missed = is_absent == Some(true);
-                if has_missed && is_strict {
+                if (has_missed || is_part_of(write)) && is_strict {
                     entries.violations.push(format!("stale removal {call:?} of {write:?}"));
                 }
                 let outcome = if has_missed { Outcome::Rejected } else { outcome };
@@ -272,7 +320,7 @@ impl<'a> Worker<'a> {
                 });
                 let is_stale = match is_absent {
                     Some(true) => removal.is_none(),
-                    Some(false) => is_removed,
+                    Some(false) => is_removed || removal.is_none() && is_part_of(write),
                     None => false,
                 };
                 if is_stale && is_strict {

@@ -49,6 +49,7 @@ use super::Executor;
 use super::group::LinearGroups;
 use super::inflight::Inflight;
 use super::invoke::AbsentKeys;
+use super::multi_key::MultiKeyCommand;
 use super::quorum::hedge::HedgeTimers;
 use super::quorum::key_order::KeyQueues;
 use super::replica::ReplicaReceiver;
@@ -216,7 +217,7 @@ impl QuorumCoordinator {
         let owned_request = OwnedRequest::of(request);
         let keys = request.key_indexes().map(|index| index as u32).collect();
         let mut vnodes = SmallVec::new();
-        if matches!(request.spec.run, ExecKind::Atomic(_)) {
+        if request.may_span_vnodes() {
             vnodes.extend(self.engine.keys_with_vnodes(request, vnode).map(|(vnode, _)| vnode));
         }
         let work =
@@ -324,8 +325,14 @@ impl QuorumCoordinator {
             let task = VnodeRequest { request, vnode: work.vnode };
             // The states are taken under the read's lock, or a write could go unconfirmed.
             let observe = |keys: &VnodeRead<'_>| work.summaries(keys);
-            let mut read =
-                |batch: &mut Batch| self.local.read_and_observe(batch, task, &mut out, observe);
+            let mut read = |batch: &mut Batch| match request.is_multi_key() {
+                true => MultiKeyCommand::with(&self.local, request, |command| {
+                    let mut seen = KeySnapshots::new();
+                    let read = |batch: &mut Batch| command.read(batch, &mut out, Some(&mut seen));
+                    batch.with_loads_under_locks(read).map(|absent| (absent, seen))
+                }),
+                false => self.local.read_and_observe(batch, task, &mut out, observe),
+            };
             self.engine.run_loading_blocking(batch, &mut read)
         });
         if let Err(why) = &result {
@@ -426,7 +433,8 @@ impl QuorumCoordinator {
         let origin = operation.reply_to.as_ref().and_then(RequestOrigin::of);
         let ran = work.request.with(|request| {
             let mut once = |batch: &mut Batch| {
-                self.local.run_locally(batch, VnodeRequest { request, vnode: work.vnode }, &mut out)
+                let task = VnodeRequest { request, vnode: work.vnode };
+                batch.with_loads_under_locks(|batch| self.local.run_locally(batch, task, &mut out))
             };
             let run = |batch: &mut Batch| self.engine.run_loading_blocking(batch, &mut once);
             self.local.run_timed(batch, origin.as_ref(), request, run)

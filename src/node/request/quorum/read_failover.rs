@@ -85,6 +85,7 @@ impl Forwarder {
             options: ForwardOptions { is_readonly: false, ..options_of(request, mode) },
             request: batch.records.bytes[..].into(),
             since: batch.monotonic,
+            is_multi_key: request.is_multi_key(),
             is_lost: false,
             race: None,
         })
@@ -134,7 +135,7 @@ impl Forwarder {
     /// The second replica to ask, if `forward` is a read that may be hedged.
     fn backup_reader(&self, forward: &ForwardedRequest) -> Option<MemberIndex> {
         let can_hedge =
-            |retry: &&ReadRetry| retry.quorum.is_strict() && retry.race.is_none() && !retry.is_lost;
+            |retry: &&ReadRetry| retry.can_hedge() && retry.race.is_none() && !retry.is_lost;
         let retry = forward.retry.as_ref().filter(can_hedge)?;
         let backup = self.cluster.admission(retry.quorum).failover_reader(retry.vnode)?;
         (backup != forward.peer && backup != self.cluster.routes.me()).then_some(backup)
@@ -156,15 +157,37 @@ impl Router {
         for ForwardedRequest { reply_to, retry, routing_deadline, .. } in lost {
             let retry = retry.expect("only retryable reads were selected");
             batch.with_routing_deadline(routing_deadline, |batch| {
-                self.rerun_read(batch, reply_to, &retry)
+                self.rerun_read(batch, reply_to, &retry, false)
             });
         }
     }
 
-    fn rerun_read(&self, batch: &mut Batch, reply_to: ReplyTo, retry: &ReadRetry) {
+    /// Reruns by key a forwarded MGET whose reply does not fit in a frame. Any other request stays
+    /// in flight.
+    #[cold]
+    pub(in crate::node::request) fn split_long_read(&self, batch: &mut Batch, key: SlabKey) {
+        let mut forwards = self.forwarder.inflight.forwards.lock();
+        let retry = forwards.find(key).and_then(|it| it.retry.take_if(|retry| retry.is_multi_key));
+        let Some((forward, retry)) = retry.and_then(|it| Some((forwards.remove(key)?, it))) else {
+            return;
+        };
+        drop(forwards);
+        self.rerun_read(batch, forward.reply_to, &retry, true);
+    }
+
+    fn rerun_read(
+        &self,
+        batch: &mut Batch,
+        reply_to: ReplyTo,
+        retry: &ReadRetry,
+        is_too_long: bool,
+    ) {
         run_detached(batch, protocol_of(retry.options), reply_to, |batch, out, take| {
             let scanner = &mut RequestScanner::new();
             with_decoded(scanner, &retry.request, retry.options, out, |request, out| {
+                if is_too_long || self.must_split(request) {
+                    return self.execute_each(batch, request, None, out, take);
+                }
                 let task = VnodeRequest { request, vnode: retry.vnode };
                 self.execute_at(batch, task, retry.options.mode, out, take)
             })

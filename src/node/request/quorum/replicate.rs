@@ -33,7 +33,7 @@ impl QuorumCoordinator {
             let outcome = match self.digest_read_peer(task, &plan) {
                 Some(peer) => self.begin_digest_read(batch, task, &plan, peer, out, reply_to)?,
                 None => {
-                    self.local.require_hot(request, vnode, batch.now)?;
+                    self.local.require_hot(request, vnode, batch)?;
                     Err(reply_to())
                 }
             };
@@ -45,7 +45,7 @@ impl QuorumCoordinator {
         if request.writes() {
             return self.run_write(batch, task, &plan, out, reply_to);
         }
-        self.local.run_read(batch, task, out).map(|()| DONE)
+        self.local.read_locally(batch, task, out).map(|()| DONE)
     }
 
     /// Updates the sloppy quorum metrics for a write with these fallback replicas.

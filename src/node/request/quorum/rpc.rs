@@ -191,7 +191,12 @@ impl QuorumCoordinator {
                     None => error!("a peer answered a check with an unreadable record"),
                 }
                 let theirs = record.map_or(Digest::NONE, |record| record.state_digest(seed, hash));
-                ReplicaResponse::Entry { theirs, current: self.key_states(batch.now, work) }
+                match work.keys.len() {
+                    0 | 1 => {
+                        ReplicaResponse::Entry { theirs, current: self.key_states(batch.now, work) }
+                    }
+                    _ => ReplicaResponse::Merged { theirs },
+                }
             }
         }
     }

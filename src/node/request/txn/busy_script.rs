@@ -181,10 +181,17 @@ pub(in crate::node::request) fn is_script(request: &Request<'_>) -> bool {
     }
 }
 
+/// A multi-key command with more arguments may take a good part of the request timeout.
+const QUICK_ARGUMENTS_MAX: usize = 10_000;
+
 /// Whether another node may work on a request for long without sending anything.
 pub(in crate::node::request) fn may_be_silent(request: &Request<'_>) -> bool {
     let makes = request.spec.flags.has(Flag::BuildsCollection);
-    makes || is_script(request) || matches!(request.spec.run, ExecKind::Atomic(AtomicCommand::One))
+    let has_many_keys = request.args.len() > QUICK_ARGUMENTS_MAX && request.is_multi_key();
+    makes
+        || has_many_keys
+        || is_script(request)
+        || matches!(request.spec.run, ExecKind::Atomic(AtomicCommand::One))
 }
 
 impl Scripting {
@@ -285,7 +292,8 @@ impl LocalExecutor {
         let is_txn = matches!(request.spec.run, ExecKind::Atomic(_));
         let is_decided = || {
             let is_locked =
-                store.is_write_locked(vnode) || is_txn && self.exclusive_txn.is_locked();
+                self.engine.any_vnode(request, vnode, |vnode| store.is_write_locked(vnode))
+                    || is_txn && (store.is_write_locked(vnode) || self.exclusive_txn.is_locked());
             !is_locked || !store.is_script_running() || self.busy_script_for(request).is_some()
         };
         let poll = || {

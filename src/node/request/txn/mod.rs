@@ -134,7 +134,7 @@ pub(super) struct LocalTxn<'a> {
 }
 
 /// So many short commands together may take a millisecond.
-const SHORT_COMMANDS_MAX: usize = 256;
+pub(super) const SHORT_COMMANDS_MAX: usize = 256;
 
 /// So many declared keys are searched for that of a command, before its slot is computed again.
 const SEARCHED_KEYS_MAX: usize = 16;
@@ -228,7 +228,10 @@ impl LocalExecutor {
 
     /// The same, if there are several vnodes: only one task at a time may hold one vnode while it
     /// waits for another.
-    pub(super) fn lock_exclusive_if_multi(&self, vnodes: &[VnodeId]) -> Option<MutexGuard<'_, ()>> {
+    pub(in crate::node) fn lock_exclusive_if_multi(
+        &self,
+        vnodes: &[VnodeId],
+    ) -> Option<MutexGuard<'_, ()>> {
         (vnodes.len() > 1).then(|| self.lock_exclusive_txn())
     }
 

@@ -1,0 +1,167 @@
+//! MGET, MSET, DEL and related commands are atomic if one node coordinates all keys: against other
+//! threads, at the limits, and with cold values.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use fastrand::Rng;
+
+use crate::harness::StopOnDrop;
+use crate::support::client::{Client, Value};
+use crate::support::cluster::{Cluster, Options};
+use crate::support::poll::until;
+
+const WITHIN: Duration = Duration::from_secs(60);
+
+/// A reader goes on until the keys have changed so often.
+const CHANGES_MIN: usize = 40;
+
+fn start(nodes: usize, r: usize, args: &str) -> Cluster {
+    let args = format!("--threads 4 --request-timeout-ms 30000 {args}");
+    Cluster::with(Options::new(nodes, nodes, r, nodes.min(2)).together().args(&args))
+}
+
+fn keys(prefix: &str, count: usize) -> Vec<String> {
+    (0..count).map(|nth| format!("{prefix}{nth}")).collect()
+}
+
+fn on_keys(name: &str, keys: &[String]) -> Vec<String> {
+    [&[name.to_owned()], keys].concat()
+}
+
+fn mset(keys: &[String], value: &str) -> Vec<String> {
+    on_keys("MSET", &Vec::from_iter(keys.iter().flat_map(|key| [key.clone(), value.to_owned()])))
+}
+
+fn call(client: &mut Client, command: &[String]) -> Value {
+    client.call(command).expect("an answer")
+}
+
+fn incompressible(size: usize) -> String {
+    let mut rng = Rng::with_seed(1);
+    (0..size).map(|_| rng.alphanumeric()).collect()
+}
+
+/// Sends a pipeline, of which each command must find all `count` keys alike.
+fn run_whole(client: &mut Client, commands: &[Vec<String>], count: usize) -> Vec<Value> {
+    let replies = client.pipeline(commands.to_vec()).expect("answers");
+    for (command, reply) in commands.iter().zip(&replies) {
+        let is_whole = match reply {
+            Value::Array(values) => *values == vec![values[0].clone(); count],
+            Value::Integer(found) => [0, count as i64].contains(found),
+            _ => *reply == Value::ok(),
+        };
+        assert!(is_whole, "{}: {reply:?}", command[0]);
+    }
+    replies
+}
+
+/// Writes the keys at the first and the last node, and reads them at all.
+fn assert_isolated(cluster: &Cluster, nodes: usize, keys: &[String]) {
+    let is_over = &AtomicBool::new(false);
+    thread::scope(|scope| {
+        let _stop = StopOnDrop(is_over);
+        for (node, delete) in [(1, "DEL"), (nodes, "UNLINK")] {
+            let mut client = cluster.client(node);
+            let writes = [mset(keys, "1"), on_keys(delete, keys), mset(keys, delete)];
+            scope.spawn(move || {
+                while !is_over.load(Ordering::SeqCst) {
+                    run_whole(&mut client, &writes, keys.len());
+                }
+            });
+        }
+        let reads = ["MGET", "EXISTS", "TOUCH"].map(|name| on_keys(name, keys));
+        for node in 1..=nodes {
+            let (mut client, began) = (cluster.client(node), Instant::now());
+            if node == 3 {
+                assert_eq!(client.run("READONLY").expect("an answer"), Value::ok());
+            }
+            let (mut changes, mut last) = (0, Vec::new());
+            while changes < CHANGES_MIN {
+                assert!(began.elapsed() < WITHIN, "n{node} saw {changes} changes");
+                let replies = run_whole(&mut client, &reads, keys.len());
+                changes += usize::from(replies != last);
+                last = replies;
+            }
+        }
+    });
+}
+
+#[test]
+fn reader_sees_no_part_of_a_write_at_any_node() {
+    for (nodes, r) in [(1, 1), (3, 1), (3, 2)] {
+        assert_isolated(&start(nodes, r, ""), nodes, &keys("key:", 40));
+    }
+}
+
+#[test]
+fn keys_of_several_keyspaces_are_one_write() {
+    for (nodes, contract) in [(1, "N 2"), (3, "LEVEL quorum")] {
+        let cluster = start(nodes, 1, "");
+        let created = cluster.client(1).run(&format!("KV.KEYSPACE CREATE other: {contract}"));
+        assert_eq!(created.expect("an answer"), Value::ok());
+        cluster.await_settled();
+        assert_isolated(&cluster, nodes, &[keys("key:", 20), keys("other:", 20)].concat());
+    }
+}
+
+#[test]
+fn script_that_locks_in_any_order_causes_no_deadlock() {
+    let (cluster, is_over) = (start(1, 1, ""), AtomicBool::new(false));
+    let script = "for nth = 0, 39 do redis.call('SET', 'key:' .. nth, 'script') end return 1";
+    let mut client = cluster.client(1);
+    thread::scope(|scope| {
+        let _stop = StopOnDrop(&is_over);
+        scope.spawn(|| {
+            while !is_over.load(Ordering::SeqCst) {
+                assert_eq!(client.call(&["EVAL", script, "0"]).unwrap(), Value::Integer(1));
+            }
+        });
+        assert_isolated(&cluster, 1, &keys("key:", 40));
+    });
+}
+
+#[test]
+fn mset_at_the_memory_or_disk_limit_writes_nothing() {
+    for (limits, size) in [("--maxmemory 8mb", 20), ("--maxdisk 36mb --segment-size 1mb", 2_000)] {
+        let cluster = start(1, 1, limits);
+        let (client, value) = (&mut cluster.client(1), incompressible(size));
+        let mut writes = (0..2_000).map(|nth| {
+            let keys = keys(&format!("{nth:040}:"), 500);
+            (call(client, &mset(&keys, &value)), keys)
+        });
+        let (reply, keys) = writes.find(|(reply, _)| *reply != Value::ok()).expect("a limit");
+        assert_eq!(reply.error_code(), Some("OOM"), "{limits}: {reply:?}");
+        assert_eq!(call(client, &on_keys("EXISTS", &keys)), Value::Integer(0), "{limits}");
+    }
+}
+
+#[test]
+fn values_that_exceed_the_memory_together_are_read_and_deleted() {
+    for r in [1, 2] {
+        let cluster = start(3, r, "--maxmemory 8mb");
+        let (client, value) = (&mut cluster.client(2), incompressible(100_000));
+        let (strings, hashes) = (keys("string:", 200), keys("hash:", 300));
+        for key in &hashes {
+            assert_eq!(client.call(&["HSET", key, "f", &value]).unwrap(), Value::Integer(1));
+        }
+        assert_eq!(call(client, &mset(&strings, &value)), Value::ok());
+        let expected = Value::Array(vec![Value::bulk(&value); strings.len()]);
+        until("most values are cold", WITHIN, || {
+            let cold = cluster.client(1).info("memory", "cold_keys").expect("a field");
+            if cold.parse::<usize>().expect("a number") > 400 { Ok(()) } else { Err(cold) }
+        });
+        assert_eq!(call(client, &on_keys("DEL", &hashes[..10])), Value::Integer(10));
+        assert_eq!(call(client, &on_keys("DEL", &hashes)), Value::Integer(290));
+        assert!(call(client, &on_keys("MGET", &strings)) == expected);
+    }
+}
+
+#[test]
+fn request_with_very_many_keys_is_forwarded() {
+    let (cluster, keys) = (start(3, 1, ""), keys("", 40_000));
+    let client = &mut cluster.client(2);
+    assert_eq!(call(client, &mset(&keys[..20_000], "1")), Value::ok());
+    assert_eq!(call(client, &on_keys("DEL", &keys)), Value::Integer(20_000));
+}
