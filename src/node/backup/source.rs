@@ -114,7 +114,10 @@ impl Node {
         let part = spawn_blocking(move || {
             let is_whole = || vnodes.iter().all(|&vnode| node.is_whole(vnode, allows_stale));
             // Also afterwards, in case the vnode has left or been unsettled in between.
-            let begin = || PointInTime::begin(&node.engine.store, &vnodes, clock::now());
+            let begin = || {
+                let _one = node.executor.local.lock_exclusive_if_multi(&vnodes);
+                PointInTime::begin(&node.engine.store, &vnodes, clock::now())
+            };
             is_whole().then(begin).filter(|_| is_whole())
         });
         let part = part.await.ok().flatten();

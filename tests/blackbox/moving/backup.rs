@@ -13,7 +13,7 @@ use crate::support::bank::Bank;
 use crate::support::client::{Client, Value, pairs, text};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::filler::noise;
-use crate::support::hosts::program;
+use crate::support::hosts::{program, tool_at};
 use crate::support::redis::Redis;
 
 /// A directory, and the path of a file in it.
@@ -239,4 +239,19 @@ fn data_beyond_maxmemory_is_backed_up_into_a_directory_that_keeps_the_newest() {
     succeed(&cluster, &["restore", files[0].to_str().unwrap()]);
     let values = client.pipeline((0..3_000).map(|it| vec![b"GET".to_vec(), key(it)])).unwrap();
     assert!(values.into_iter().eq((0..3_000).map(|it| Value::Bulk(noise(it, 8 << 10)))));
+}
+
+/// The script holds a late vnode and then wants earlier ones, while a backup locks all in order.
+#[test]
+fn backup_and_a_script_with_undeclared_keys_do_not_deadlock() {
+    let script = "redis.call('SET', 'a', 1) for _ = 1, 1e8 do end \
+                  for nth = 1, 50 do redis.call('SET', nth, 1) end return 1";
+    let cluster = Cluster::with(Options::new(1, 1, 1, 1).together());
+    let (mut client, dir) = (cluster.client(1), TempDir::new().expect("a directory"));
+    client.send(&["EVAL", script, "0"]).expect("it is sent");
+    let (path, port) = (dir.path().display().to_string(), cluster.address(1).port().to_string());
+    let backup = std::thread::spawn(move || tool_at(&["backup", &path, "--port", &port]));
+    assert_eq!(client.receive().expect("an answer"), Value::Integer(1));
+    let (status, printed) = backup.join().expect("the tool ends");
+    assert!(status.success(), "{printed}");
 }

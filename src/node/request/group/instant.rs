@@ -32,6 +32,7 @@ impl Executor {
             let instant = leader.router.run_gated(&mut batch, false, |batch| {
                 let reply_to = ReplyTo::Lookup(Arc::new(lookup));
                 batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::from_slice(CONFIRMED));
+                let _one = leader.local.lock_exclusive_if_multi(&vnodes);
                 PointInTime::begin(&leader.engine.store, &vnodes, batch.now)
             });
             (instant, batch)
