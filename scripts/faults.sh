@@ -9,6 +9,7 @@
 #                                        power cuts, checked for strict serializability
 #   scripts/faults.sh degraded [SECONDS] all three levels at their memory and disk limits, with large
 #                                        collections, slow links, an absent member or a full disk
+#   scripts/faults.sh lost-disks SECONDS any number of empty disks and older copies, in any order
 #   scripts/faults.sh regions SECONDS    all three levels in regions that are 60 ms apart
 #   scripts/faults.sh shards SECONDS     level linear in the layout spread: a bank over all groups,
 #                                        backups, and a growth from three nodes to six
@@ -35,6 +36,9 @@ usage() { sed -n '2,/^set /s/^# \{0,1\}//p' "$0"; }
 test=faults::no_acknowledged_write_is_lost
 if [[ ${1-} == linear ]]; then
   test=faults::linear::histories_are_strictly_serializable
+  shift
+elif [[ ${1-} == lost-disks ]]; then
+  test=faults::lost_disks::surviving_copy_is_never_erased
   shift
 elif [[ ${1-} == degraded ]]; then
   test=faults::degraded::healthy_majority_keeps_serving_within_its_limits

@@ -144,7 +144,7 @@ impl AuthorProgress {
 
     /// Handles a report from `peer`.
     pub fn on_report(&mut self, peer: NodeId, report: &ProgressReport) {
-        if report.actor.node() == peer {
+        if report.actor.belongs_to(peer) {
             let all = report.vnodes.iter().map(|&(vnode, theirs)| (vnode, (report.actor, theirs)));
             self.links.entry(peer).or_default().unconfirmed.extend(all);
         }

@@ -158,6 +158,12 @@ impl GcWatermarks {
         }
     }
 
+    /// Voids what all members have confirmed. Their promises still hold.
+    pub fn reset_confirmations(&mut self) {
+        self.members.values_mut().for_each(|state| state.confirmed.fill(Hlc::ZERO));
+        self.local.confirmed = Hlc::ZERO;
+    }
+
     /// The candidate that this node should promise next, if any. `has_garbage`: whether it has
     /// tombstones to collect. The caller stops writing below it, and calls
     /// [`GcWatermarks::promise`] once all earlier writes are in its streams.

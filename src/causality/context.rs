@@ -31,8 +31,6 @@
 //! cloud  count varint │ { hlc u64 · actor u32 · n varint } …
 //! ```
 
-use std::fmt;
-
 use smallvec::SmallVec;
 
 use crate::base::branch_hint::cold_path;
@@ -495,40 +493,6 @@ pub fn decode_cloud(cursor: &mut Cursor<'_>) -> Result<Vec<CountedDot>, WireErro
 /// Reads a count of writes.
 pub fn decode_n(cursor: &mut Cursor<'_>) -> Result<u32, WireError> {
     u32::try_from(cursor.varint()?).map_err(|_| WireError::Malformed("count of writes"))
-}
-
-/// Formats as `D([n1,3],[n2,1])`, like Dynamo's figure 3; single dots follow as `+[n1,5]`. The
-/// incarnation is shown (`n1.2`) only if the context has two incarnations of one node. An unknown
-/// count prints as `?`.
-impl fmt::Display for CausalContext {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let has_other_incarnation = |actor: Actor| {
-            let all = self.vector.iter().chain(&self.cloud).map(|mark| mark.dot.actor);
-            all.into_iter().any(|other| other != actor && other.node() == actor.node())
-        };
-        let pair = |f: &mut fmt::Formatter<'_>, mark: &CountedDot| {
-            let actor = mark.dot.actor;
-            if has_other_incarnation(actor) {
-                write!(f, "[{actor:?},")?;
-            } else {
-                write!(f, "[{},", actor.node())?;
-            }
-            if mark.n > 0 { write!(f, "{}]", mark.n) } else { f.write_str("?]") }
-        };
-        f.write_str("D(")?;
-        for (at, mark) in self.vector.iter().enumerate() {
-            if at > 0 {
-                f.write_str(",")?;
-            }
-            pair(f, mark)?;
-        }
-        f.write_str(")")?;
-        for mark in &self.cloud {
-            f.write_str("+")?;
-            pair(f, mark)?;
-        }
-        Ok(())
-    }
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! Causality tracking (Dynamo §4.4): dots, version vectors and causal contexts. Sans-I/O.
 
+mod clock_text;
 pub mod context;
 pub mod summary;
 pub mod watermark;

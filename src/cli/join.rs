@@ -36,7 +36,9 @@ use crate::peer::options::ClusterSecret;
 use crate::resp::value::RespValue;
 use crate::ring::member::Member;
 use crate::ring::topology::Topology;
+use crate::runtime::task::spawn_blocking;
 use crate::runtime::thread;
+use crate::runtime::time::sleep;
 use crate::storage::node_state::{self, decommission};
 
 use super::client::{Client, REQUIRES_TLS};
@@ -201,6 +203,30 @@ pub(crate) fn spawn_address_discovery(settings: &Settings, node: &Arc<Node>) -> 
         }
     });
     thread.map(drop)
+}
+
+/// Fetches the topology from members that joined in a time which this node has lost. No link brings
+/// it if all members that the node knows have lost that time too.
+pub(crate) async fn follow_unknown_members(settings: Settings, node: Arc<Node>) {
+    let (settings, mut reports) = (Arc::new(settings), node.unknown_member.subscribe());
+    while reports.changed().await.is_ok() {
+        let Some((at, epoch)) = reports.borrow_and_update().clone() else { continue };
+        // Usually it has just joined, and the topology is on its way.
+        sleep(RETRY_INTERVAL).await;
+        if epoch <= node.cluster.topology().epoch() {
+            continue;
+        }
+        tracing::warn!(%at, "an unknown member has a later topology; fetching it");
+        let (settings, secrets) = (settings.clone(), node.cluster.keyring.to_prove(None));
+        let fetch = move || discover_at(&settings, &secrets, &at.to_string());
+        let applied = match spawn_blocking(fetch).await.unwrap_or_else(Err) {
+            Ok(topology) => node.apply_topology(topology).await.map_err(io::Error::other),
+            Err(why) => Err(why),
+        };
+        if let Err(why) = applied {
+            tracing::warn!(%why, "the topology of that member was not applied");
+        }
+    }
 }
 
 fn discover_at(settings: &Settings, secrets: &[ClusterSecret], host: &str) -> io::Result<Topology> {

@@ -191,6 +191,7 @@ pub(crate) async fn serve(settings: &Settings) -> io::Result<ExitAction> {
     admin.attach(&server);
     DiskWatchdog::spawn(&node)?;
     join::spawn_address_discovery(settings, &node)?;
+    spawn(join::follow_unknown_members(settings.clone(), node.clone()));
     spawn(output_limit::enforce_soft_limit_loop(server.clone()));
     let (stop, stopping) = watch::channel(false);
     let serving = spawn(server.clone().serve(clients, TaskThread::start("standby")?, stopping));

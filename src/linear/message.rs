@@ -52,6 +52,11 @@ pub enum GroupRpc {
     },
     /// The sender could not run writes as leader. Sent to all members with every heartbeat.
     DiskFull,
+    /// The sender has committed entries that the receiver lacks, although that leads in this term.
+    Diverged {
+        /// The receiver's term.
+        term: Term,
+    },
 }
 
 /// The role of a member in a group.
@@ -134,6 +139,10 @@ impl Message {
                 out.put_varint(term.0);
             }
             GroupRpc::DiskFull => out.put_u8(6),
+            GroupRpc::Diverged { term } => {
+                out.put_u8(7);
+                out.put_varint(term.0);
+            }
         }
     }
 
@@ -164,6 +173,7 @@ impl Message {
             },
             5 => GroupRpc::Recover { term: Term(decode_number(at)?) },
             6 => GroupRpc::DiskFull,
+            7 => GroupRpc::Diverged { term: Term(decode_number(at)?) },
             _ => return Err(malformed),
         };
         cursor.end().map(|()| Message { wall, amnesia, body })
@@ -190,6 +200,7 @@ mod tests {
             GroupRpc::Admit { term, nonce },
             GroupRpc::Recover { term },
             GroupRpc::DiskFull,
+            GroupRpc::Diverged { term },
         ];
         let statuses =
             PHASES.map(|phase| GroupRpc::Status(ReplicaStatus { phase, ..status.clone() }));

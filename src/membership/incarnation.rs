@@ -19,6 +19,11 @@
 //! lost its own table learns of all nodes from the first peer that it meets. It never replaces a
 //! direct record, because the third node may not have verified it.
 //!
+//! Detection needs a peer that remembers, so the choice of [actors](Actor) does not rest on it. The
+//! two halves of the nonce give a start a *lasting* and an *interim* actor. Each new actor costs
+//! space in the keys that it writes, so a cleanly stopped directory that is no copy passes its
+//! lasting actor on. The node uses the interim one until every member has checked the directory.
+//!
 //! Invariant: a start is recorded only after its node has seen what the peer remembered of it, and
 //! found nothing there that it had lost.
 
@@ -39,6 +44,23 @@ pub struct Incarnation {
     pub boot: Boot,
     /// The random nonce of this start.
     pub nonce: u64,
+}
+
+impl Incarnation {
+    /// The actor that the next start of `node` may inherit.
+    pub fn lasting_actor(&self, node: NodeId) -> Actor {
+        Actor::drawn(node, (self.nonce >> u32::BITS) as u32)
+    }
+
+    /// The actor that no other start of `node` has.
+    pub fn interim_actor(&self, node: NodeId) -> Actor {
+        Actor::drawn(node, self.nonce as u32)
+    }
+
+    fn has_actor(&self, node: NodeId, actor: Actor) -> bool {
+        [self.lasting_actor(node), self.interim_actor(node), Actor::new(node, self.boot)]
+            .contains(&actor)
+    }
 }
 
 /// The starts of one node, as recorded in its own data directory.
@@ -82,6 +104,11 @@ impl StartHistory {
     pub fn record_start(&mut self, nonce: u64) {
         self.nonces.push_back(nonce);
         self.trim();
+    }
+
+    /// Records a start that inherits the lasting actor of the last one.
+    pub fn record_continuation(&mut self, random: u32) {
+        self.record_start(self.nonce() >> u32::BITS << u32::BITS | u64::from(random));
     }
 
     /// A peer has met an incarnation that is not in this history. Begins a new one that no peer can
@@ -128,7 +155,7 @@ impl IncarnationTable {
     /// Whether an actor's incarnation has ended or is unknown, so that no more writes will come
     /// from it.
     pub fn has_ended(&self, actor: Actor) -> bool {
-        self.get(actor.node()).is_none_or(|incarnation| incarnation.boot != actor.boot())
+        !self.iter().any(|(node, incarnation)| incarnation.has_actor(node, actor))
     }
 
     /// All entries, in node order.
@@ -164,6 +191,12 @@ impl IncarnationTable {
             known.boot = known.boot.max(reported.boot);
         }
         *self != before
+    }
+
+    /// Takes over the later starts in a peer's table, other than those of node `me`.
+    pub fn merge_later(&mut self, me: NodeId, others: &IncarnationTable) {
+        let later = Vec::from_iter(self.restarted_in(others).filter(|&node| node != me));
+        self.by_node.extend(later.into_iter().map(|node| (node, others.by_node[&node])));
     }
 
     /// Appends the wire format: `count u16 │ { node u16 · start u32 · boot u16 · nonce u64 } …`.

@@ -12,7 +12,7 @@ use crate::node::cluster::address_discovery::GossipHello;
 use crate::peer::address_book::AddressHint;
 use crate::peer::identity::RemoteIdentity;
 use crate::peer::inbox::GossipHelloOutcome;
-use crate::ring::member::Member;
+use crate::ring::member::{Address, Member};
 use crate::ring::topology::{Epoch, Topology};
 use crate::runtime::task::{block_in_place, spawn_blocking};
 
@@ -50,6 +50,17 @@ impl Node {
         }
         let hints = self.cluster.on_gossip_hello(peer, from, hello);
         GossipHelloOutcome { is_not_member, hints }
+    }
+
+    /// Handles the hello of a node that this node's topology does not list.
+    pub(super) fn on_unknown_node(&self, payload: &[u8]) {
+        if let Ok(GossipHello { lists_receiver: true, epoch, own, .. }) =
+            GossipHello::decode(payload)
+            && epoch > self.cluster.topology().epoch()
+        {
+            let at = Address { host: own.host, port: own.client_port };
+            self.unknown_member.send_replace(Some((at, epoch)));
+        }
     }
 
     /// Marks this node as no longer a member.

@@ -31,6 +31,7 @@ pub(crate) mod backup;
 pub(crate) mod cluster;
 pub(crate) mod common;
 mod data_limits;
+mod directory_check;
 pub(crate) mod disk_watchdog;
 pub(crate) mod engine;
 mod gossip;
@@ -57,12 +58,13 @@ use crate::runtime::time::Ticker;
 
 use crate::anti_entropy::pending_sync::{PendingSync, StartupState};
 use crate::base::hash::HashSeed;
-use crate::base::id::Actor;
 use crate::command::spec::ExecKind;
 use crate::command::spec::handler::AdminCommand;
 use crate::metrics::counters::Metrics;
 use crate::peer;
 use crate::resp::reply::Reply;
+use crate::ring::member::Address;
+use crate::ring::topology::Epoch;
 use crate::storage::log::Log;
 use crate::storage::node_state::NodeState;
 use crate::storage::store::Store;
@@ -119,6 +121,9 @@ pub(crate) struct Node {
     pub linear: Arc<linear::LinearService>,
     /// Anti-entropy, hinted handoff and recovery.
     pub repair: Arc<RepairService>,
+    directory_check: Arc<directory_check::DirectoryCheck>,
+    /// A node that is not in this node's topology but has a later one, and the epoch of that.
+    pub unknown_member: tokio::sync::watch::Sender<Option<(Address, Epoch)>>,
     /// Its parts of the running backups.
     pub backups: backup::Backups,
 }
@@ -152,7 +157,7 @@ impl Node {
             None => Store::new(options.topology.main_vnodes(), seed),
         };
         let store = Arc::new(store.with_token_signer(signer));
-        let actor = Actor::new(options.node, node_state.boot());
+        let actor = node_state.unused_actor(options.node);
         let metrics = Arc::<Metrics>::default();
         let engine = Engine::new(store, log, node_state, actor, options.segment_size, &metrics);
         let engine = Arc::new(engine);
@@ -175,6 +180,15 @@ impl Node {
         );
         Arc::new(Node {
             meta,
+            directory_check: Arc::new(directory_check::DirectoryCheck {
+                engine: engine.clone(),
+                cluster: cluster.clone(),
+                replication: replication.clone(),
+                linear: linear.clone(),
+                repair: repair.clone(),
+                is_accepted: AtomicBool::new(false),
+            }),
+            unknown_member: tokio::sync::watch::Sender::new(None),
             backups: backup::Backups::new(&engine.node_state),
             prefix_search: topology::prefix_move::PrefixSearch::default(),
             users: topology::users::UserReplication::default(),
@@ -220,6 +234,8 @@ impl Node {
         });
         self.repair.begin_recovery(losses);
         self.repair.recover_if_new()?;
+        self.directory_check.review();
+        spawn(self.directory_check.clone().review_loop());
         let topology = self.cluster.topology();
         let secrets = &self.cluster.secrets;
         let options = peer::options::Options::new(
@@ -252,6 +268,7 @@ impl Node {
         spawn(async move { watching.hedge_loop().await });
         let expiring = self.executor.clone();
         spawn(async move { expiring.expire_loop().await });
+        spawn(request::shard::stray_keys::StrayKeyMover::new(self.executor.clone()).run());
         let collecting = self.repair.clone();
         spawn(async move { collecting.tombstone_gc_loop().await });
         self.cluster.wait_for_peer_contact().await;

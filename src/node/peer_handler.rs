@@ -11,7 +11,7 @@ use tracing::{debug, error};
 
 use crate::anti_entropy::pending_sync::PendingSync;
 use crate::base::hash::Digest;
-use crate::base::id::{Actor, Boot, MemberIndex, NodeId, VnodeId};
+use crate::base::id::{Boot, MemberIndex, NodeId, VnodeId};
 use crate::base::limits::WHOLE_COLLECTION_SIZE_MAX;
 use crate::base::wire::Cursor;
 use crate::causality::watermark::Watermark;
@@ -42,7 +42,6 @@ use super::cluster::capabilities::Capability;
 use super::cluster::handover::StatusMessage;
 use super::cluster::handshake::HandshakeInfo;
 use super::common::batch::Batch;
-use super::engine::data_loss::DataLoss;
 use super::replication::pending_rpc::PendingRpc;
 use super::request::forward::{IncomingForward, peek_key};
 use super::request::replica::dependent_record::SharedWaitingRecords;
@@ -124,9 +123,7 @@ impl PeerHandler for NodePeerHandler {
             .routes
             .set_allows_together(index, handshake.capabilities.has(Capability::LayoutTogether));
         let _one = node.replication.link_up_lock.lock();
-        if let Some(incarnation) = handshake.incarnations.get(node.cluster.id()) {
-            node.check_own_incarnation(incarnation).map_err(|error| error.to_string())?;
-        }
+        node.directory_check.on_handshake(index, &handshake).map_err(|error| error.to_string())?;
         let (announced_start, announced_lossy) = node.replication.announced_state(index);
         if announced_start != node.engine.node_state.incarnation().start {
             return Err(
@@ -181,6 +178,7 @@ impl PeerHandler for NodePeerHandler {
         if supports_users {
             node.send_users(peer);
         }
+        node.directory_check.review();
         node.repair.on_gc_link_up(index);
         node.pubsub.link_up(index, handshake.capabilities.has(Capability::PubSub));
         node.metrics.connected_peers.add(1);
@@ -325,6 +323,10 @@ impl PeerHandler for NodePeerHandler {
         self.node.on_gossip_hello(peer, from, said)
     }
 
+    fn on_unknown_node(&self, payload: &[u8]) {
+        self.node.on_unknown_node(payload);
+    }
+
     fn on_peer_moved(&self, peer: NodeId, at: &str) {
         if let Ok(at) = at.parse() {
             self.node.cluster.record_address(peer, &at);
@@ -350,30 +352,6 @@ impl PeerHandler for NodePeerHandler {
 }
 
 impl Node {
-    /// Checks the incarnation `incarnation` that a peer has recorded for this node. If the data
-    /// directory does not know it, the directory was wiped or restored from an older copy. The node
-    /// then takes a fresh incarnation, restarts all links to announce it, and is not
-    /// quorum-eligible until it has recovered.
-    fn check_own_incarnation(&self, incarnation: &Incarnation) -> std::io::Result<()> {
-        if !self.engine.node_state.check_incarnation(incarnation)? {
-            return Ok(());
-        }
-        let boot = self.engine.node_state.boot();
-        error!(
-            boot = boot.0,
-            "data directory is older than a peer's record of this node (wiped or restored?); \
-             recovering from replicas"
-        );
-        self.engine.store.set_actor(Actor::new(self.cluster.id(), boot));
-        if let Some(links) = self.replication.running() {
-            links.set_boot(boot);
-        }
-        self.linear.on_data_loss();
-        self.repair.begin_recovery(&DataLoss::everything());
-        self.cluster.peers().for_each(|peer| self.replication.close_link(peer));
-        Ok(())
-    }
-
     /// Prefetches the keys of these messages. Most messages carry their key's vnode.
     fn prefetch<'m>(&self, messages: impl Iterator<Item = &'m Message<'m>>) {
         let store = &self.engine.store;
@@ -485,6 +463,7 @@ impl Node {
             }
             Message::EntrySent { id } => reader.waiting.lock().on_answered(id),
             Message::AuthorProgress { body } => self.repair.on_progress_report(peer, body),
+            Message::Fork { fork } => self.directory_check.on_fork(peer, fork),
             Message::GcWatermarks { body } => self.repair.on_gc_watermarks(peer, body),
             Message::PutAck { id, ok } => match self.replication.take_put_rpc(peer, id) {
                 Some(PendingRpc::Hint(sent)) => self.repair.on_hint_ack(&sent, ok),

@@ -74,6 +74,7 @@ mod kind {
     pub(super) const PUT_WITH_AUTHORS: u8 = 32;
     pub(super) const AUTHOR_PROGRESS: u8 = 33;
     pub(super) const FALLEN_BEHIND: u8 = 34;
+    pub(super) const FORK: u8 = 35;
 }
 
 /// How the receiver of a forwarded request routes it.
@@ -338,6 +339,12 @@ pub enum Message<'a> {
         /// The encoded report.
         body: &'a [u8],
     },
+    /// The sender has started a [fork](crate::membership::lineage). Sent only to peers that have a
+    /// lineage.
+    Fork {
+        /// The new fork.
+        fork: u64,
+    },
     /// The acknowledgement of a `Put`.
     PutAck {
         /// The id of the `Put`.
@@ -574,6 +581,7 @@ impl<'a> Message<'a> {
             Message::AuthorProgress { body } => {
                 MessageHeader::new(kind::AUTHOR_PROGRESS).finish(body, out)
             }
+            Message::Fork { fork } => header_with_u64(kind::FORK, fork).finish(&[], out),
             Message::PutAck { id, ok } => {
                 let mut header = header_with_u64(kind::PUT_ACK, id);
                 header.put_u8(u8::from(ok));
@@ -688,6 +696,7 @@ impl<'a> Message<'a> {
                 Message::PutWithWatermark { id, vnode, gc_watermark, record: cursor.rest() }
             }
             kind::AUTHOR_PROGRESS => Message::AuthorProgress { body: cursor.rest() },
+            kind::FORK => Message::Fork { fork: read_final_u64(cursor)? },
             kind::GC_WATERMARKS => Message::GcWatermarks { body: cursor.rest() },
             kind::PUT_ACK => Message::PutAck { id: cursor.u64()?, ok: read_final_bool(cursor)? },
             kind::TREE => Message::Tree {

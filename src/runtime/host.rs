@@ -82,6 +82,14 @@ pub fn random_key() -> io::Result<[u8; 32]> {
     File::open("/dev/urandom")?.read_exact(&mut key).map(|()| key)
 }
 
+/// A random number that depends on no clock, unlike those of `fastrand`.
+///
+/// # Errors
+/// The system's random source is unavailable.
+pub fn random_u64() -> io::Result<u64> {
+    random_key().map(|key| u64::from_le_bytes(std::array::from_fn(|at| key[at])))
+}
+
 /// Writes a line to standard output.
 ///
 /// # Errors

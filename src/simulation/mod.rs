@@ -23,6 +23,7 @@ pub(crate) mod harness;
 mod healing;
 mod linear;
 mod log;
+mod lost_disks;
 pub(crate) mod platform;
 mod pubsub;
 mod regions;

@@ -6,7 +6,7 @@ use std::cell::RefCell;
 use smallvec::SmallVec;
 
 use crate::base::hash::HashSeed;
-use crate::base::id::Actor;
+use crate::base::id::{Actor, NodeId};
 use crate::base::time::UnixMs;
 use crate::causality::context::VersionVector;
 
@@ -131,6 +131,11 @@ pub trait KeyReader {
     /// The author of the writes that the command requests.
     fn actor(&self) -> Actor {
         Actor(0)
+    }
+
+    /// The node that has this actor.
+    fn node_of(&self, actor: Actor) -> NodeId {
+        actor.node(|| None)
     }
 
     /// Whether this node is the keys' only replica. No concurrent removal is then possible, so

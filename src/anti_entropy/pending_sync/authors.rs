@@ -7,7 +7,7 @@ use crate::base::id::{NodeId, VnodeId};
 use crate::base::time::Hlc;
 use crate::causality::watermark::Watermark;
 
-use super::{PeerSync, PendingSync, StreamState, SyncSeq};
+use super::{Effect, PeerSync, PendingSync, StreamState, SyncSeq};
 
 impl PendingSync {
     /// What this node may report of `vnode`, whose writes up to `sent` are in the streams.
@@ -66,6 +66,13 @@ impl PendingSync {
     /// Whether this node still has everything that it received since `started_at`.
     pub fn has_all_since(&self, started_at: SyncSeq) -> bool {
         started_at >= self.last_loss && !self.wal_unwritable
+    }
+
+    /// The common watermarks are void, so no running exchange may restore one. Each peer may have
+    /// writes that they have kept out.
+    pub fn on_watermarks_reset(&mut self, out: &mut Vec<Effect>) {
+        self.last_loss = self.seq.next();
+        self.on_contract_changed(out);
     }
 
     /// Records a full exchange that began with the watermark `own`, and in which that of `peer`

@@ -58,7 +58,7 @@ pub fn get(call: &mut CommandContext<'_, '_>) {
     call.reply.array(kinds.len());
     kinds.iter().for_each(|kind| call.reply.bulk(kind.name().as_bytes()));
     call.reply.bulk(b"clock");
-    call.reply.bulk(entry.context().to_string().as_bytes());
+    call.reply.bulk(entry.context().to_text(&|actor| call.views.node_of(actor)).as_bytes());
     call.reply.bulk(b"context");
     let token = call.views.token_signer().sign(key, entry.context());
     call.reply.bulk(token.as_bytes());
@@ -92,7 +92,7 @@ fn reply_collection(fields: &CollectionView<'_>, reply: &mut Reply) {
 /// `KV.CLOCK key`.
 pub fn clock(call: &mut CommandContext<'_, '_>) {
     let entry = call.views.history(call.args[1]).unwrap_or_default();
-    call.reply.bulk(entry.context().to_string().as_bytes());
+    call.reply.bulk(entry.context().to_text(&|actor| call.views.node_of(actor)).as_bytes());
 }
 
 /// Rejects a write by context token to a key of level `linear`.

@@ -70,7 +70,7 @@ impl RequestedId {
 /// can write, each node has its own, so that their ids differ.
 fn first_sequence(views: &dyn KeyReader) -> u64 {
     match views.allows_siblings() && !views.is_only_replica() {
-        true => u64::from(views.actor().node().0) % NODES_MAX * SEQUENCES_PER_NODE,
+        true => u64::from(views.node_of(views.actor()).0) % NODES_MAX * SEQUENCES_PER_NODE,
         false => 0,
     }
 }

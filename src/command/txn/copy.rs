@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 
 use crate::base::hash::HashSeed;
-use crate::base::id::Actor;
+use crate::base::id::{Actor, NodeId};
 use crate::base::time::UnixMs;
 use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::command::spec::CommandContext;
@@ -203,6 +203,10 @@ impl KeyReader for CopiesAndLocal<'_> {
 
     fn actor(&self) -> Actor {
         self.local.actor()
+    }
+
+    fn node_of(&self, actor: Actor) -> NodeId {
+        self.local.node_of(actor)
     }
 
     fn is_only_replica(&self) -> bool {

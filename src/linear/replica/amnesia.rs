@@ -52,6 +52,7 @@ impl<T> Replica<T> {
 
     /// The disk has turned out to be an older copy.
     pub fn on_data_loss(&mut self, env: &mut Environment<'_>) {
+        self.may_diverge = self.has_lane() || self.phase == LanePhase::Loading;
         self.become_amnesiac();
         if self.has_lane() {
             self.unload(Effect::Reload(Keep::All), env);
@@ -240,7 +241,7 @@ impl<T> Replica<T> {
         let recoveries = (newest.max(self.term()).0 >> RECOVERIES_SHIFT) + 1;
         let term = Term(recoveries << RECOVERIES_SHIFT | u64::from(me.0) << HISTORY_SHIFT);
         if self.has_lane() {
-            self.amnesia = None;
+            (self.amnesia, self.may_diverge) = (None, false);
             self.drive(env, |raft, now, out| raft.force_leadership(term, now, out));
         } else {
             let newer = Message { term, body: RaftRpc::StaleTerm };

@@ -16,6 +16,7 @@
 
 pub mod amnesia;
 pub mod disk_space;
+mod divergence;
 mod idle;
 mod leader;
 mod pacing;
@@ -72,12 +73,14 @@ pub struct ReplicaState {
     pub hard_state: HardState,
     /// Whether it may have lost a vote or an entry that it had acknowledged.
     pub has_amnesia: bool,
+    /// Whether its lane may have other entries than the group, under the same terms and indexes.
+    pub may_diverge: bool,
 }
 
 impl Default for ReplicaState {
     /// An empty disk, which may have been wiped.
     fn default() -> ReplicaState {
-        ReplicaState { hard_state: HardState::default(), has_amnesia: true }
+        ReplicaState { hard_state: HardState::default(), has_amnesia: true, may_diverge: false }
     }
 }
 
@@ -168,6 +171,7 @@ pub struct Replica<T> {
     phase: LanePhase,
     /// Set while this member is amnesiac.
     amnesia: Option<NonZeroU64>,
+    may_diverge: bool,
     is_set_aside: bool,
     disk_health: DiskHealth,
     /// Set while the state is not persisted: when to try again.
@@ -220,6 +224,7 @@ impl<T> Replica<T> {
             phase: LanePhase::Loading,
             amnesia: state.has_amnesia.then(|| NonZeroU64::MIN | rng.next_u64()),
             rng,
+            may_diverge: state.may_diverge,
             is_set_aside: false,
             disk_health: DiskHealth::Writable,
             persist_retry_at: None,
@@ -417,6 +422,7 @@ impl<T> Replica<T> {
             GroupRpc::CopyOffer { term, last } => self.on_copy_offer(from, term, last, env),
             GroupRpc::Admit { term, nonce } => self.on_admit(from, term, nonce, env),
             GroupRpc::Recover { term } => self.force_recovery(term, env),
+            GroupRpc::Diverged { term } => self.on_diverged(term, env),
         }
     }
 
@@ -447,7 +453,7 @@ impl<T> Replica<T> {
         amnesia: Option<NonZeroU64>,
         env: &mut Environment<'_>,
     ) {
-        if self.abandon_history(message.term, env) {
+        if self.abandon_history(message.term, env) || self.reject_divergent(from, &message, env) {
             return;
         }
         let is_ready = self.phase == LanePhase::Ready;
@@ -487,6 +493,9 @@ impl<T> Replica<T> {
     /// The lane has been loaded.
     pub fn on_loaded(&mut self, loaded: LoadedLane, now: MonotonicMs) {
         self.is_set_aside = matches!(loaded, LoadedLane::SetAside);
+        if !matches!(loaded, LoadedLane::Entries(..)) && mem::take(&mut self.may_diverge) {
+            self.persist();
+        }
         let mut log = RaftLog::default();
         (self.last_seal, self.seals) = Default::default();
         if let LoadedLane::Entries(stored, end) = loaded {
@@ -703,7 +712,8 @@ impl<T> Replica<T> {
         if matches!(self.effects.last(), Some(Effect::Persist(_))) {
             self.effects.pop();
         }
-        self.effects.push(Effect::Persist(ReplicaState { hard_state, has_amnesia }));
+        let may_diverge = self.may_diverge;
+        self.effects.push(Effect::Persist(ReplicaState { hard_state, has_amnesia, may_diverge }));
     }
 
     /// Feeds an input to Raft and handles the resulting effects.

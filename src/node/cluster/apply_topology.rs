@@ -181,9 +181,11 @@ impl Cluster {
         self.clear_behind();
     }
 
-    /// Marks in the store the vnodes of which this node is the only replica. Their writes are not
-    /// replicated.
+    /// Gives the store the members, and marks the vnodes of which this node is the only replica.
+    /// Their writes are not replicated.
     pub(in crate::node) fn mark_only_replicas(&self, engine: &Engine) {
+        let peers = self.peers().map(|peer| self.routes.node(peer));
+        engine.store.set_members([self.id].into_iter().chain(peers).collect());
         engine.store.set_single_node(self.routes.members() == 1);
         for vnode in engine.vnodes() {
             engine.store.set_only_replica(vnode, self.routes.is_only_replica(vnode));

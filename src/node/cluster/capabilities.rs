@@ -45,6 +45,8 @@ pub(in crate::node) enum Capability {
     Shards = 19,
     /// Eviction for a peer that asks for it in its heartbeats.
     PeerEviction = 20,
+    /// [Drawn actors](crate::base::id), and the [lineage](crate::membership::lineage).
+    Lineage = 21,
     /// The state of the disk in heartbeats.
     DiskStalls = 25,
     /// Multi-key commands that are forwarded whole.
@@ -76,6 +78,7 @@ impl Capabilities {
         Capability::UserDeltas,
         Capability::Reports,
         Capability::AuthorWatermarks,
+        Capability::Lineage,
         Capability::Backups,
         Capability::Regions,
         Capability::Shards,

@@ -3,6 +3,7 @@
 //! ```text
 //!  | incarnation … incarnations | fingerprint | capabilities 0-7 u8 | replaced u8 |
 //!  | epoch u64 | fenced u64 | client address | capabilities 8-63 varint, omitted if 0 |
+//!  | listener ports | lineage |
 //! ```
 //!
 //! Releases only append fields. A reader ignores what follows the fields that it knows, and takes
@@ -11,6 +12,7 @@
 use crate::base::id::Boot;
 use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::membership::incarnation::{Incarnation, IncarnationTable};
+use crate::membership::lineage::Lineage;
 use crate::ring::member::Address;
 use crate::ring::topology::{Epoch, decode_text};
 
@@ -49,6 +51,8 @@ pub(in crate::node) struct HandshakeInfo {
     pub(in crate::node) client_address: Option<Address>,
     /// Its additional ports for clients; none from an earlier release.
     pub(in crate::node) listener_ports: ListenerPorts,
+    /// The lineage of its data directory; `None` from an earlier release.
+    pub(in crate::node) lineage: Option<Lineage>,
 }
 
 impl HandshakeInfo {
@@ -74,7 +78,8 @@ impl HandshakeInfo {
             bytes.put_bytes(host.as_bytes());
             bytes.put_u16(port);
             let later = self.capabilities.0 >> 8;
-            let has_ports = self.listener_ports != ListenerPorts::default();
+            let has_ports =
+                self.listener_ports != ListenerPorts::default() || self.lineage.is_some();
             if later > 0 || has_ports {
                 bytes.put_varint(later);
             }
@@ -84,6 +89,7 @@ impl HandshakeInfo {
                 bytes.put_u16(self.listener_ports.tls);
                 bytes.put_u8(u8::from(self.listener_ports.is_tls_only));
             }
+            self.lineage.iter().for_each(|lineage| lineage.encode(&mut bytes));
         }
         bytes
     }
@@ -105,6 +111,7 @@ impl HandshakeInfo {
             fenced: Epoch(0),
             client_address: None,
             listener_ports: ListenerPorts::default(),
+            lineage: None,
         };
         if !at.is_empty() {
             handshake.capabilities.0 = at.u8()?.into();
@@ -130,6 +137,9 @@ impl HandshakeInfo {
         if !at.is_empty() {
             handshake.listener_ports.tls = at.u16()?;
             handshake.listener_ports.is_tls_only = at.u8()? != 0;
+        }
+        if !at.is_empty() {
+            handshake.lineage = Some(Lineage::decode(&mut at)?);
         }
         // The host appears in client replies whose fields are separated by spaces and commas.
         let is_token =
@@ -171,6 +181,7 @@ mod tests {
             fenced: Epoch(0),
             client_address: None,
             listener_ports: ListenerPorts::default(),
+            lineage: None,
         }
     }
 
@@ -238,6 +249,8 @@ mod tests {
         let with_ports = HandshakeInfo { listener_ports, ..basic.clone() };
         assert!(with_ports.encode().starts_with(&basic.encode()));
         assert_eq!(HandshakeInfo::decode(&with_ports.encode()), Ok(with_ports));
+        let with_lineage = HandshakeInfo { lineage: Some(Lineage::default()), ..basic.clone() };
+        assert_eq!(HandshakeInfo::decode(&with_lineage.encode()), Ok(with_lineage));
         let of_earlier = &bytes[..bytes.len() - 1 - "cache.example".len() - 2];
         assert_eq!(HandshakeInfo::decode(of_earlier), Ok(basic.clone()));
         for host in ["a b", "a\r\nb", "a,b"] {

@@ -5,7 +5,7 @@
 
 use std::cell::{Cell, RefCell};
 
-use crate::base::id::Actor;
+use crate::base::id::{Actor, NodeId};
 use crate::causality::context::VersionVector;
 use crate::metrics::counters::Metrics;
 use crate::value::context_token::TokenSigner;
@@ -96,6 +96,10 @@ impl<V: KeyReader> KeyReader for CountingViews<'_, V> {
 
     fn actor(&self) -> Actor {
         self.views.actor()
+    }
+
+    fn node_of(&self, actor: Actor) -> NodeId {
+        self.views.node_of(actor)
     }
 
     fn is_only_replica(&self) -> bool {

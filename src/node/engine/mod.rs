@@ -424,7 +424,7 @@ impl Engine {
 
     /// The boot number of this node's incarnation.
     pub fn boot(&self) -> Boot {
-        self.actor().boot()
+        self.node_state.boot()
     }
 
     /// When this node was created.

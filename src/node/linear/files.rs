@@ -9,6 +9,7 @@
 //!
 //!  state:  "KVGROUP" │ format u16 = 1 │ amnesia u8 │ term v │ voted v: 0, or node + 1
 //!          │ boot id bytes │ crc32 u32                                     (v = varint)
+//!  amnesia: 0 no · 1 yes · 2 yes, and the WAL may have diverged
 //! ```
 //!
 //! The boot id is that of the machine while the replica acknowledges entries before they are synced.
@@ -41,7 +42,7 @@ pub(crate) struct GroupFiles {
 fn encode_state(state: ReplicaState, boot_id: &str) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
     out.put_u16(FORMAT);
-    out.put_u8(u8::from(state.has_amnesia));
+    out.put_u8(u8::from(state.has_amnesia) + u8::from(state.may_diverge));
     out.put_varint(state.hard_state.term.0);
     out.put_varint(state.hard_state.voted_for.map_or(0, |node| u64::from(node.0) + 1));
     out.put_bytes(boot_id.as_bytes());
@@ -58,9 +59,13 @@ fn decode_state(bytes: &[u8]) -> Result<(ReplicaState, &[u8]), WireError> {
     {
         return Err(WireError::Malformed("state of a group"));
     }
-    let (has_amnesia, term) = (at.u8()? != 0, Term(at.varint()?));
+    let (amnesia, term) = (at.u8()?, Term(at.varint()?));
     let voted_for = at.varint()?.checked_sub(1).map(|node| NodeId(node as u16));
-    Ok((ReplicaState { hard_state: HardState { term, voted_for }, has_amnesia }, at.bytes()?))
+    let hard_state = HardState { term, voted_for };
+    Ok((
+        ReplicaState { hard_state, has_amnesia: amnesia > 0, may_diverge: amnesia > 1 },
+        at.bytes()?,
+    ))
 }
 
 /// Removes a directory; succeeds if it does not exist.
@@ -202,6 +207,12 @@ impl GroupFiles {
         self.write_state(ReplicaState { has_amnesia: true, ..original.read_state()? }, false)
     }
 
+    /// Renames everything, so that only an operator deletes it, and returns its new path.
+    pub(super) fn set_all_aside(&self) -> io::Result<PathBuf> {
+        let path = self.dir.with_extension(format!("{SET_ASIDE}{}", clock::now().0));
+        local_disk().rename(&self.dir, &path).map(|()| path)
+    }
+
     /// Removes everything, for a group that was dropped.
     pub(super) fn remove_all(&self) -> io::Result<()> {
         remove_dir(&self.dir)
@@ -213,6 +224,7 @@ mod tests {
     use super::*;
 
     const STATE: ReplicaState = ReplicaState {
+        may_diverge: false,
         hard_state: HardState { term: Term(300), voted_for: Some(NodeId(2)) },
         has_amnesia: false,
     };

@@ -127,11 +127,22 @@ impl LinearService {
         };
         for id in GroupFiles::list(data_dir).into_iter().filter(is_dropped) {
             let (task, files) = (tasks.remove(&id), GroupFiles::new(data_dir, id));
+            // After a loss, the topology may be from nodes that never knew the keyspace.
+            let is_proved = self.executor.engine.node_state.is_complete();
+            let discard = move || match is_proved {
+                true => files.remove_all(),
+                false => files.set_all_aside().map(|path| {
+                    warn!(
+                        ?path,
+                        "the cluster has no such linear keyspace; its files were set aside"
+                    );
+                }),
+            };
             spawn(async move {
                 if let Some(task) = task {
                     let _ = task.await;
                 }
-                if let Ok(Err(why)) = spawn_blocking(move || files.remove_all()).await {
+                if let Ok(Err(why)) = spawn_blocking(discard).await {
                     warn!(group = id.0, %why, "cannot remove the files of a dropped keyspace");
                 }
             });

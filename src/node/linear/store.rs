@@ -189,7 +189,7 @@ impl StoreLoader {
                 warn!(
                     group,
                     ?path,
-                    "the group was recovered without this replica; its log was set aside"
+                    "the group has gone on without this replica; its log was set aside"
                 );
             }
             _ => {}

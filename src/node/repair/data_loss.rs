@@ -47,8 +47,7 @@ impl RepairService {
     }
 
     /// Whether this node has peers but has met none since its data directory was created. The
-    /// directory may have been wiped, so the node must not be quorum-eligible, nor write with an
-    /// actor id that it may have used before.
+    /// directory may have been wiped, so the node must not be quorum-eligible.
     pub(in crate::node) fn has_never_met_peer(&self) -> bool {
         self.cluster.routes.members() > 1 && !self.engine.node_state.has_known_peers()
     }

@@ -140,6 +140,24 @@ impl RepairService {
         }
     }
 
+    /// Durably withdraws the common watermarks, and compares all replicas before they rise again.
+    /// Returns whether there were any.
+    ///
+    /// # Errors
+    /// The WAL cannot be synced, so they may be back after a restart.
+    pub(in crate::node) fn reset_common_watermarks(&self) -> std::io::Result<bool> {
+        self.update_pending_sync(PendingSync::on_watermarks_reset);
+        let (rising, store, mut is_any) = (self.lock_watermarks(), &self.engine.store, false);
+        self.gc.watermarks.lock().reset_confirmations();
+        for vnode in self.engine.vnodes() {
+            is_any |= store.watermark(vnode).common() > Hlc::ZERO;
+            store.reset_common_watermark(vnode);
+        }
+        drop(rising);
+        self.engine.log.iter().try_for_each(|log| log.sync()).map_err(std::io::Error::other)?;
+        Ok(is_any)
+    }
+
     /// Whether no tombstones are kept, because no other node could resurrect a key.
     pub(super) fn purges_immediately(&self) -> bool {
         self.cluster.peers().next().is_none()
@@ -233,10 +251,11 @@ impl RepairService {
             true => self.cluster.unsettled.read(|pending| pending.is_clean(vnode)),
             false => store.counts(vnode).key_count == 0,
         };
-        if self.gc.watermarks.lock().can_confirm() {
-            self.update_pending_sync(PendingSync::on_gc_requested);
+        if !self.gc.watermarks.lock().can_confirm() {
+            return false;
         }
-        let has_all = self.has_merged_all();
+        self.update_pending_sync(PendingSync::on_gc_requested);
+        let has_all = self.has_merged_all() && self.engine.node_state.lineage().is_intact();
         let _rising = self.lock_watermarks();
         has_all && self.gc.watermarks.lock().confirm(is_clean)
     }

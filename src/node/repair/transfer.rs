@@ -5,11 +5,12 @@
 //! the last of them. If an entry or message cannot be sent, the link is closed: both sides restart,
 //! and neither waits for something that will not arrive.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use tracing::{error, warn};
+use tracing::error;
 
 use crate::anti_entropy::exchange::{Effect, respond_to_keys};
 use crate::anti_entropy::key_list::KeySpan;
@@ -25,7 +26,7 @@ use crate::node::replication::pending_rpc::{PendingRpc, SentEntries};
 use crate::peer::message::{Message as Frame, PUT_FROM_EXCHANGE, PUT_NO_ACK};
 use crate::peer::state::DownReason;
 use crate::runtime::task::spawn_blocking;
-use crate::runtime::time::Instant;
+use crate::runtime::time::{Instant, sleep};
 use crate::storage::store::cold_read::ColdRecord;
 use crate::value::entry::Entry;
 
@@ -37,6 +38,9 @@ const LINK_SHARE_BYTES: usize = 1 << 20;
 
 /// Interval between checks of a full link.
 const LINK_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// How long a link stays open after an entry could not be read. Clients share it.
+const READ_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Entries collected per read of the vnode.
 const ENTRIES_AT_ONCE: usize = 64;
@@ -263,10 +267,15 @@ impl RepairService {
             }
         }
         if !cold.is_empty() {
-            self.read_cold_records(vnode, cold)
-                .await
-                .iter()
-                .for_each(|record| records.push(record));
+            match self.read_cold_records(vnode, cold).await {
+                Ok(read) => read.iter().for_each(|record| records.push(record)),
+                Err(why) => {
+                    // If the exchange ended without it, a watermark would declare it deleted.
+                    error!(vnode = vnode.0, %why, "cannot read a record from disk; the exchange starts again");
+                    sleep(READ_RETRY_DELAY).await;
+                    return false;
+                }
+            }
         }
         let count = records.ends.len();
         if count == 0 {
@@ -319,19 +328,18 @@ impl RepairService {
     }
 
     /// Reads cold records on a blocking thread, without loading them into the store.
-    async fn read_cold_records(&self, vnode: VnodeId, cold: Vec<ColdRecord>) -> Vec<Vec<u8>> {
+    async fn read_cold_records(
+        &self,
+        vnode: VnodeId,
+        cold: Vec<ColdRecord>,
+    ) -> io::Result<Vec<Vec<u8>>> {
         let store = self.engine.store.clone();
         let read = spawn_blocking(move || {
-            let fetch = |record: &ColdRecord| match store.fetch(vnode, record) {
-                Ok(bytes) => Some(bytes),
-                Err(why) => {
-                    warn!(vnode = vnode.0, %why, "cannot read a record from disk; left out of the exchange");
-                    None
-                }
-            };
-            cold.iter().filter_map(fetch).collect()
+            let is_removed = |why: &io::Error| why.kind() == io::ErrorKind::NotFound;
+            let all = cold.iter().map(|record| store.fetch(vnode, record));
+            all.filter(|read| !read.as_ref().is_err_and(is_removed)).collect()
         });
-        read.await.unwrap_or_default()
+        read.await?
     }
 
     /// Sends an exchange message. On failure closes the link, since the peer would wait for it.

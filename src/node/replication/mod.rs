@@ -15,6 +15,7 @@ use std::sync::{Arc, OnceLock};
 
 use crate::base::id::{MemberIndex, NodeId};
 use crate::coordinator::handover::DeathVote;
+use crate::membership::lineage::Lineage;
 use crate::metrics::counters::Metrics;
 use crate::peer::link;
 use crate::peer::message::Message;
@@ -48,6 +49,7 @@ struct PeerReplication {
     announced_start: AtomicU32,
     /// Whether that handshake announced that this node may have lost data, or stores no writes.
     announced_lossy: AtomicBool,
+    announced_lineage: Mutex<Lineage>,
     /// The [`Capabilities`] of the peer's last handshake.
     capabilities: AtomicU64,
     /// Rate limiter for background traffic to the peer.
@@ -73,6 +75,7 @@ impl PeerReplication {
             incoming: Mutex::default(),
             link_count: AtomicU32::new(0),
             announced_start: AtomicU32::new(0),
+            announced_lineage: Mutex::default(),
             announced_lossy: AtomicBool::new(false),
             capabilities: AtomicU64::new(Capabilities::ASSUMED.0),
             rate_limiter: Arc::default(),

@@ -23,6 +23,7 @@ use std::sync::atomic::Ordering;
 use tracing::{info, warn};
 
 use crate::base::id::{MemberIndex, NodeId};
+use crate::membership::lineage::Lineage;
 use crate::node::cluster::capabilities::{Capabilities, Capability};
 use crate::node::cluster::handshake::HandshakeInfo;
 use crate::node::engine::Engine;
@@ -57,6 +58,12 @@ impl Replication {
             false => Capabilities::SUPPORTED.without(Capability::LayoutTogether),
         };
         let has_replaced_peer = peer.is_some_and(|peer| self.cluster.has_replaced(peer));
+        let mut lineage = engine.node_state.lineage();
+        // Until it has recovered, the loss of another disk may be the second one.
+        if !engine.node_state.is_complete() {
+            lineage.on_replaced();
+        }
+        state.into_iter().for_each(|state| *state.announced_lineage.lock() = lineage);
         HandshakeInfo {
             incarnation,
             run,
@@ -68,6 +75,7 @@ impl Replication {
             fingerprint,
             capabilities,
             has_replaced_peer,
+            lineage: Some(lineage),
             epoch,
             fenced: self.cluster.fenced(),
             client_address: self.cluster.client_addresses().get(&self.cluster.id()).cloned(),
@@ -97,6 +105,11 @@ impl Replication {
             state.announced_start.load(Ordering::Acquire),
             state.announced_lossy.load(Ordering::Acquire),
         )
+    }
+
+    /// The lineage that the handshake announced to `peer`.
+    pub(in crate::node) fn announced_lineage(&self, peer: MemberIndex) -> Lineage {
+        *self.peers[usize::from(peer)].announced_lineage.lock()
     }
 
     /// Whether `peer` supports transactions; not assumed for a peer that was never linked.

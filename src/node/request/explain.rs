@@ -39,7 +39,7 @@ pub struct KeyExplanation {
 #[derive(Clone, Debug, Default)]
 pub struct LocalKeyState {
     /// The visible write, if the key is visible.
-    pub dot: Option<Dot>,
+    pub dot: Option<String>,
     /// The causal context, as `D([node,n],…)`.
     pub context: String,
     /// The number of concurrent values.
@@ -99,8 +99,10 @@ impl Executor {
             };
         };
         LocalKeyState {
-            dot: entry.siblings().map(|(dot, _)| dot).max(),
-            context: entry.context().to_string(),
+            dot: entry.siblings().map(|(dot, _)| dot).max().map(|Dot { hlc, actor }| {
+                format!("{}@{}.{}", hlc.0, engine.store.node_of(actor), actor.0 as u16)
+            }),
+            context: entry.context().to_text(&|actor| engine.store.node_of(actor)),
             siblings: entry.siblings().count(),
             dots: entry.siblings().map(|(dot, _)| dot).collect(),
             tier: match tier {

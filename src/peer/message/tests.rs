@@ -80,6 +80,7 @@ impl OwnedTestMessage {
                 Message::PutWithWatermark { id, vnode, gc_watermark: &[7; 20], record: bytes }
             }
             kind::AUTHOR_PROGRESS => Message::AuthorProgress { body: bytes },
+            kind::FORK => Message::Fork { fork: id },
             kind::GC_WATERMARKS => Message::GcWatermarks { body: bytes },
             other => panic!("no sample for message kind {other}"),
         }

@@ -62,6 +62,8 @@ pub struct Machine {
     /// How far its wall clock is off.
     pub clock_offset_s: Cell<i64>,
     pub reboots: Cell<u64>,
+    /// What tells its data directory from a copy of the files.
+    pub dir_stamp: Cell<u64>,
     /// What its processes have printed.
     pub output: RefCell<Vec<u8>>,
     /// Its file system, whose type belongs to a higher layer.

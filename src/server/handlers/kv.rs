@@ -211,7 +211,7 @@ fn placement_fields(explanation: &KeyExplanation) -> Vec<(&'static str, RespValu
 }
 
 fn entry_fields(held: &LocalKeyState) -> RespValue {
-    let dot = held.dot.map(|dot| format!("{}@{:?}", dot.hlc.0, dot.actor));
+    let dot = held.dot.clone();
     let rows = [
         ("dot", text_or_null(dot)),
         ("context", RespValue::bulk(held.context.clone())),

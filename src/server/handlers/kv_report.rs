@@ -230,7 +230,7 @@ fn key_state(server: &Server, key: &[u8]) -> RespValue {
     let local = (!server.node.engine.is_loading()).then(|| server.node.executor.explain(key).local);
     let Some(local) = local.flatten() else { return RespValue::Null };
     let writes = local.dots.iter().map(|dot| {
-        let node = RespValue::bulk(dot.actor.node().to_string());
+        let node = RespValue::bulk(server.node.engine.store().node_of(dot.actor).to_string());
         fields([("node", node), ("time-ms", integer(dot.hlc.ms().0))])
     });
     fields([

@@ -1,5 +1,8 @@
 //! Power cuts, wiped disks, and the loss of a majority.
 
+use std::time::Duration;
+
+use crate::platform::thread;
 use crate::simulation::seeds::simulate;
 use crate::support::client::Value;
 use crate::support::cluster::Cluster;
@@ -148,4 +151,51 @@ fn replicas_that_return_after_a_recovery_adopt_its_history() {
         let both = Value::Array(vec![Value::bulk("early+late"), Value::Nil]);
         assert_eq!(run(&cluster, leader, "MGET key abandoned"), both);
     });
+}
+
+/// The copies are of the starts that the survivor knows, so only its log shows the loss.
+#[test]
+fn majority_on_older_copies_does_not_overrule_the_survivor() {
+    simulate(|| {
+        let (mut cluster, survivor) = start(options(3, ""));
+        let copies = others(survivor).map(|node| (node, cluster.back_up(node)));
+        (0..3).for_each(|_| drop(run(&cluster, survivor, "APPEND key x")));
+        ALL.iter().for_each(|&node| cluster.kill(node));
+        for (node, copy) in &copies {
+            cluster.restore(*node, copy);
+            cluster.launch(*node);
+        }
+        await_leader(&cluster, &others(survivor));
+        cluster.launch(survivor);
+        others(survivor).iter().for_each(|&node| await_field(&cluster, node, "amnesiac", "1"));
+        assert_eq!(recover_from(&mut cluster, survivor), Value::bulk("xxx"));
+    });
+}
+
+#[test]
+fn group_of_empty_nodes_does_not_overrule_a_disk_that_returns() {
+    simulate(|| {
+        let (mut cluster, survivor) = start(options(3, ""));
+        assert_eq!(run(&cluster, survivor, "SET key kept"), Value::ok());
+        let disk = cluster.back_up(survivor);
+        ALL.iter().for_each(|&node| cluster.kill_and_wipe(node));
+        ALL.iter().for_each(|&node| cluster.launch(node));
+        assert_eq!(run(&cluster, survivor, "SET key rival"), Value::ok());
+        cluster.kill(survivor);
+        cluster.restore(survivor, &disk);
+        cluster.launch(survivor);
+        ALL.iter().for_each(|&node| await_field(&cluster, node, "amnesiac", "1"));
+        assert_eq!(recover_from(&mut cluster, survivor), Value::bulk("kept"));
+    });
+}
+
+/// Continues the log of `survivor` in a group that has stopped. Returns the value of `key`.
+fn recover_from(cluster: &mut Cluster, survivor: usize) -> Value {
+    await_down(cluster, survivor);
+    others(survivor).iter().for_each(|&node| cluster.kill(node));
+    thread::sleep(Duration::from_secs(1));
+    assert_eq!(run(cluster, survivor, "KV.LINEAR RECOVER").error_code(), None);
+    others(survivor).iter().for_each(|&node| cluster.launch(node));
+    await_health(cluster, &ALL);
+    run(cluster, survivor, "GET key")
 }

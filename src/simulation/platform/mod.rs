@@ -1,6 +1,7 @@
 //! What the fault test runs on in a simulation. `tests/blackbox/platform` has the same interface,
 //! and its documentation.
 
+mod saved_dir;
 pub(crate) mod thread;
 
 use std::cell::Cell;
@@ -26,6 +27,7 @@ use crate::support::disk_delay::DiskDelay;
 
 use super::harness::nodes::{Addresses, Launch, WAN_ROUND_TRIP};
 
+pub(crate) type SavedDir = saved_dir::SavedDir;
 pub(crate) type Cut = network::Cut;
 pub(crate) type Edge = network::Edge;
 pub(crate) type Instant = crate::runtime::time::Instant;

@@ -10,6 +10,7 @@ mod hints;
 mod multi_key;
 mod names;
 mod quorums;
+mod surviving_copies;
 mod tombstones;
 
 use std::ops::Range;

@@ -156,6 +156,11 @@ impl Cluster {
         self.hosts.testbed.wipe(node);
     }
 
+    pub(crate) fn set_reads_failing(&self, node: usize, are_failing: bool) {
+        self.disk(node).fail_reads(are_failing);
+    }
+
+    /// A snapshot of the whole file system, which the node cannot tell from the original.
     pub(crate) fn back_up(&self, node: usize) -> Backup {
         Backup(self.disk(node).fork())
     }

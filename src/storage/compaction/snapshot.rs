@@ -196,6 +196,8 @@ fn restored_state(state: &NodeStateFile) -> NodeStateFile {
         absent_peers: AbsentPeers::default(),
         machine_boot_id: String::new(),
         layout: state.layout,
+        stamp: state.stamp.clone(),
+        lineage: state.lineage,
         rotated_identity: state.rotated_identity.clone(),
     }
 }

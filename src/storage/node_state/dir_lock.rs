@@ -1,7 +1,12 @@
 //! Keeps a second process out of a data directory, by flock(2) on a file in it.
+//!
+//! The inode number and change time of that file are the directory's *stamp*. Each start changes
+//! it, and no program can set it. So a copy of the files has another stamp than `life` records; only
+//! a snapshot of the whole file system has the same.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -23,10 +28,21 @@ const LOCK_WAIT_MAX: Duration = Duration::from_millis(500);
 pub(super) struct DirLock {
     /// A simulated machine runs one process at a time, and needs none.
     _file: Option<File>,
+    /// The stamp before the directory was locked.
+    pub(super) previous_stamp: String,
+    pub(super) stamp: String,
+}
+
+fn stamp_of(file: &File) -> io::Result<String> {
+    let status = file.metadata()?;
+    Ok(format!("{}-{}.{}", status.ino(), status.ctime(), status.ctime_nsec()))
 }
 
 pub(super) fn lock(dir: &Path) -> io::Result<DirLock> {
-    if_simulated!(Ok(DirLock { _file: None }));
+    if_simulated!({
+        let stamp = crate::runtime::simulator::machine().dir_stamp.get().to_string();
+        Ok(DirLock { _file: None, previous_stamp: stamp.clone(), stamp })
+    });
     let path = dir.join(LOCK);
     let opened = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
     let mut file = opened.map_err(|error| with_path(&path, &error))?;
@@ -47,9 +63,12 @@ pub(super) fn lock(dir: &Path) -> io::Result<DirLock> {
         }
         thread::sleep(Duration::from_millis(20));
     }
+    let previous_stamp = stamp_of(&file)?;
     // The process id is only for error messages, so a failure is harmless.
     let _ = file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id()));
-    Ok(DirLock { _file: Some(file) })
+    // A stamp that is lost only makes the directory look like a copy.
+    let _ = file.sync_all();
+    Ok(DirLock { previous_stamp, stamp: stamp_of(&file)?, _file: Some(file) })
 }
 
 /// Whether a process currently has the directory locked.

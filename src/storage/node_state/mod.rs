@@ -1,10 +1,8 @@
-//! Persistent node state in the data directory, above all the incarnation (boot) number, which must
-//! never be used twice.
+//! Persistent node state in the data directory, above all the node's
+//! [incarnation](crate::membership::incarnation).
 //!
-//! Invariant: the boot number is synced to disk before it is used. A node that restarted under its
-//! old number could reissue a dot that other replicas already store; see
-//! [`crate::base::id::Actor`]. After a clean shutdown nothing has been lost, so the previous
-//! incarnation continues.
+//! Invariant: a start inherits an actor only from a clean shutdown of the same files, and is synced
+//! to disk before it writes. So no two directories inherit one actor.
 //!
 //! Files in the data directory:
 //! - `life` ([`state_file`]): this node's state, replaced atomically.
@@ -36,6 +34,7 @@ use std::path::{Path, PathBuf};
 use crate::base::hash::HashSeed;
 use crate::base::id::{Actor, Boot, NodeId, VnodeId};
 use crate::membership::incarnation::{Incarnation, IncarnationTable, StartHistory};
+use crate::membership::lineage::Lineage;
 use crate::meta::persistent_state::PersistentState;
 use crate::ring::topology::{Epoch, Topology};
 use crate::runtime::host;
@@ -79,6 +78,10 @@ pub(crate) struct NodeState {
     dir: PathBuf,
     state_file: Mutex<NodeStateFile>,
     peer_incarnations: Mutex<IncarnationTable>,
+    /// The same with later starts that only peers have reported.
+    latest_incarnations: Mutex<IncarnationTable>,
+    /// Whether this start has the lasting actor of the previous one.
+    has_inherited_actor: bool,
     /// Orders writes of the file `group` with [`NodeState::check_incarnation`], and those of
     /// `users` too with [`NodeState::compact_journals`]. Taken before `state_file`.
     raft_writes: Mutex<()>,
@@ -129,7 +132,13 @@ impl NodeState {
             before.as_ref().map_or_else(host::boot_id, |state| state.machine_boot_id.clone());
         let mut starts =
             before.as_ref().map_or(StartHistory::without_nonces(0), |state| state.starts.clone());
-        starts.record_start(start_nonce());
+        let recorded_stamp = before.as_ref().and_then(|state| state.stamp.as_ref());
+        let is_copy = recorded_stamp.map(|stamp| *stamp != lock.previous_stamp);
+        let has_inherited_actor = last_shutdown.clean && is_copy == Some(false);
+        match has_inherited_actor {
+            true => starts.record_continuation(start_nonce()? as u32),
+            false => starts.record_start(start_nonce()?),
+        }
         // A new directory that already has a topology belongs to a joining node, whose data is
         // still on other nodes.
         let complete = match &before {
@@ -139,6 +148,10 @@ impl NodeState {
         let damaged = before.as_ref().map_or_else(BTreeSet::new, |state| state.damaged.clone());
         let absent_peers =
             before.as_ref().map_or_else(AbsentPeers::default, |l| l.absent_peers.clone());
+        let mut lineage = before.as_ref().map(|state| state.lineage).unwrap_or_default();
+        if before.is_none() && complete || is_copy == Some(true) {
+            lineage.on_replaced();
+        }
         let layout_made = Some(layout);
         let state = NodeStateFile {
             boot,
@@ -151,6 +164,8 @@ impl NodeState {
             layout: layout_made,
             uses_author_watermarks: before.as_ref().is_some_and(|old| old.uses_author_watermarks),
             rotated_identity,
+            stamp: Some(lock.stamp.clone()),
+            lineage,
         };
         if let Err(error) = write(dir, &state) {
             if !is_disk_full(&error) {
@@ -163,7 +178,9 @@ impl NodeState {
         Ok(NodeState {
             dir: dir.to_owned(),
             state_file: Mutex::new(state),
+            latest_incarnations: Mutex::new(met.clone()),
             peer_incarnations: Mutex::new(met),
+            has_inherited_actor,
             raft_writes: Mutex::new(()),
             layout,
             seed,
@@ -183,6 +200,32 @@ impl NodeState {
     pub(crate) fn incarnation(&self) -> Incarnation {
         let state = self.state_file.lock();
         Incarnation { start: state.starts.last(), boot: state.boot, nonce: state.starts.nonce() }
+    }
+
+    /// An actor of `node` that has not written before this start.
+    pub(crate) fn unused_actor(&self, node: NodeId) -> Actor {
+        match self.has_inherited_actor {
+            true => self.incarnation().interim_actor(node),
+            false => self.incarnation().lasting_actor(node),
+        }
+    }
+
+    /// The directory's lineage.
+    pub(crate) fn lineage(&self) -> Lineage {
+        self.with_state(|state| state.lineage)
+    }
+
+    /// Persists the directory's lineage.
+    ///
+    /// # Errors
+    /// The directory cannot be written. Nothing was changed.
+    pub(crate) fn record_lineage(&self, lineage: Lineage) -> io::Result<()> {
+        self.update(|state| state.lineage = lineage)
+    }
+
+    /// Whether the directory knows an incarnation that a peer remembers of this node.
+    pub(crate) fn recognizes(&self, remembered: &Incarnation) -> bool {
+        self.with_state(|state| state.starts.recognizes(state.boot, remembered))
     }
 
     /// Whether the previous process shut down with everything synced, or there was none.
@@ -394,7 +437,7 @@ impl NodeState {
     /// The directory cannot be written, or all 65,535 boot numbers are used up. The old incarnation
     /// is still in place and must not be used.
     pub(crate) fn check_incarnation(&self, remembered: &Incarnation) -> io::Result<bool> {
-        if self.with_state(|state| state.starts.recognizes(state.boot, remembered)) {
+        if self.recognizes(remembered) {
             return Ok(false);
         }
         let _writes = self.raft_writes.lock();
@@ -404,7 +447,8 @@ impl NodeState {
         let boot = next_boot(state.boot.max(remembered.boot))?;
         let absent_peers = AbsentPeers::default();
         let mut fresh = NodeStateFile { boot, complete: false, absent_peers, ..state.clone() };
-        fresh.starts.restart_after(remembered, start_nonce());
+        fresh.starts.restart_after(remembered, start_nonce()?);
+        fresh.lineage.on_replaced();
         write(&self.dir, &fresh)?;
         reserve_replacement(&self.dir, FILE);
         *state = fresh;
@@ -431,7 +475,7 @@ impl NodeState {
 
     /// As [`IncarnationTable::has_ended`].
     pub(crate) fn is_over(&self, actor: Actor) -> bool {
-        self.peer_incarnations.lock().has_ended(actor)
+        self.latest_incarnations.lock().has_ended(actor)
     }
 
     /// Whether this node has ever seen a peer.
@@ -459,6 +503,9 @@ impl NodeState {
             reserve_replacement(&self.dir, peer_incarnations::FILE);
             *met = fresh;
         }
+        let mut latest = self.latest_incarnations.lock();
+        latest.merge_later(me, reported);
+        latest.record(node, incarnation);
         Ok(())
     }
 
@@ -605,8 +652,8 @@ fn append(dir: &Path, name: &str, frame: &[u8]) -> io::Result<()> {
 }
 
 /// A random nonce that identifies one start. Never 0, which means none.
-fn start_nonce() -> u64 {
-    fastrand::u64(1..)
+fn start_nonce() -> io::Result<u64> {
+    Ok(host::random_u64()?.max(1))
 }
 
 /// How the process that wrote `state` ended, given the machine's current boot id.

@@ -14,6 +14,8 @@
 //! apart 2               absent peers ([`super::absent_peers`]); only if there are any
 //! authors yes           all members support author watermarks; only once that is known
 //! marks 9fd3… 10b2…     nonces of the latest starts ([`crate::membership::incarnation`])
+//! stamp 1835021-17…     differs in a copy of the directory ([`super::dir_lock`])
+//! lineage 1c0ffee00c0 0 0   fork, resets and continuity ([`crate::membership::lineage`])
 //! seed 5eed5eed5eed5eed these two only after a secret rotation ([`super::cluster_identity`])
 //! clusters 00c0ffee00c0ffee 0badcafe0badcafe
 //! ```
@@ -29,6 +31,7 @@ use std::collections::BTreeSet;
 use crate::base::hash::HashSeed;
 use crate::base::id::{Boot, VnodeId};
 use crate::membership::incarnation::StartHistory;
+use crate::membership::lineage::{Continuity, Lineage};
 use crate::storage::log::LogLayout;
 
 use super::absent_peers::AbsentPeers;
@@ -63,6 +66,10 @@ pub struct NodeStateFile {
     pub layout: Option<LogLayout>,
     /// The record of secret rotation; `None` if the last run used only the original secret.
     pub rotated_identity: Option<RotatedIdentity>,
+    /// The directory's stamp after the last start; `None` if an earlier release made that.
+    pub stamp: Option<String>,
+    /// The directory's lineage.
+    pub lineage: Lineage,
 }
 
 impl NodeStateFile {
@@ -88,6 +95,8 @@ pub(super) fn format(state: &NodeStateFile) -> String {
         layout,
         rotated_identity,
         uses_author_watermarks,
+        stamp,
+        lineage,
     } = state;
     let yes = |flag: &bool| if *flag { "yes" } else { "no" };
     let (start, clean, complete) = (starts.last(), yes(clean), yes(complete));
@@ -108,6 +117,13 @@ pub(super) fn format(state: &NodeStateFile) -> String {
     let (_, marks) = starts.retained();
     let marks: String = marks.map(|mark| format!(" {mark:016x}")).collect();
     text += &format!("marks{marks}\n");
+    if let Some(stamp) = stamp {
+        text += &format!("stamp {stamp}\n");
+    }
+    if *lineage != Lineage::default() {
+        let Lineage { fork, resets, continuity } = *lineage;
+        text += &format!("lineage {fork:x} {resets:x} {}\n", continuity as u8);
+    }
     if let Some(RotatedIdentity { seed, clusters }) = rotated_identity {
         let clusters: String = clusters.iter().map(|cluster| format!(" {cluster:016x}")).collect();
         text += &format!("seed {:016x}\nclusters{clusters}\n", seed.0);
@@ -135,6 +151,8 @@ pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
             layout,
             rotated_identity,
             uses_author_watermarks: false,
+            stamp: None,
+            lineage: Lineage::default(),
         });
     }
     let marked = text.strip_prefix(HEAD);
@@ -179,7 +197,15 @@ pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
         machine_boot_id: value("machine")?.to_owned(),
         layout: Some(layout),
         rotated_identity,
+        stamp: value("stamp").map(str::to_owned),
+        lineage: value("lineage").map_or(Some(Lineage::default()), parse_lineage)?,
     })
+}
+
+fn parse_lineage(text: &str) -> Option<Lineage> {
+    let [fork, resets, continuity] = parse_hex_list(text)?[..] else { return None };
+    let continuity = Continuity::from_code(continuity.try_into().ok()?)?;
+    Some(Lineage { fork, resets: resets.try_into().ok()?, continuity })
 }
 
 /// The starts up to `last`, the latest of which have the nonces in `marks`.
@@ -204,6 +230,8 @@ mod tests {
     fn format_is_stable_and_round_trips() {
         let state = NodeStateFile {
             uses_author_watermarks: false,
+            stamp: None,
+            lineage: Lineage::default(),
             boot: Boot(7),
             starts: StartHistory::with_nonces(11, [0x9FD3, 0xC0FF_EE00_C0FF_EE00]),
             clean: false,
@@ -225,6 +253,10 @@ mod tests {
         assert_eq!(format(&changed), format!("{text}{recorded}"));
         assert_eq!(parse(&format(&changed)), Some(changed));
         assert_eq!(parse(&format!("{text}seed 1\n")), None);
+        let stamped = format!("{text}stamp 1-2.3\nlineage 1c0ffee00c0 b 2\n");
+        let continuity = Continuity::ReplacedWithOthers;
+        let lineage = Lineage { fork: 0x1C0_FFEE_00C0, resets: 11, continuity };
+        assert_eq!(parse(&stamped).map(|it| (it.lineage, format(&it))), Some((lineage, stamped)));
         // Truncation within the last number goes undetected, which is why the file is replaced
         // atomically.
         for at in 0..text.len() - 17 {

@@ -43,6 +43,26 @@ fn clean_restart_continues_incarnation() {
 }
 
 #[test]
+fn only_a_cleanly_stopped_original_passes_its_actor_on() {
+    let [dir, copy] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let run = |dir: &Path, is_clean: bool| {
+        let state = open_state(dir).unwrap();
+        if is_clean {
+            state.record_clean_shutdown().unwrap();
+        }
+        [state.incarnation().lasting_actor(NodeId(1)), state.unused_actor(NodeId(1))]
+    };
+    let [first, _] = run(dir.path(), true);
+    for name in [FILE, "lock"] {
+        fs::copy(dir.path().join(name), copy.path().join(name)).unwrap();
+    }
+    assert!(!run(copy.path(), true).contains(&first));
+    let [lasting, interim] = run(dir.path(), false);
+    assert!(lasting == first && interim != first);
+    assert!(!run(dir.path(), true).contains(&first), "after a crash");
+}
+
+#[test]
 fn machine_reboot_is_detected() {
     let dir = tempfile::tempdir().unwrap();
     drop(open_state(dir.path()).unwrap());
@@ -239,13 +259,14 @@ fn older_formats_are_read_and_replaced() {
         );
         node_state.record_recovery(true, &BTreeSet::new()).unwrap();
         let text = fs::read_to_string(dir.path().join(FILE)).unwrap();
+        let stamp = node_state.state_file().stamp.unwrap();
         let (machine, mark) = (host::boot_id(), node_state.incarnation().nonce);
         assert_eq!(
             text,
             format!(
                 "kvorum-life 3\nboot 41\nstart {start}\nclean no\nwhole yes\n\
                      machine {machine}\nvnodes 256\nlanes 4\ncluster 0000000000c0ffee\n\
-                     marks {mark:016x}\n"
+                     marks {mark:016x}\nstamp {stamp}\n"
             )
         );
     }

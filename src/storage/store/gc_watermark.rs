@@ -448,9 +448,9 @@ impl VnodeWrite<'_> {
         Ok(())
     }
 
-    /// Resets the watermark, because writes that it confirmed may be lost.
-    fn reset_watermark(&mut self) {
-        self.vnode.gc.watermark = Watermark::NONE;
+    /// Lowers the watermark, because writes that it confirmed may be lost.
+    fn lower_watermark(&mut self, to: Watermark) {
+        self.vnode.gc.watermark = to;
         if !self.vnode.gc.logged.is_none() {
             self.log_watermark();
         }
@@ -507,7 +507,14 @@ impl Store {
 
     /// Resets the watermark of a vnode that may have lost data.
     pub fn reset_watermark(&self, vnode: VnodeId) {
-        self.write(vnode, UnixMs(0), |keys| keys.reset_watermark());
+        self.write(vnode, UnixMs(0), |keys| keys.lower_watermark(Watermark::NONE));
+    }
+
+    /// Leaves a vnode only its author watermarks.
+    pub fn reset_common_watermark(&self, vnode: VnodeId) {
+        self.write(vnode, UnixMs(0), |keys| {
+            keys.lower_watermark(keys.vnode.gc.watermark.authors_above(&Watermark::NONE));
+        });
     }
 
     /// Approximate number of a vnode's keys that wait for its watermark. A key that was deleted

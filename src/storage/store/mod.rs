@@ -87,8 +87,8 @@ use smallvec::{SmallVec, smallvec};
 use crate::anti_entropy::merkle::{BucketSet, MerkleTree, bucket_of};
 use crate::base::branch_hint::cold_path;
 use crate::base::hash::{Digest, HashSeed, PrehashedMap};
-use crate::base::id::Actor;
 use crate::base::id::VnodeId;
+use crate::base::id::{Actor, NodeId};
 use crate::base::prefetch::prefetch;
 use crate::base::time::{Hlc, UnixMs};
 use crate::base::wire::WireWrite;
@@ -160,6 +160,8 @@ pub struct Store {
     published: Box<[PublishedState]>,
     seed: HashSeed,
     token_signer: TokenSigner,
+    /// The members of the cluster, this node first.
+    members: Mutex<Vec<NodeId>>,
     log: Option<Arc<Log>>,
     pub(super) pages: Option<Arc<PageFile>>,
     compressed_pages: Arc<CompressedPages>,
@@ -494,6 +496,7 @@ impl Store {
             published: (0..vnodes).map(|_| PublishedState::default()).collect(),
             seed,
             token_signer: TokenSigner::new(seed),
+            members: Mutex::default(),
             pages: log
                 .as_ref()
                 .map(|log| Arc::new(PageFile::new(log.disk().clone(), log.dir().join("pages")))),
@@ -617,6 +620,16 @@ impl Store {
         self.actor.store(actor.0, Ordering::Release);
     }
 
+    /// Sets the members of the cluster, this node first.
+    pub fn set_members(&self, members: Vec<NodeId>) {
+        *self.members.lock() = members;
+    }
+
+    /// The node that has this actor.
+    pub fn node_of(&self, actor: Actor) -> NodeId {
+        actor.node(|| self.members.lock().iter().copied().find(|&node| actor.belongs_to(node)))
+    }
+
     /// Promises that no later access uses a time before `now`.
     pub fn advance_time(&self, now: UnixMs) {
         self.promised_ms.fetch_max(now.0, Ordering::Relaxed);
@@ -647,7 +660,7 @@ impl Store {
             table: locked.table(),
             has_outdated_peer: self.has_outdated_peer(),
             seed: self.seed,
-            token_signer: &self.token_signer,
+            store: self,
             now,
             tracks_access,
             accesses: &self.sweep.accesses,

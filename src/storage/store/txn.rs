@@ -16,8 +16,8 @@ use std::iter::once;
 use bytes::BytesMut;
 use smallvec::SmallVec;
 
-use crate::base::id::Actor;
 use crate::base::id::VnodeId;
+use crate::base::id::{Actor, NodeId};
 use crate::base::time::UnixMs;
 use crate::causality::context::VersionVector;
 use crate::ring::database::{Database, vnode_of_key};
@@ -277,7 +277,7 @@ impl<'a> TxnGuard<'a> {
             table: locked.table.table(),
             has_outdated_peer: self.store.has_outdated_peer(),
             seed: self.store.seed(),
-            token_signer: self.store.token_signer(),
+            store: self.store,
             now: locked.now,
             tracks_access: self.tracks_access,
             accesses: &self.store.sweep.accesses,
@@ -599,6 +599,10 @@ impl KeyReader for TxnGuard<'_> {
 
     fn actor(&self) -> Actor {
         self.store.actor()
+    }
+
+    fn node_of(&self, actor: Actor) -> NodeId {
+        self.store.node_of(actor)
     }
 
     fn is_only_replica(&self) -> bool {

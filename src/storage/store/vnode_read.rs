@@ -10,6 +10,7 @@ use bytes::BytesMut;
 use smallvec::SmallVec;
 
 use crate::base::hash::{Digest, HashSeed};
+use crate::base::id::{Actor, NodeId};
 use crate::base::limits::{CHECK_RECORD_SIZE_MAX, RECORD_SIZE_MAX};
 use crate::base::time::{Hlc, UnixMs};
 use crate::base::wire::Cursor;
@@ -24,6 +25,7 @@ use crate::value::packed_entry::PackedEntry;
 use crate::value::record::{encode_entry, encode_entry_bytes, encode_plain};
 use crate::value::view::{AccessInfo, ColdMisses, KeyReader, KeyView, ViewValue};
 
+use super::Store;
 use super::access_table::AccessTable;
 use super::accounting::{BlockStats, decoded, earliest};
 use super::block::{Block, Encoding};
@@ -34,7 +36,7 @@ use super::table::TableRef;
 pub struct VnodeRead<'a> {
     pub(in crate::storage) table: TableRef<'a>,
     pub(in crate::storage) seed: HashSeed,
-    pub(super) token_signer: &'a TokenSigner,
+    pub(super) store: &'a Store,
     pub(super) now: UnixMs,
     /// Whether accesses are recorded for the CLOCK sweep in `cooling`.
     pub(super) tracks_access: bool,
@@ -91,7 +93,11 @@ impl KeyReader for VnodeRead<'_> {
     }
 
     fn token_signer(&self) -> TokenSigner {
-        *self.token_signer
+        *self.store.token_signer()
+    }
+
+    fn node_of(&self, actor: Actor) -> NodeId {
+        self.store.node_of(actor)
     }
 }
 

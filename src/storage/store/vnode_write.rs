@@ -21,7 +21,7 @@ use smallvec::SmallVec;
 
 use crate::base::branch_hint::cold_path;
 use crate::base::hash::{Digest, HashSeed};
-use crate::base::id::Actor;
+use crate::base::id::{Actor, NodeId};
 use crate::base::limits::WHOLE_COLLECTION_SIZE_MAX;
 use crate::base::time::{Dot, Hlc, UnixMs};
 use crate::causality::context::VersionVector;
@@ -198,6 +198,10 @@ impl KeyReader for VnodeWrite<'_> {
         self.store.actor()
     }
 
+    fn node_of(&self, actor: Actor) -> NodeId {
+        self.store.node_of(actor)
+    }
+
     fn is_only_replica(&self) -> bool {
         self.vnode.is_only_replica
     }
@@ -230,7 +234,7 @@ impl VnodeWrite<'_> {
             table: self.table.read(),
             has_outdated_peer: self.store.has_outdated_peer(),
             seed: self.seed(),
-            token_signer: self.store.token_signer(),
+            store: self.store,
             now: self.now,
             tracks_access: self.tracks_access,
             accesses: &self.store.sweep.accesses,

@@ -3,6 +3,7 @@
 
 mod degraded;
 mod linear;
+mod lost_disks;
 mod regions;
 mod shards;
 mod stalls;

@@ -30,6 +30,7 @@ pub(crate) mod dynamo;
 mod ledger;
 pub(crate) mod linear;
 mod liveness;
+pub(crate) mod lost_disks;
 pub(crate) mod nodes;
 pub(crate) mod regions;
 pub(crate) mod schedule;

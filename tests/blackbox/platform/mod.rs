@@ -2,6 +2,7 @@
 //! a proxy. `src/simulation/platform` has the same interface.
 
 mod proxy;
+mod saved_dir;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -27,6 +28,7 @@ use crate::support::machine::{self, Machine};
 use crate::support::volume::Volume;
 
 use proxy::{Network, Proxy};
+pub(crate) use saved_dir::SavedDir;
 
 /// How long `until` waits between two probes.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(5);

@@ -16,6 +16,7 @@ pub(super) mod gather;
 mod lock_all;
 mod plan;
 mod recovery;
+pub(in crate::node) mod stray_keys;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;

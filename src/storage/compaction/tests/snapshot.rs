@@ -35,6 +35,8 @@ const CLAIM: ClusterIdentity = ClusterIdentity { cluster: LAYOUT.cluster, seed: 
 
 fn node_state_file() -> NodeStateFile {
     NodeStateFile {
+        stamp: None,
+        lineage: Default::default(),
         uses_author_watermarks: true,
         boot: Boot(7),
         starts: StartHistory::with_nonces(1, [10, 20, 30]),

@@ -451,7 +451,7 @@ impl Simulation {
                 let knows = |atom: &Atom| {
                     let added =
                         matches!(atom, Atom::Increment(base, dot) if base.actor != dot.actor);
-                    added && dot.actor.node() == NodeId(3) || facts.knows(*atom)
+                    added && dot.actor.belongs_to(NodeId(3)) || facts.knows(*atom)
                 };
                 if claimed && !atoms.iter().all(knows) {
                     return Err(format!("replica {at} claims to know {dot:?}"));

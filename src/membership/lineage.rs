@@ -1,0 +1,165 @@
+//! The lineage of a data directory (sans-I/O): decides whether the cluster's GC watermarks hold for
+//! its data. It is like a timeline in PostgreSQL.
+//!
+//! A common watermark says that every write below it is stored or was removed. All members confirm
+//! it, but only for the directories that they run on. If two are replaced at once, an acknowledged
+//! write may be on none of those, and may still return: as when volumes were not mounted.
+//!
+//! ```text
+//!                 n1 and n2 start empty          the watermark passes w
+//!   fork a ──w──┬──────────────────────► fork b ───────────────────────┬─► all reset their
+//!               └─ the old directory of n2: fork a, has w ─────────────┘   watermarks, and keep w
+//! ```
+//!
+//! So after such a loss the members start a new *fork*. A directory with data that has missed a
+//! fork causes a *reset*. Keys on it that were deleted meanwhile then return too, because nothing
+//! tells them from those that were lost.
+//!
+//! Invariants: a replaced directory confirms no watermark before it has met all members, and has
+//! sent them its fork. A link comes up only between nodes with the same fork and number of resets.
+
+use crate::base::wire::{Cursor, WireError, WireWrite};
+
+/// A fork is `the number of forks so far:24 │ random:40`, so a later one is greater.
+const RANDOM_BITS: u32 = 40;
+
+/// Whether a directory continues its member's last one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub enum Continuity {
+    /// It does, or it has met all members since it replaced that.
+    #[default]
+    Intact,
+    /// It is new or a copy.
+    Replaced,
+    /// It is, and another member has lost data too.
+    ReplacedWithOthers,
+}
+
+impl Continuity {
+    /// The value with this discriminant.
+    pub fn from_code(code: u8) -> Option<Continuity> {
+        [Self::Intact, Self::Replaced, Self::ReplacedWithOthers].get(usize::from(code)).copied()
+    }
+}
+
+/// The lineage of one data directory.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Lineage {
+    /// The latest fork that it knows; 0 for none.
+    pub fork: u64,
+    /// How often the watermarks were reset. A node resets its own before it persists more.
+    pub resets: u32,
+    /// Whether it was replaced.
+    pub continuity: Continuity,
+}
+
+impl Lineage {
+    /// Whether nodes of these lineages may be linked.
+    pub fn matches(&self, other: &Lineage) -> bool {
+        (self.fork, self.resets) == (other.fork, other.resets)
+    }
+
+    /// Whether the directory may confirm watermarks.
+    pub fn is_intact(&self) -> bool {
+        self.continuity == Continuity::Intact
+    }
+
+    /// The directory has turned out to be new or a copy.
+    pub fn on_replaced(&mut self) {
+        self.continuity = self.continuity.max(Continuity::Replaced);
+    }
+
+    /// The watermarks may cover writes that were never removed.
+    pub fn reset(&mut self) {
+        self.resets = self.resets.saturating_add(1);
+    }
+
+    /// Handles a peer's handshake. `is_blank`: this directory has neither keys nor watermarks.
+    pub fn on_handshake(&mut self, theirs: &Lineage, is_blank: bool) {
+        self.resets = self.resets.max(theirs.resets);
+        if theirs.fork > self.fork && !is_blank {
+            self.reset();
+        }
+        self.on_fork(theirs.fork);
+        if !self.is_intact() && !theirs.is_intact() {
+            self.continuity = Continuity::ReplacedWithOthers;
+        }
+    }
+
+    /// A linked peer has started a fork, which therefore includes this directory.
+    pub fn on_fork(&mut self, fork: u64) {
+        self.fork = self.fork.max(fork);
+    }
+
+    /// All members are linked. `has_spare_copy`: acknowledged writes are on two disks or more.
+    pub fn on_all_linked(&mut self, has_spare_copy: bool, random: u64) {
+        let may_have_lost_writes = match std::mem::take(&mut self.continuity) {
+            Continuity::Intact => false,
+            Continuity::Replaced => !has_spare_copy,
+            Continuity::ReplacedWithOthers => true,
+        };
+        if may_have_lost_writes {
+            let count = (self.fork >> RANDOM_BITS) + 1;
+            self.on_fork(count << RANDOM_BITS | random >> (u64::BITS - RANDOM_BITS));
+        }
+    }
+
+    /// Appends the wire format: `fork u64 │ resets u32 │ continuity u8`.
+    pub fn encode(&self, out: &mut impl WireWrite) {
+        out.put_u64(self.fork);
+        out.put_u32(self.resets);
+        out.put_u8(self.continuity as u8);
+    }
+
+    /// Decodes the wire format.
+    ///
+    /// # Errors
+    /// The input is truncated or malformed.
+    pub fn decode(at: &mut Cursor<'_>) -> Result<Lineage, WireError> {
+        let (fork, resets, continuity) = (at.u64()?, at.u32()?, Continuity::from_code(at.u8()?));
+        Ok(Lineage { fork, resets, continuity: continuity.ok_or(WireError::Malformed("lineage"))? })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OLD: Lineage = Lineage { fork: 7, resets: 0, continuity: Continuity::Intact };
+    const EMPTY: Lineage = Lineage { fork: 0, resets: 0, continuity: Continuity::Replaced };
+
+    fn refilled_from(peers: [Lineage; 2], has_spare_copy: bool) -> Lineage {
+        let mut own = EMPTY;
+        peers.iter().for_each(|peer| own.on_handshake(peer, true));
+        own.on_all_linked(has_spare_copy, 0);
+        own
+    }
+
+    #[test]
+    fn fork_starts_only_if_an_acknowledged_write_may_be_lost() {
+        assert_eq!(refilled_from([OLD, OLD], true), OLD);
+        assert!(refilled_from([OLD, OLD], false).fork > OLD.fork);
+        assert!(refilled_from([EMPTY, OLD], true).fork > OLD.fork);
+    }
+
+    #[test]
+    fn each_directory_that_has_missed_a_fork_causes_a_reset() {
+        let mut cluster = refilled_from([EMPTY, OLD], true);
+        for resets in 1..=2 {
+            let mut returning = OLD;
+            returning.on_handshake(&cluster, false);
+            assert!(!returning.matches(&cluster));
+            cluster.on_handshake(&returning, false);
+            assert!(returning.matches(&cluster));
+            assert_eq!(cluster.resets, resets);
+        }
+    }
+
+    #[test]
+    fn wire_format_is_stable() {
+        let (lineage, mut bytes) = (Lineage { fork: 7, resets: 3, ..EMPTY }, Vec::new());
+        lineage.encode(&mut bytes);
+        assert_eq!(bytes, [7, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 1]);
+        assert_eq!(Lineage::decode(&mut Cursor::new(&bytes)), Ok(lineage));
+    }
+}

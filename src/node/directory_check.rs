@@ -1,0 +1,193 @@
+//! Checks this node's data directory against what the peers know, and chooses the node's actor. The
+//! rules are in [`crate::membership::incarnation`] and [`crate::membership::lineage`].
+//!
+//! Invariant: the incarnation, the lineage and the actor change only under the `link_up_lock`.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tracing::{debug, error, warn};
+
+use crate::base::id::{Actor, MemberIndex};
+use crate::membership::incarnation::Incarnation;
+use crate::membership::lineage::Lineage;
+use crate::peer::message::Message;
+use crate::runtime::host;
+use crate::runtime::task::{block_in_place, spawn_blocking};
+use crate::runtime::time::sleep;
+
+use super::cluster::Cluster;
+use super::cluster::capabilities::Capability;
+use super::cluster::handshake::HandshakeInfo;
+use super::engine::Engine;
+use super::engine::data_loss::DataLoss;
+use super::linear::LinearService;
+use super::repair::RepairService;
+use super::replication::Replication;
+
+/// How often to look for what no handshake announces: a removed member, or a finished recovery.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The check of one node's data directory.
+pub(super) struct DirectoryCheck {
+    pub(super) engine: Arc<Engine>,
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) replication: Arc<Replication>,
+    pub(super) linear: Arc<LinearService>,
+    pub(super) repair: Arc<RepairService>,
+    /// Whether all members have been linked at once in this incarnation.
+    pub(super) is_accepted: AtomicBool,
+}
+
+impl DirectoryCheck {
+    /// Handles a peer's handshake. The caller holds the `link_up_lock`.
+    ///
+    /// # Errors
+    /// The link must not come up: the directory cannot be written, or the peer needs a new handshake.
+    pub(super) fn on_handshake(
+        &self,
+        peer: MemberIndex,
+        handshake: &HandshakeInfo,
+    ) -> io::Result<()> {
+        if let Some(remembered) = handshake.incarnations.get(self.cluster.id()) {
+            self.check_incarnation(remembered)?;
+        }
+        let Some(theirs) = &handshake.lineage else { return Ok(()) };
+        let store = &self.engine.store;
+        let is_blank =
+            |vnode| store.counts(vnode).key_count == 0 && store.watermark(vnode).is_none();
+        let is_blank = self.engine.vnodes().all(is_blank);
+        let (before, after) = self.update_lineage(|own| own.on_handshake(theirs, is_blank))?;
+        if !after.matches(&before) {
+            self.close_links();
+        }
+        // The peer has this lineage, or takes it from this node's handshake before it uses the link.
+        match after.matches(theirs) || after.matches(&self.replication.announced_lineage(peer)) {
+            true => Ok(()),
+            false => Err(io::Error::other(
+                "handshake rejected: local lineage changed during the handshake; reconnecting",
+            )),
+        }
+    }
+
+    /// If the directory does not know an incarnation that a peer remembers, it was wiped or restored
+    /// from an older copy. The node then takes a fresh incarnation, restarts all links to announce
+    /// it, and is not quorum-eligible until it has recovered.
+    fn check_incarnation(&self, remembered: &Incarnation) -> io::Result<()> {
+        let state = &self.engine.node_state;
+        if self.is_accepted.load(Ordering::Acquire) && !state.recognizes(remembered) {
+            // No member knew, so all have lost that time, and have confirmed watermarks since.
+            self.update_lineage(Lineage::reset)?;
+        }
+        if !state.check_incarnation(remembered)? {
+            return Ok(());
+        }
+        error!(
+            boot = state.boot().0,
+            "data directory is older than a peer's record of this node (wiped or restored?); \
+             recovering from replicas"
+        );
+        self.is_accepted.store(false, Ordering::Release);
+        self.engine.store.set_actor(state.incarnation().lasting_actor(self.cluster.id()));
+        if let Some(links) = self.replication.running() {
+            links.set_boot(state.boot());
+        }
+        self.linear.on_data_loss();
+        self.repair.begin_recovery(&DataLoss::everything());
+        self.close_links();
+        Ok(())
+    }
+
+    /// Handles a fork that `peer` has started.
+    pub(super) fn on_fork(&self, peer: MemberIndex, fork: u64) {
+        let persist = || {
+            let _links = self.replication.link_up_lock.lock();
+            self.update_lineage(|own| own.on_fork(fork))
+        };
+        if let Err(why) = block_in_place(persist) {
+            error!(%why, "cannot persist the cluster's lineage; closing the link");
+            self.replication.close_link(peer);
+        }
+    }
+
+    /// Accepts the directory if all members are linked, since each has then checked it. The caller
+    /// holds the `link_up_lock`.
+    pub(super) fn review(&self) {
+        if !self.cluster.peers().all(|peer| self.replication.is_linked(peer)) {
+            return;
+        }
+        self.is_accepted.store(true, Ordering::Release);
+        let (state, me) = (&self.engine.node_state, self.cluster.id());
+        if state.is_complete() {
+            // An earlier release would take each write of a drawn actor for an orphan.
+            self.engine.store.set_actor(
+                match self.replication.member_without(Capability::Lineage) {
+                    Some(_) => Actor::new(me, state.boot()),
+                    None => state.incarnation().lasting_actor(me),
+                },
+            );
+        }
+        if !state.lineage().is_intact()
+            && let Err(why) = self.end_replacement()
+        {
+            debug!(%why, "cannot persist the cluster's lineage; tombstones wait for that");
+        }
+    }
+
+    pub(super) async fn review_loop(self: Arc<Self>) {
+        loop {
+            sleep(REVIEW_INTERVAL).await;
+            let check = self.clone();
+            let review = move || {
+                let _links = check.replication.link_up_lock.lock();
+                check.review();
+            };
+            let _ = spawn_blocking(review).await;
+        }
+    }
+
+    fn end_replacement(&self) -> io::Result<()> {
+        let (state, ownership) = (&self.engine.node_state, self.cluster.ownership());
+        let mut quorums =
+            ownership.quorums.keyspace_rings.values().chain([&ownership.quorums.main]);
+        let has_spare_copy = !ownership.peers.is_empty() && quorums.all(|quorums| quorums.w > 1);
+        let mut lineage = state.lineage();
+        lineage.on_all_linked(has_spare_copy, host::random_u64()?);
+        // Sent first: once the directory is intact, it may confirm a watermark.
+        for peer in self.cluster.peers() {
+            if let Some(link) = self.replication.outbox(peer)
+                && self.replication.supports(peer, Capability::Lineage)
+            {
+                // If the link is closed, the next handshake has the fork.
+                let _ = link.send(&Message::Fork { fork: lineage.fork });
+            }
+        }
+        state.record_lineage(lineage)
+    }
+
+    /// Changes and persists the lineage. Returns it as it was before and after.
+    fn update_lineage(&self, change: impl FnOnce(&mut Lineage)) -> io::Result<(Lineage, Lineage)> {
+        let before = self.engine.node_state.lineage();
+        let mut after = before;
+        change(&mut after);
+        if after.resets != before.resets {
+            self.close_links();
+            if self.repair.reset_common_watermarks()? {
+                warn!(
+                    "a data directory has returned after the loss of several disks; keeping all of \
+                     its keys, also those that were deleted meanwhile"
+                );
+            }
+        }
+        if after != before {
+            self.engine.node_state.record_lineage(after)?;
+        }
+        Ok((before, after))
+    }
+
+    fn close_links(&self) {
+        self.cluster.peers().for_each(|peer| self.replication.close_link(peer));
+    }
+}

@@ -1,0 +1,31 @@
+//! Copies and exchanges the data directories of nodes that are down.
+
+use crate::storage::log::tests::sim_disk::SimDisk;
+
+use super::Testbed;
+
+pub(crate) struct SavedDir {
+    disk: SimDisk,
+    stamp: u64,
+}
+
+impl Testbed {
+    pub(crate) fn copy_dir(&self, id: usize) -> SavedDir {
+        SavedDir { disk: self.disk(id).fork(), stamp: fastrand::u64(..) }
+    }
+
+    pub(crate) fn take_dir(&self, id: usize) -> SavedDir {
+        let SavedDir { disk, stamp } = self.copy_dir(id);
+        self.wipe(id);
+        SavedDir { disk, stamp: self.machine(id).dir_stamp.replace(stamp) }
+    }
+
+    pub(crate) fn put_dir(&self, id: usize, saved: SavedDir) {
+        self.disk(id).replace_by(&saved.disk);
+        self.machine(id).dir_stamp.set(saved.stamp);
+    }
+
+    pub(crate) fn read_files(&self, id: usize) -> Vec<Vec<u8>> {
+        self.files(id).iter().flat_map(|path| self.disk(id).bytes(path)).collect()
+    }
+}

@@ -1,0 +1,222 @@
+//! Whatever else is lost, a write that some member's disk still has reaches every replica.
+
+use crate::simulation::seeds::simulate;
+use crate::support::client::Value;
+use crate::support::cluster::{Cluster, Options};
+use crate::support::filler::noise;
+use crate::support::hosts::Backup;
+use crate::support::poll::until;
+
+use super::{
+    EVENTUAL, FILLERS, VNODES, WITHIN, await_equal, fill_vnodes, run, run_each, settle, start,
+};
+
+/// Deletes keys in every vnode, and waits for the watermarks to pass them.
+fn raise_watermarks(cluster: &Cluster) {
+    run_each(cluster, 1, 0..FILLERS, "SET gone:# 1");
+    run_each(cluster, 1, 0..FILLERS, "DEL gone:#");
+    settle();
+}
+
+fn assert_key_count(cluster: &Cluster, count: usize) {
+    settle();
+    await_equal(cluster);
+    assert_eq!(run(cluster, 1, "DBSIZE"), Value::Integer(count as i64));
+}
+
+fn shut_down_and_back_up(cluster: &mut Cluster, node: usize) -> Backup {
+    assert!(cluster.terminate(node).success());
+    cluster.back_up(node)
+}
+
+fn restart_on(cluster: &mut Cluster, node: usize, backup: &Backup) {
+    cluster.kill(node);
+    cluster.restore(node, backup);
+    cluster.launch(node);
+}
+
+/// n3 has not seen the start of n1 in which that wrote.
+#[test]
+fn lost_start_that_no_reachable_peer_remembers_keeps_its_writes() {
+    simulate(|| {
+        for is_wiped in [true, false] {
+            let cluster = &mut start(3, EVENTUAL, "");
+            cluster.kill(3);
+            if is_wiped {
+                cluster.kill(1);
+                cluster.restart(1);
+            }
+            let backup = shut_down_and_back_up(cluster, 1);
+            cluster.launch(1);
+            settle();
+            run(cluster, 1, "SADD cart apples");
+            run(cluster, 1, "INCRBY views 100");
+            [1, 2].into_iter().for_each(|node| cluster.kill(node));
+            if is_wiped {
+                cluster.wipe(1)
+            } else {
+                cluster.restore(1, &backup)
+            }
+            [3, 1].into_iter().for_each(|node| cluster.launch(node));
+            settle();
+            run(cluster, 1, "SADD cart pears");
+            run(cluster, 1, "INCRBY views 1");
+            cluster.launch(2);
+            assert_key_count(cluster, 2);
+            assert_eq!(run(cluster, 3, "SCARD cart"), Value::Integer(2));
+            assert_eq!(run(cluster, 3, "GET views"), Value::bulk("101"));
+        }
+    });
+}
+
+#[test]
+fn two_empty_nodes_do_not_erase_the_third() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        fill_vnodes(cluster);
+        cluster.kill(3);
+        [1, 2].into_iter().for_each(|node| cluster.kill_and_wipe(node));
+        [1, 2].into_iter().for_each(|node| cluster.launch(node));
+        raise_watermarks(cluster);
+        cluster.launch(3);
+        assert_key_count(cluster, FILLERS);
+    });
+}
+
+#[test]
+fn keys_that_empty_nodes_wrote_without_the_keyspaces_stay_reachable() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        run(cluster, 1, "KV.KEYSPACE CREATE bank: LEVEL linear");
+        run(cluster, 1, "KV.KEYSPACE CREATE cart: LAYOUT spread N 2");
+        run_each(cluster, 1, 0..FILLERS / 2, "SET cart:# old");
+        settle();
+        cluster.kill(3);
+        [1, 2].into_iter().for_each(|node| cluster.kill_and_wipe(node));
+        [1, 2].into_iter().for_each(|node| cluster.launch(node));
+        run_each(cluster, 1, 0..FILLERS, "SET cart:# new EX 1000");
+        run(cluster, 1, "SET bank:1 new");
+        cluster.launch(3);
+        (0..2).for_each(|_| settle());
+        assert_eq!(run(cluster, 3, "GET lost+found:bank:1"), Value::bulk("new"));
+        let mut survivors = 0;
+        for mut key in (0..FILLERS).map(|nth| format!("cart:{nth}")) {
+            if run(cluster, 3, &format!("GET {key}")) == Value::bulk("old") {
+                (survivors, key) = (survivors + 1, format!("lost+found:{key}"));
+            }
+            assert_eq!(run(cluster, 3, &format!("GET {key}")), Value::bulk("new"), "{key}");
+            assert_eq!(run(cluster, 3, &format!("PERSIST {key}")), Value::Integer(1));
+        }
+        assert!((1..FILLERS).contains(&survivors), "n3 had {survivors} of the keys");
+        run(cluster, 3, "KV.LINEAR RECOVER");
+        assert_eq!(run(cluster, 3, "DBSIZE"), Value::Integer((FILLERS + survivors + 1) as i64));
+    });
+}
+
+#[test]
+fn disk_that_returns_after_all_nodes_ran_empty_is_not_erased() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        fill_vnodes(cluster);
+        let disks = [1, 2, 3].map(|node| shut_down_and_back_up(cluster, node));
+        (1..=3).for_each(|node| cluster.wipe(node));
+        (1..=3).for_each(|node| cluster.launch(node));
+        run(cluster, 1, "SET meanwhile 1");
+        raise_watermarks(cluster);
+        (1..=3).for_each(|node| cluster.kill(node));
+        cluster.restore(3, &disks[2]);
+        (1..=3).for_each(|node| cluster.launch(node));
+        assert_key_count(cluster, FILLERS + 1);
+    });
+}
+
+#[test]
+fn disk_that_returns_after_a_rollback_of_all_machines_is_not_erased() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        let older = [1, 2, 3].map(|node| shut_down_and_back_up(cluster, node));
+        (1..=3).for_each(|node| cluster.launch(node));
+        fill_vnodes(cluster);
+        let newer = [1, 2, 3].map(|node| shut_down_and_back_up(cluster, node));
+        (1..=3).for_each(|node| cluster.restore(node, &older[node - 1]));
+        (1..=3).for_each(|node| cluster.launch(node));
+        raise_watermarks(cluster);
+        restart_on(cluster, 3, &newer[2]);
+        assert_key_count(cluster, FILLERS);
+    });
+}
+
+#[test]
+fn disk_that_returns_after_a_single_loss_brings_no_deleted_key_back() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        fill_vnodes(cluster);
+        let disk = shut_down_and_back_up(cluster, 3);
+        cluster.wipe(3);
+        cluster.launch(3);
+        run_each(cluster, 1, 0..FILLERS, "DEL filler:#");
+        settle();
+        restart_on(cluster, 3, &disk);
+        assert_key_count(cluster, 0);
+    });
+}
+
+#[test]
+fn member_that_joined_refills_the_wiped_initial_members() {
+    simulate(|| {
+        let args = format!("--vnodes {VNODES} --exchange-interval 0");
+        let cluster = &mut Cluster::with(Options::new(2, 3, 1, 2).joiners(1).args(&args));
+        cluster.set_args(&format!("{args} --join {}", cluster.address(1)));
+        let joiner = cluster.join();
+        cluster.launch(joiner);
+        settle();
+        cluster.set_args(&args);
+        fill_vnodes(cluster);
+        cluster.partition(&[joiner], &[1, 2]);
+        [1, 2].into_iter().for_each(|node| cluster.kill_and_wipe(node));
+        [1, 2].into_iter().for_each(|node| cluster.launch(node));
+        run(cluster, 1, "SET meanwhile 1");
+        raise_watermarks(cluster);
+        cluster.heal();
+        assert_key_count(cluster, FILLERS + 1);
+        run(cluster, 1, "KV.KEYSPACE CREATE later: LEVEL quorum");
+    });
+}
+
+#[test]
+fn value_that_cannot_be_read_during_a_refill_is_not_taken_for_deleted() {
+    simulate(|| {
+        const KEYS: usize = 200;
+        let cluster = &mut start(3, EVENTUAL, "--maxmemory 4mb");
+        let mut client = cluster.client(1);
+        for nth in 0..KEYS as u64 {
+            let set = [b"SET".to_vec(), format!("cold:{nth}").into_bytes(), noise(nth, 30_000)];
+            assert_eq!(client.call(&set).expect("a reply"), Value::ok());
+        }
+        raise_watermarks(cluster);
+        cluster.kill(3);
+        cluster.kill_and_wipe(2);
+        cluster.set_reads_failing(1, true);
+        cluster.launch(2);
+        until("a read fails", WITHIN, || {
+            cluster.log_text(1).find("cannot read a record").ok_or_else(|| "none".to_owned())
+        });
+        settle();
+        cluster.set_reads_failing(1, false);
+        cluster.launch(3);
+        assert_key_count(cluster, KEYS);
+    });
+}
+
+#[test]
+fn rolling_restarts_add_no_actors() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        for _ in 0..3 {
+            cluster.rolling_restart();
+            settle();
+            run(cluster, 1, "SET key 1");
+        }
+        assert_eq!(run(cluster, 1, "KV.CLOCK key"), Value::bulk("D([n1,3])"));
+    });
+}

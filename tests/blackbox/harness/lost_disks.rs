@@ -1,0 +1,221 @@
+//! Any number of disks are lost or replaced by older copies, and return in any order.
+//!
+//! Acknowledged writes may then be gone for good. So each write has a unique text, and the check
+//! looks for it in the members' files: what any replica's disk has must be on every replica after
+//! healing. The logs stay too small for compaction, so they also show a write that a node erased.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::Duration;
+
+use fastrand::Rng;
+use memchr::memmem;
+use rustix::process::Signal;
+
+use crate::platform::{Instant, SavedDir, thread};
+use crate::support::client::{Value, pairs};
+
+use super::nodes::{Launch, Nodes};
+use super::{Totals, WITHIN, eventually};
+
+/// Starts the text of each write.
+const MARKER: &str = "written-";
+const TEXT_LEN: usize = MARKER.len() + 5;
+
+/// Long enough to serve without an absent peer, and for a round of GC.
+const LONG_PHASE: Duration = Duration::from_secs(9);
+
+/// How a cluster is configured.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Setup {
+    level: &'static str,
+    layout: &'static str,
+    nodes: usize,
+    regions: usize,
+}
+
+pub(crate) const SETUPS: [Setup; 7] = [
+    Setup { level: "eventual", layout: "together", nodes: 3, regions: 0 },
+    Setup { level: "eventual", layout: "spread", nodes: 3, regions: 0 },
+    Setup { level: "quorum", layout: "together", nodes: 3, regions: 0 },
+    Setup { level: "linear", layout: "together", nodes: 3, regions: 0 },
+    Setup { level: "eventual", layout: "spread", nodes: 5, regions: 0 },
+    Setup { level: "quorum", layout: "spread", nodes: 4, regions: 0 },
+    Setup { level: "eventual", layout: "together", nodes: 6, regions: 2 },
+];
+
+impl fmt::Display for Setup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}-{}", self.level, self.layout, self.nodes)
+    }
+}
+
+/// The acknowledged writes to a key.
+struct WrittenKey {
+    /// The command that reads all of it.
+    read: String,
+    texts: BTreeSet<String>,
+}
+
+struct LostDisksRun<'a> {
+    nodes: Nodes,
+    is_linear: bool,
+    rng: Rng,
+    totals: &'a Totals,
+    running: BTreeSet<usize>,
+    saved: BTreeMap<usize, Vec<SavedDir>>,
+    keys: BTreeMap<String, WrittenKey>,
+    writes: usize,
+}
+
+/// One cluster. If it fails, its logs and data directories are kept.
+pub(crate) fn run(setup: Setup, rounds: usize, seed: u64, totals: &Totals) -> Result<(), String> {
+    let Setup { level, layout, nodes: size, regions } = setup;
+    // A periodic exchange would repair what a missing rule has caused.
+    let flags =
+        format!("--level {level} --layout {layout} --segment-size 1mb --exchange-interval 0");
+    let mut run = LostDisksRun {
+        nodes: Nodes::new(Launch { size, regions, flags, ..Launch::default() }),
+        is_linear: level == "linear",
+        rng: Rng::with_seed(seed),
+        totals,
+        running: (1..=size).collect(),
+        saved: BTreeMap::new(),
+        keys: BTreeMap::new(),
+        writes: 0,
+    };
+    let outcome = run.nodes.start().and_then(|()| (0..rounds).try_for_each(|_| run.round()));
+    outcome.map_err(|why| format!("{why}\nlogs and data: {}", run.nodes.keep(Vec::new()).display()))
+}
+
+impl LostDisksRun<'_> {
+    fn round(&mut self) -> Result<(), String> {
+        self.write_for(Duration::from_secs(1));
+        for _ in 0..self.rng.usize(1..=4) {
+            self.change_nodes(false)?;
+            let short = Duration::from_millis(self.rng.u64(..1_500));
+            let duration = if self.rng.u8(..3) == 0 { short } else { LONG_PHASE };
+            self.write_for(duration);
+        }
+        self.change_nodes(true)?;
+        self.check()?;
+        self.totals.add("rounds", 1);
+        self.nodes.check_logs()
+    }
+
+    /// Stops some nodes, and starts some or all, each on any directory.
+    fn change_nodes(&mut self, starts_all: bool) -> Result<(), String> {
+        let (mut ids, stopped_of_four) = (self.nodes.ids(), self.rng.u8(1..=4));
+        self.rng.shuffle(&mut ids);
+        for &id in &ids {
+            if self.rng.u8(..4) < stopped_of_four && self.running.remove(&id) {
+                self.nodes.stop(id, if self.rng.bool() { Signal::KILL } else { Signal::TERM })?;
+                self.saved.entry(id).or_default().push(self.nodes.testbed.copy_dir(id));
+            }
+        }
+        self.rng.shuffle(&mut ids);
+        for id in ids {
+            if (starts_all || self.rng.u8(..3) > 0) && self.running.insert(id) {
+                self.choose_dir(id);
+                self.nodes.launch(id)?;
+                eventually("the node has loaded", WITHIN, || self.nodes.request(id, "TIME"))?;
+                thread::sleep(Duration::from_millis(self.rng.u64(..30).pow(2)));
+            }
+        }
+        Ok(())
+    }
+
+    fn choose_dir(&mut self, id: usize) {
+        // Most losses stop a group of level `linear`, after which less can be checked.
+        if self.rng.u8(..6) < if self.is_linear { 4 } else { 2 } {
+            return;
+        }
+        let (saved, testbed) = (self.saved.entry(id).or_default(), &self.nodes.testbed);
+        let (current, earlier) = (testbed.take_dir(id), self.rng.usize(..saved.len()));
+        if self.rng.bool() {
+            self.nodes.log(&format!("n{id} gets its saved directory {earlier} of {}", saved.len()));
+            self.totals.add("earlier directories", 1);
+            testbed.put_dir(id, saved.remove(earlier));
+        } else {
+            self.nodes.log(&format!("n{id} gets an empty directory"));
+            self.totals.add("empty directories", 1);
+        }
+        saved.push(current);
+    }
+
+    fn write_for(&mut self, duration: Duration) {
+        let began = Instant::now();
+        while let Some(&id) = self.rng.choice(&self.running).filter(|_| began.elapsed() < duration)
+        {
+            self.writes += 1;
+            let (text, nth) = (format!("{MARKER}{:05}", self.writes), self.rng.u8(..4));
+            let (key, write, read) = match self.rng.u8(..4) {
+                0 => (format!("set:{nth}"), "SADD @ #", "SMEMBERS @"),
+                1 => (format!("list:{nth}"), "RPUSH @ #", "LRANGE @ 0 -1"),
+                2 => (format!("hash:{nth}"), "HSET @ # 1", "HKEYS @"),
+                _ => (format!("string:{}", self.writes), "SET @ #", "GET @"),
+            };
+            let [write, read] = [write, read].map(|it| it.replace('@', &key).replace('#', &text));
+            if self.nodes.request(id, &write).is_ok() {
+                self.nodes.log(&format!("n{id} acknowledges {write}"));
+                self.totals.add("requests acknowledged", 1);
+                let unwritten = WrittenKey { read, texts: BTreeSet::new() };
+                self.keys.entry(key).or_insert(unwritten).texts.insert(text);
+                // Watermarks rise only while there are tombstones.
+                for words in ["SET gone:# 1", "DEL gone:#"] {
+                    let _ = self.nodes.request(id, &words.replace('#', &self.writes.to_string()));
+                }
+            }
+            thread::sleep(Duration::from_millis(100));
+        }
+    }
+
+    fn texts_on_disk(&self, id: usize) -> BTreeSet<String> {
+        let files = self.nodes.testbed.read_files(id);
+        let found = files.iter().flat_map(|file| {
+            memmem::find_iter(file, MARKER).filter_map(|at| file.get(at..at + TEXT_LEN))
+        });
+        found.map(|text| String::from_utf8_lossy(text).into_owned()).collect()
+    }
+
+    /// Recovers the group if it has stopped, as an operator would. That accepts the loss of writes.
+    fn restart_group(&mut self) -> Result<(), String> {
+        thread::sleep(LONG_PHASE);
+        eventually("the group serves", WITHIN, || {
+            if self.nodes.request(1, "KV.LINEAR RECOVER").is_ok() {
+                self.nodes.log("the group was recovered");
+                self.totals.add("recoveries", 1);
+                self.keys.clear();
+            }
+            self.nodes.check_membership()
+        })
+    }
+
+    fn check(&mut self) -> Result<(), String> {
+        match self.is_linear {
+            true => self.restart_group()?,
+            false => self.nodes.await_convergence()?,
+        }
+        let on_disk = self.nodes.ids().into_iter().map(|id| (id, self.texts_on_disk(id)));
+        let on_disk = BTreeMap::from_iter(on_disk);
+        for (key, WrittenKey { read, texts }) in &self.keys {
+            // Another member may have a hint in its log that it has delivered and dropped.
+            let explanation = self.nodes.request(1, &format!("KV.EXPLAIN {key}"))?;
+            let replicas = pairs(&explanation)["replicas"].text();
+            let disks = on_disk.iter().filter(|(id, _)| replicas.contains(&format!("n{id}")));
+            let value = eventually("the key is read", WITHIN, || self.nodes.request(1, read))?;
+            let elements = if let Value::Array(all) = value { all } else { vec![value] };
+            for text in texts {
+                let count = elements.iter().filter(|one| **one == Value::bulk(text)).count();
+                let holder = disks.clone().find(|(_, all)| all.contains(text)).map(|(id, _)| id);
+                if count != usize::from(holder.is_some()) {
+                    return Err(format!(
+                        "{key} has {text} {count} times; on the disk of: {holder:?}"
+                    ));
+                }
+                self.totals.add(["writes on no disk", "writes found"][count], 1);
+            }
+        }
+        Ok(())
+    }
+}
