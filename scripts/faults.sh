@@ -11,6 +11,7 @@
 #                                        collections, slow links, an absent member or a full disk
 #   scripts/faults.sh lost-disks SECONDS any number of empty disks and older copies, in any order
 #   scripts/faults.sh regions SECONDS    all three levels in regions that are 60 ms apart
+#   scripts/faults.sh home SECONDS       the home moves or returns behind a lagging link
 #   scripts/faults.sh shards SECONDS     level linear in the layout spread: a bank over all groups,
 #                                        backups, and a growth from three nodes to six
 #   scripts/faults.sh stalls SECONDS     all three levels with disks that hang or are slow, and a
@@ -18,7 +19,7 @@
 #
 #   FAULT_SEED=17                 the first seed (default: the time)
 #   FAULT_SETUP=quorum-spread-5   only set-ups whose name contains this
-#   FAULT_CLUSTERS=2              how many clusters run at once (default: 4, or 2 of the last four kinds)
+#   FAULT_CLUSTERS=2              how many clusters run at once (default: 4, or 2 of the last five kinds)
 #   FAULT_THREADS=4               the threads of every node (default: 1 to 8, by seed and node)
 #   FAULT_SKIP=clock,power        no faults whose name contains one of these: partition, kill,
 #                                 pause, restart, disk, join, replacement, power, clock, transfer,
@@ -50,6 +51,10 @@ elif [[ ${1-} == shards ]]; then
   shift
 elif [[ ${1-} == stalls ]]; then
   test=faults::stalls::cluster_outlasts_stalled_disks_and_name_servers
+  export FAULT_CLUSTERS=${FAULT_CLUSTERS:-2}
+  shift
+elif [[ ${1-} == home ]]; then
+  test=faults::regions::home_is_serial_whenever_it_moves_or_returns
   export FAULT_CLUSTERS=${FAULT_CLUSTERS:-2}
   shift
 elif [[ ${1-} == regions ]]; then

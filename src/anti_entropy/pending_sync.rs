@@ -143,6 +143,10 @@ struct PeerSync {
     last_compared: Option<VnodeId>,
     /// Whether it is in another region, and the pending exchanges are for a dropped backlog.
     is_link_overloaded: bool,
+    /// When it last turned out that the streams from its region have left out writes.
+    missed_at: SyncSeq,
+    /// When the last finished exchange of each vnode began.
+    compared_at: BTreeMap<VnodeId, SyncSeq>,
 }
 
 impl PeerSync {
@@ -161,6 +165,8 @@ impl PeerSync {
             was_eligible: None,
             last_compared: None,
             is_link_overloaded: false,
+            missed_at: SyncSeq::default(),
+            compared_at: BTreeMap::new(),
         }
     }
 
@@ -370,6 +376,7 @@ impl PendingSync {
             state.gap = Some(after);
             self.schedule_all(peer);
             self.on_backlog_dropped(peer);
+            self.on_writes_missed(peer);
         }
     }
 
@@ -417,6 +424,7 @@ impl PendingSync {
     /// missing.
     pub fn on_stream_mismatch(&mut self, peer: NodeId, out: &mut Vec<Effect>) {
         self.schedule_all(peer);
+        self.on_writes_missed(peer);
         self.start_pending_exchanges(out);
     }
 
@@ -454,6 +462,7 @@ impl PendingSync {
         }
         self.schedule_former_vnodes(peer, out);
         self.set_stream(peer, StreamState::DeclaredDead { unresolved });
+        self.on_writes_missed(peer);
         self.start_pending_exchanges(out);
         self.check_eligibility(out);
     }
@@ -631,6 +640,9 @@ impl PendingSync {
                 }
             }
             state.last_compared = Some(vnode);
+            if self.quorums.remote.vnodes.contains_key(&vnode) {
+                state.compared_at.insert(vnode, started_at);
+            }
             state.is_link_overloaded &= !state.pending.is_empty();
         }
         if let Some(state) = self.peers.get_mut(&peer)

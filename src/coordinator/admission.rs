@@ -13,7 +13,8 @@
 //! and knows of a better coordinator forwards it again, because two concurrent coordinators of a
 //! key would each do what only one may.
 //!
-//! Invariant: a rejected request was never started, and a request crosses at most two links.
+//! Invariant: a rejected request was never started, and a request crosses at most two links. Only
+//! one for a key with a home region is forwarded until it finds the coordinator or times out.
 
 use std::fmt;
 
@@ -85,6 +86,7 @@ pub enum RouteDecision {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AdmissionError {
     /// The link to the coordinator is down, and the coordinator has not been declared dead yet.
+    /// Or another region is taking over. The request waits in both cases.
     CoordinatorReconnecting,
     /// No replica is quorum-eligible, and no fallback replica may take the request.
     NoReplica,
@@ -155,6 +157,9 @@ impl Admission<'_> {
                 RouteDecision::Rejected(AdmissionError::CoordinatorReconnecting)
             }
             Some(to) => RouteDecision::Forward { to, is_fallback: false },
+            None if self.routes.expected_coordinator(vnode).is_some() => {
+                RouteDecision::Rejected(AdmissionError::CoordinatorReconnecting)
+            }
             None => match self
                 .routes
                 .fallback_coordinator(vnode)
@@ -176,20 +181,26 @@ impl Admission<'_> {
     ) -> RouteDecision {
         let (me, routes) = (self.routes.me(), self.routes);
         let is_eligible = routes.reachability(me).is_quorum_eligible();
-        // At level `quorum` any replica may run a read.
-        if (request.needs_coordinator() || !self.quorum.is_strict())
-            && reason != ForwardReason::AsFallback
-            && let Some(to) = routes.route(vnode).coordinator
-            && to != me
-        {
-            match routes.reachability(to).is_linked() {
-                true if reason == ForwardReason::AsCoordinator || !is_eligible => {
+        match routes.route(vnode).coordinator {
+            Some(to) if to == me => {}
+            None if routes.expected_coordinator(vnode).is_some() => {
+                return RouteDecision::Rejected(AdmissionError::CoordinatorReconnecting);
+            }
+            // At level `quorum` any replica may run a read.
+            Some(to)
+                if (request.needs_coordinator() || !self.quorum.is_strict())
+                    && reason != ForwardReason::AsFallback =>
+            {
+                if !routes.reachability(to).is_linked() {
+                    // The sender has declared that coordinator dead, and this node soon will too.
+                    return RouteDecision::Rejected(AdmissionError::CoordinatorReconnecting);
+                }
+                if reason == ForwardReason::AsCoordinator || !is_eligible || routes.has_home(vnode)
+                {
                     return RouteDecision::Forward { to, is_fallback: false };
                 }
-                // The sender has declared that coordinator dead, and this node soon will too.
-                false => return RouteDecision::Rejected(AdmissionError::CoordinatorReconnecting),
-                true => {}
             }
+            _ => {}
         }
         let is_fallback = reason == ForwardReason::AsFallback && self.can_use_fallback(request);
         match is_eligible && (routes.is_serving(vnode, me) || is_fallback) {

@@ -17,6 +17,8 @@ pub mod quorum_round;
 pub mod reachability;
 pub mod read;
 pub mod read_race;
+pub mod region_handover;
+pub mod region_report;
 pub mod replica_probe;
 pub mod replica_set;
 pub mod routing_table;

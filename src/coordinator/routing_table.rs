@@ -19,12 +19,19 @@ use super::member_index::MemberIndexTable;
 use super::quorum::Quorum;
 use super::quorum_round::JointQuorum;
 use super::reachability::{self, Reachability};
+use super::region_handover::{RegionRoute, RegionTarget};
 use super::replica_set::{Coordination, ReplicaList, ReplicaSet, ReplicaSetBuilder};
 use super::sloppy_quorum::Fallback;
 use super::tally::AckTally;
 
 /// Sentinel for "no member".
 const NO_MEMBER: MemberIndex = MemberIndex::MAX;
+
+/// Flag in a route's word: it has no coordinator until a region handover has ended.
+const HELD: u32 = 1 << 24;
+
+/// Flag in a route's word: region handover decides it.
+const HAS_HOME: u32 = 1 << 25;
 
 /// The current route of one vnode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -84,6 +91,9 @@ pub struct RoutingTable {
     /// Each vnode's fallback replicas, in order.
     fallbacks: RwLock<Box<[ReplicaList]>>,
     vnode_routes: Box<[AtomicU32]>,
+    last_coordinators: Box<[AtomicU16]>,
+    /// What region handover prescribes for each vnode; empty without regions.
+    region_routes: Mutex<Vec<RegionRoute>>,
     /// Index of the coordinator order for all vnodes in the `together` layout. The list is empty if
     /// that layout is not possible.
     common_order: AtomicU32,
@@ -150,6 +160,8 @@ impl RoutingTable {
             replica_set: (0..vnodes).map(|_| AtomicU32::new(0)).collect(),
             fallbacks: RwLock::default(),
             vnode_routes: (0..vnodes).map(|_| AtomicU32::new(0)).collect(),
+            last_coordinators: (0..vnodes).map(|_| AtomicU16::new(NO_MEMBER)).collect(),
+            region_routes: Mutex::default(),
             common_order: AtomicU32::new(0),
             stable_order: AtomicU32::new(0),
             is_together: AtomicBool::new(false),
@@ -314,6 +326,66 @@ impl RoutingTable {
     /// Which regions coordinate a vnode.
     pub fn coordination(&self, vnode: VnodeId) -> Coordination {
         self.replica_set(vnode).coordination
+    }
+
+    /// Whether every region coordinates a vnode.
+    pub fn is_home_any(&self, vnode: VnodeId) -> bool {
+        self.coordination(vnode) == Coordination::Everywhere
+    }
+
+    /// Whether several regions store a vnode, and one at a time coordinates it.
+    pub fn has_home(&self, vnode: VnodeId) -> bool {
+        self.vnode_routes[vnode.index()].load(Ordering::Acquire) & HAS_HOME != 0
+    }
+
+    /// The replica that would coordinate a vnode for `region`.
+    pub fn candidate_in(&self, vnode: VnodeId, region: u8) -> Option<MemberIndex> {
+        self.pick_among(&self.within(self.order(vnode), region))
+    }
+
+    fn within(&self, order: &[MemberIndex], region: u8) -> ReplicaList {
+        order.iter().copied().filter(|&peer| self.region(peer) == region).collect()
+    }
+
+    /// Whether this node's region reaches enough live nodes to acknowledge a write to a vnode.
+    pub fn has_local_quorum(&self, vnode: VnodeId) -> bool {
+        self.has_quorum_of(self.coordinators(vnode, self.is_together()))
+    }
+
+    fn has_quorum_of(&self, set: &ReplicaSet) -> bool {
+        let is_live = |&&peer: &&MemberIndex| {
+            !matches!(self.reachability(peer), Reachability::Down | Reachability::Recovering)
+        };
+        let live = match set.coordination {
+            Coordination::Global => set.replicas.iter().filter(is_live).count(),
+            _ => self.live_members_beside(self.me),
+        };
+        live >= set.replicas.len().min(set.w.into())
+    }
+
+    /// Applies the decisions of region handover. Returns whether they have changed.
+    pub fn set_region_routes(&self, routes: Vec<RegionRoute>) -> bool {
+        let _one = self.update_lock.lock();
+        let has_changed = *self.region_routes.lock() != routes;
+        if has_changed {
+            *self.region_routes.lock() = routes;
+            self.recompute();
+        }
+        has_changed
+    }
+
+    /// Whether the requests for a vnode wait for a region handover. It has no coordinator then.
+    pub fn is_held(&self, vnode: VnodeId) -> bool {
+        self.vnode_routes[vnode.index()].load(Ordering::Acquire) & HELD != 0
+    }
+
+    /// A vnode's coordinator, or while it [is held](Self::is_held), the last one that is still up.
+    pub fn expected_coordinator(&self, vnode: VnodeId) -> Option<MemberIndex> {
+        self.route(vnode).coordinator.or_else(|| {
+            let (last, order) = (&self.last_coordinators[vnode.index()], self.order(vnode));
+            let last = order.iter().find(|&&peer| peer == last.load(Ordering::Acquire));
+            last.and_then(|&last| self.pick_among(&[last])).or_else(|| self.pick_among(order))
+        })
     }
 
     /// A number that the members of one region share; 0 for this node's.
@@ -557,15 +629,62 @@ impl RoutingTable {
             *live_members[usize::from(self.region(peer))]
                 .get_or_insert_with(|| self.live_members_beside(peer))
         };
+        let region_routes = self.region_routes.lock();
+        // A transaction is routed by one of its vnodes, so all of them must be ready.
+        let mut main = region_routes.iter().take(self.main_vnodes.into());
+        let is_main_split = is_together && main.any(|route| *route != region_routes[0]);
         for (vnode, route) in (0..).map(VnodeId).zip(&self.vnode_routes) {
             let set = self.coordinators(vnode, is_together);
-            let coordinator = self.pick_coordinator(set, &mut live_beside).unwrap_or(NO_MEMBER);
+            let preferred = self.pick_coordinator(set, &mut live_beside);
+            let coordinator = match region_routes.get(vnode.index()) {
+                _ if is_main_split && vnode.0 < self.main_vnodes => None,
+                Some(&route) => preferred.and_then(|it| self.follow_region_route(set, route, it)),
+                None => preferred,
+            };
+            let held = if preferred.is_some() && coordinator.is_none() { HELD } else { 0 };
+            let has_home =
+                region_routes.get(vnode.index()).is_some_and(|it| *it != RegionRoute::default());
+            let flags = held | if has_home { HAS_HOME } else { 0 };
+            if let Some(coordinator) = coordinator {
+                self.last_coordinators[vnode.index()].store(coordinator, Ordering::Release);
+            }
+            let coordinator = coordinator.unwrap_or(NO_MEMBER);
             let is_eligible = |peer: &&MemberIndex| self.reachability(**peer).is_quorum_eligible();
             let eligible = set.replicas.iter().filter(is_eligible).count();
-            route.store(u32::from(coordinator) << 8 | eligible as u32, Ordering::Release);
+            route.store(flags | u32::from(coordinator) << 8 | eligible as u32, Ordering::Release);
         }
         self.is_together.store(is_together, Ordering::Release);
         self.advance_version();
+    }
+
+    fn follow_region_route(
+        &self,
+        set: &ReplicaSet,
+        route: RegionRoute,
+        preferred: MemberIndex,
+    ) -> Option<MemberIndex> {
+        let coordinator = match route.target {
+            RegionTarget::Preferred => Some(preferred),
+            RegionTarget::Region(region) => {
+                // A region that serves may still lack this node's stream, and so be ineligible here.
+                let group = self.within(&set.order, region);
+                let is_linked =
+                    |&peer: &_| self.is_remote(peer) && self.reachability(peer).is_linked();
+                self.pick_among(&group)
+                    .or_else(|| group.iter().copied().find(is_linked))
+                    .or(Some(preferred))
+            }
+            RegionTarget::Relay(node) => self.index(node),
+            RegionTarget::Held => None,
+        };
+        let is_barred = route.is_barred || route.is_isolated && self.has_quorum_of(set);
+        coordinator.filter(|&peer| peer != self.me || !is_barred)
+    }
+
+    fn pick_among(&self, order: &[MemberIndex]) -> Option<MemberIndex> {
+        let reachabilities: SmallVec<[Reachability; 8]> =
+            order.iter().map(|&peer| self.reachability(peer)).collect();
+        reachability::pick_coordinator(&reachabilities).map(|position| order[position])
     }
 
     /// The coordinator of a set. Regions with too few nodes to acknowledge a write come last.
@@ -574,11 +693,7 @@ impl RoutingTable {
         set: &ReplicaSet,
         mut live_beside: impl FnMut(MemberIndex) -> usize,
     ) -> Option<MemberIndex> {
-        let pick = |order: &[MemberIndex]| {
-            let reachabilities: SmallVec<[Reachability; 8]> =
-                order.iter().map(|&peer| self.reachability(peer)).collect();
-            reachability::pick_coordinator(&reachabilities).map(|position| order[position])
-        };
+        let pick = |order: &[MemberIndex]| self.pick_among(order);
         if set.coordination == Coordination::Global {
             return pick(&set.order);
         }

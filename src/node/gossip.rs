@@ -54,6 +54,9 @@ impl Node {
     }
 
     fn gossip_tick(&self) {
+        if self.cluster.has_undetected_pause(self.cluster.monotonic_now()) {
+            self.regions.on_process_pause();
+        }
         if self.cluster.detect_pause(&self.engine) {
             self.replication.broadcast_status(&self.engine);
         }

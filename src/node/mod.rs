@@ -20,6 +20,7 @@
 //!  request      one command from its arrival to its reply
 //!  linear       the Raft groups of level `linear`
 //!  repair       anti-entropy, hinted handoff, tombstone GC, recovery
+//!  regions      handover between regions, and the order of their messages
 //!  backup       all keys of the cluster, for `kvorum backup`
 //! ```
 //!
@@ -40,6 +41,7 @@ pub(crate) mod linear;
 mod peer_handler;
 pub(crate) mod pubsub;
 pub mod region_status;
+mod regions;
 pub(crate) mod repair;
 pub(crate) mod replication;
 pub mod request;
@@ -124,6 +126,7 @@ pub(crate) struct Node {
     directory_check: Arc<directory_check::DirectoryCheck>,
     /// A node that is not in this node's topology but has a later one, and the epoch of that.
     pub unknown_member: tokio::sync::watch::Sender<Option<(Address, Epoch)>>,
+    regions: Arc<regions::RegionService>,
     /// Its parts of the running backups.
     pub backups: backup::Backups,
 }
@@ -189,6 +192,7 @@ impl Node {
                 is_accepted: AtomicBool::new(false),
             }),
             unknown_member: tokio::sync::watch::Sender::new(None),
+            regions: regions::RegionService::new(&executor, &repair),
             backups: backup::Backups::new(&engine.node_state),
             prefix_search: topology::prefix_move::PrefixSearch::default(),
             users: topology::users::UserReplication::default(),
@@ -254,6 +258,7 @@ impl Node {
         self.spawn_gossip();
         self.linear.spawn_keepalives();
         self.repair.spawn_exchanges();
+        spawn(self.regions.clone().run());
         let repair = self.repair.clone();
         spawn(async move { repair.handoff_loop().await });
         let (engine, cluster) = (self.engine.clone(), self.cluster.clone());

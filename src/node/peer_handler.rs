@@ -180,6 +180,7 @@ impl PeerHandler for NodePeerHandler {
         }
         node.directory_check.review();
         node.repair.on_gc_link_up(index);
+        node.regions.on_link_up(peer);
         node.pubsub.link_up(index, handshake.capabilities.has(Capability::PubSub));
         node.metrics.connected_peers.add(1);
         debug!(%peer, boot = boot.0, "peer connected");
@@ -204,6 +205,7 @@ impl PeerHandler for NodePeerHandler {
         if node.cluster.has_declared_dead(index) {
             node.repair.on_peer_dead(index);
         }
+        node.regions.on_link_down(peer);
         node.check_fenced();
         let mut batch = node.executor.batch();
         node.executor.begin(&mut batch);
@@ -500,6 +502,10 @@ impl Node {
                 self.linear.on_message(self.cluster.routes.node(peer), body)
             }
             Message::Meta { body } => self.on_meta_message(peer, body),
+            Message::Region { body } => self.regions.on_message(peer, body),
+            Message::Publish { kind, channel, text }
+                if self.cluster.routes.is_async(peer)
+                    && self.regions.try_hold(peer, (kind, channel, text)) => {}
             Message::Publish { kind, channel, text } => {
                 let by = self.executor.inflight.client_of_forward(batch, text);
                 self.pubsub.on_peer_publish(batch, (kind, channel, text), by.as_ref());

@@ -75,6 +75,7 @@ mod kind {
     pub(super) const AUTHOR_PROGRESS: u8 = 33;
     pub(super) const FALLEN_BEHIND: u8 = 34;
     pub(super) const FORK: u8 = 35;
+    pub(super) const REGION: u8 = 36;
 }
 
 /// How the receiver of a forwarded request routes it.
@@ -437,6 +438,11 @@ pub enum Message<'a> {
         /// The encoded message.
         body: &'a [u8],
     },
+    /// A [`crate::coordinator::region_report::RegionMessage`]. Sent only to peers that support it.
+    Region {
+        /// The encoded message.
+        body: &'a [u8],
+    },
     /// A message, or part of one, for a group of level `linear`. Sent only while such a group
     /// exists, so all members support it.
     Linear {
@@ -620,6 +626,7 @@ impl<'a> Message<'a> {
             }
             Message::Topology { body } => MessageHeader::new(kind::TOPOLOGY).finish(body, out),
             Message::Linear { body } => MessageHeader::new(kind::LINEAR).finish(body, out),
+            Message::Region { body } => MessageHeader::new(kind::REGION).finish(body, out),
             Message::Meta { body } => MessageHeader::new(kind::META).finish(body, out),
             Message::Publish { kind, channel, text } => {
                 let mut header = MessageHeader::new(kind::PUBLISH);
@@ -719,6 +726,7 @@ impl<'a> Message<'a> {
             kind::SUBSCRIPTIONS_ACK => Message::SubscriptionsAck { upto: read_final_u64(cursor)? },
             kind::TOPOLOGY => Message::Topology { body: cursor.rest() },
             kind::LINEAR => Message::Linear { body: cursor.rest() },
+            kind::REGION => Message::Region { body: cursor.rest() },
             kind::META => Message::Meta { body: cursor.rest() },
             kind::PUBLISH => {
                 let (kind, name_size) = (cursor.u8()?, cursor.u32()? as usize);

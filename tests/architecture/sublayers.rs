@@ -40,6 +40,7 @@ const SUBLAYERS: &[(&str, &[&str])] = &[
             "request",
             "linear",
             "repair",
+            "regions",
             "topology",
             "backup",
             PARENT,

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use crate::base::id::{NodeId, VnodeId};
 
-use super::{PendingSync, schedule_sync};
+use super::{Effect, PendingSync, SyncSeq, schedule_sync};
 
 impl PendingSync {
     /// The other replicas of `vnode` that are in this node's quorums.
@@ -34,6 +34,49 @@ impl PendingSync {
                 state.is_link_overloaded = true;
             }
         }
+    }
+
+    /// Writes of `author` will not come by its stream. If it is remote, the exchanges that are now
+    /// pending with its region bring them.
+    pub(super) fn on_writes_missed(&mut self, author: NodeId) {
+        let regions = &self.quorums.remote.peers;
+        let Some(region) = regions.get(&author) else { return };
+        let beside = self.peers.iter_mut().filter(|(peer, _)| regions.get(peer) == Some(region));
+        beside.for_each(|(_, state)| state.missed_at = self.seq);
+    }
+
+    /// Since when exchanges with the remote `peer` bring all that its region's streams have left out.
+    pub fn missed_at(&self, peer: NodeId) -> SyncSeq {
+        self.peers.get(&peer).map(|state| state.missed_at).unwrap_or_default()
+    }
+
+    /// Schedules exchanges of `vnodes` with `peer` that unsettle nothing, and returns since when.
+    /// A vnode whose quorums span the regions needs none.
+    pub fn request_exchanges(
+        &mut self,
+        peer: NodeId,
+        vnodes: &[VnodeId],
+        out: &mut Vec<Effect>,
+    ) -> SyncSeq {
+        let since = self.seq.next();
+        let is_shared = |vnode: &&VnodeId| {
+            self.other_replicas.get(vnode).is_some_and(|it| it.contains(&peer))
+                && self.quorums.remote.vnodes.contains_key(vnode)
+        };
+        if let Some(state) = self.peers.get_mut(&peer) {
+            state.pending.extend(vnodes.iter().filter(is_shared).map(|&vnode| (vnode, since)));
+            out.push(Effect::StartExchange(peer));
+        }
+        since
+    }
+
+    /// Whether the exchanges of `vnodes` with `peer` that were pending at `since` have finished.
+    pub fn has_compared(&self, peer: NodeId, vnodes: &[VnodeId], since: SyncSeq) -> bool {
+        let Some(state) = self.peers.get(&peer) else { return true };
+        let compared_at = |vnode| state.compared_at.get(vnode).copied().unwrap_or_default();
+        let mut vnodes =
+            vnodes.iter().filter(|vnode| self.quorums.remote.vnodes.contains_key(vnode));
+        vnodes.all(|vnode| !state.pending.contains_key(vnode) || compared_at(vnode) >= since)
     }
 
     /// `peer` has said whether it is quorum-eligible.
@@ -103,6 +146,7 @@ impl PendingSync {
             self.remote_replicas(vnode).filter(|peer| !known.contains(peer)).collect::<Vec<_>>()
         {
             schedule_sync(&mut self.peers, vnode, peer, &mut self.seq);
+            self.on_writes_missed(peer);
         }
     }
 }

@@ -49,6 +49,7 @@ impl PendingSync {
         for peer in gone.copied().collect::<Vec<_>>() {
             self.schedule_former_vnodes(peer, out);
             self.remove_peer(peer);
+            self.on_writes_missed(peer);
         }
         for &peer in &peers {
             // A new member has not sent any writes yet.

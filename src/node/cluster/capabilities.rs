@@ -47,6 +47,8 @@ pub(in crate::node) enum Capability {
     PeerEviction = 20,
     /// [Drawn actors](crate::base::id), and the [lineage](crate::membership::lineage).
     Lineage = 21,
+    /// [Region handover](crate::coordinator::region_handover), and catch-ups between regions.
+    RegionHandover = 23,
     /// The state of the disk in heartbeats.
     DiskStalls = 25,
     /// Multi-key commands that are forwarded whole.
@@ -81,6 +83,7 @@ impl Capabilities {
         Capability::Lineage,
         Capability::Backups,
         Capability::Regions,
+        Capability::RegionHandover,
         Capability::Shards,
         Capability::PeerEviction,
     ]);

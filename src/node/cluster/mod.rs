@@ -169,12 +169,13 @@ impl Cluster {
         let vnode = ring.map_or_else(|| self.vnode_at(key, slot), |ring| ring.vnode_at(slot));
         self.admission(self.quorum_of(key))
             .executing_node(vnode, writes)
+            .or_else(|| self.routes.expected_coordinator(vnode))
             .map(|peer| self.routes.node(peer))
     }
 
     /// The current coordinator of `vnode`; `None` if no replica can coordinate.
     pub fn coordinator(&self, vnode: VnodeId) -> Option<NodeId> {
-        self.routes.route(vnode).coordinator.map(|peer| self.routes.node(peer))
+        self.routes.expected_coordinator(vnode).map(|peer| self.routes.node(peer))
     }
 
     /// A number that changes whenever placement, coordinators, reachability or addresses may have

@@ -34,7 +34,7 @@ use crate::runtime::lock::{Mutex, RwLock};
 use super::cluster::Cluster;
 use super::common::batch::Batch;
 use super::common::expired_events::ExpiredEvents;
-use super::common::publish_batch::{ChannelKind, PendingMessage};
+use super::common::publish_batch::{ChannelKind, PendingMessage, PublishBatch};
 use super::common::reply_queue::ReplyQueue;
 use super::replication::Replication;
 
@@ -215,6 +215,28 @@ impl PubSub {
         if recipients.has_local() {
             batch.publishes.add(kind, channel, payload, recipients.channel, recipients.patterns);
         }
+    }
+
+    /// Whether a peer's message may make its recipients read what that peer's region has written.
+    pub(super) fn may_announce_write(&self, (kind, channel, payload): (u8, &[u8], &[u8])) -> bool {
+        let (cluster, routes) = (&self.cluster, &self.cluster.routes);
+        match kind {
+            // With a payload, it belongs to the reply to a request that this node has forwarded.
+            KEY_CHANGED => {
+                let vnode = cluster.vnode_of(channel);
+                payload.is_empty() && vnode.0 < routes.vnodes() && routes.is_home_any(vnode)
+            }
+            _ => kind == ALL_FLUSHED || ChannelKind::of(kind).is_some(),
+        }
+    }
+
+    /// Disconnects the local subscribers of a peer's message, like those that read too slowly.
+    pub(super) fn disconnect_recipients(&self, (kind, channel, _): (u8, &[u8], &[u8])) {
+        let Some(kind) = ChannelKind::of(kind) else { return };
+        let recipients = self.subscriptions.read().find(kind, channel);
+        let mut overflow = PublishBatch::default();
+        overflow.add(kind, channel, &[], recipients.channel, recipients.patterns);
+        overflow.deliver(0);
     }
 
     /// Publishes the batch's invalidations and keyspace events, and the messages of its successful

@@ -374,7 +374,7 @@ impl PubSub {
     }
 
     /// Invalidates all keys for all local clients.
-    pub(super) fn invalidate_all(&self) {
+    pub(in crate::node) fn invalidate_all(&self) {
         if self.tracker_count() == 0 {
             return;
         }

@@ -171,7 +171,7 @@ impl RepairService {
             return reply_error(out, NOT_FOR_LINEAR);
         }
         for vnode in asked {
-            let Some(peer) = self.cluster.routes.route(vnode).coordinator else {
+            let Some(peer) = self.cluster.routes.expected_coordinator(vnode) else {
                 let replicas = self.cluster.routes.all_replicas(vnode).iter();
                 uncoordinated
                     .unreachable

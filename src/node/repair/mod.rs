@@ -48,6 +48,8 @@ pub struct RepairService {
     /// Whether a WAL sync is running after which a member will be recorded as absent.
     is_recording_absence: AtomicBool,
     readiness: Mutex<ReadinessLog>,
+    /// Whether this process has ever been ready.
+    was_ready: AtomicBool,
 }
 
 impl RepairService {
@@ -68,6 +70,7 @@ impl RepairService {
             accept_damage: options.accept_damage,
             is_recording_absence: AtomicBool::new(false),
             readiness: Mutex::default(),
+            was_ready: AtomicBool::new(false),
         }
     }
 }

@@ -104,11 +104,12 @@ impl RepairService {
 
     /// Handles the resumption of the stream from `peer` after write `after`.
     pub(in crate::node) fn on_stream_resumed(&self, peer: MemberIndex, after: u64, gap: bool) {
-        if self.replication.on_resume(peer, after, gap) {
-            self.update_pending_sync(|pending, _| {
-                pending.on_gap(self.cluster.routes.node(peer), after)
-            });
-        }
+        // Under one lock, so that a position beyond the gap is never seen without the gap.
+        self.update_pending_sync(|pending, _| {
+            if self.replication.on_resume(peer, after, gap) {
+                pending.on_gap(self.cluster.routes.node(peer), after);
+            }
+        });
     }
 
     /// Handles the end of the backlog of `peer`: all writes that it coordinated meanwhile are here,

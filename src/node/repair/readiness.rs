@@ -5,6 +5,7 @@
 //! reads continue.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 
 use tracing::{info, warn};
 
@@ -83,7 +84,14 @@ impl RepairService {
             let left = self.cluster.vnodes_unsettled();
             return Some(format!("has {left} vnodes to compare with its peers"));
         }
-        self.missing_replicas_reason()
+        // A later handover would take all nodes out of a load balancer at once.
+        let is_held = |vnode| self.cluster.routes.is_held(vnode);
+        if !self.was_ready.load(Ordering::Relaxed) && self.cluster.used_vnodes().any(is_held) {
+            return Some("waits for a region to catch up and take over".to_owned());
+        }
+        let reason = self.missing_replicas_reason();
+        self.was_ready.fetch_or(reason.is_none(), Ordering::Relaxed);
+        reason
     }
 
     /// Whether `vnode` can serve reads and writes with this quorum.
@@ -96,9 +104,10 @@ impl RepairService {
             pick_fallbacks(&reachability, others, false, needs, plan.strict).is_ok()
         };
         let is_left_to = |peer| !routes.replicas(vnode).contains(&peer);
-        route
-            .coordinator
-            .is_some_and(|peer| is_left_to(peer) || route.eligible >= needs || has_fallbacks())
+        routes.is_held(vnode)
+            || route
+                .coordinator
+                .is_some_and(|peer| is_left_to(peer) || route.eligible >= needs || has_fallbacks())
     }
 
     /// Describes the missing replicas if some vnode meets no keyspace's contract. A node that can

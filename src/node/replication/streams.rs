@@ -170,6 +170,16 @@ impl Replication {
         self.peers[usize::from(peer)].incoming.lock().on_resume(after, gap)
     }
 
+    /// The position up to which the stream from `peer` is logged here, apart from gaps.
+    pub(in crate::node) fn received_from(&self, peer: MemberIndex) -> u64 {
+        self.peers[usize::from(peer)].incoming.lock().resume_position().1
+    }
+
+    /// The position of the last write in the stream to `peer`, if that is linked.
+    pub(in crate::node) fn appended_for(&self, peer: MemberIndex) -> Option<u64> {
+        self.outbox(peer)?.with_stream(|stream| stream.appended())
+    }
+
     /// Records that `peer` has finished its exchanges with this node since its stream resumed at
     /// `after`.
     pub(in crate::node) fn on_settled(&self, peer: MemberIndex, after: u64) {

@@ -16,8 +16,10 @@ use crate::base::id::{MemberIndex, VnodeId};
 use crate::command::args::scan::{ScanArgs, ScanCursor};
 use crate::command::spec::ReplyMerge;
 use crate::command::spec::handler::FanOutCommand;
+use crate::coordinator::admission::AdmissionError;
 use crate::coordinator::quorum::QuorumOverride;
 use crate::coordinator::reachability::check_quorum;
+use crate::coordinator::replica_set::Coordination;
 use crate::coordinator::sloppy_quorum::QuorumPlan;
 use crate::node::common::batch::{Batch, CommandRecords, ReplyTo, TakeReplyTo};
 use crate::node::common::reply_queue::ReplyBytes;
@@ -78,6 +80,9 @@ impl Router {
         let is_wanted = |vnode: &VnodeId| !self.groups.contains(*vnode) && is_covered(*vnode);
         for vnode in self.cluster.used_vnodes().filter(is_wanted) {
             let Some(peer) = serving_node(vnode) else {
+                if self.cluster.routes.is_held(vnode) {
+                    return self.coordinator.reject(out, AdmissionError::CoordinatorChanging);
+                }
                 let text = "CLUSTERDOWN some vnodes have no reachable replica, nothing was done";
                 return self.coordinator.cluster_down(out, text);
             };
@@ -165,7 +170,13 @@ impl Router {
     fn serving_node(&self, vnode: VnodeId, writes: bool) -> Option<MemberIndex> {
         let routes = &self.cluster.routes;
         let (me, coordinator) = (routes.me(), routes.route(vnode).coordinator);
-        if writes {
+        // A home that has yet to take over lacks keys.
+        let is_catching_up = || {
+            routes.coordination(vnode) == Coordination::AtHome
+                && !self.cluster.key_placement().is_idle(vnode)
+                && coordinator.is_none_or(|peer| routes.is_remote(peer))
+        };
+        if writes || routes.has_remote_replicas() && is_catching_up() {
             return coordinator;
         }
         let is_eligible = |peer: &MemberIndex| routes.reachability(*peer).is_quorum_eligible();
@@ -273,6 +284,9 @@ impl Router {
                 let vnodes = [scan.cursor.vnode];
                 self.forwarder.forward_vnode_part(batch, request, peer, &vnodes, reply_to)
             }
+            None if self.cluster.routes.is_held(scan.cursor.vnode) => {
+                self.coordinator.reject(out, AdmissionError::CoordinatorChanging)
+            }
             None => self.coordinator.cluster_down(
                 out,
                 "CLUSTERDOWN a vnode has no reachable replica, nothing was done",
@@ -354,6 +368,10 @@ impl QuorumCoordinator {
         quorum_override: QuorumOverride,
     ) -> Result<QuorumPlan, String> {
         let (quorum, routes) = (self.cluster.strictest_at(vnode), &self.cluster.routes);
+        let coordinator = routes.route(vnode).coordinator;
+        if routes.has_home(vnode) && coordinator.is_none_or(|peer| routes.is_remote(peer)) {
+            return Err(AdmissionError::CoordinatorChanging.to_string());
+        }
         let effective = quorum.effective(quorum_override, routes.replicas(vnode).len());
         let effective = effective.map_err(|why| why.to_string())?;
         check_quorum(routes.route(vnode).eligible, effective.w).map_err(|why| why.to_string())?;

@@ -239,16 +239,21 @@ impl Router {
         reply_to: ReplyTo,
     ) -> RequestOutcome {
         let is_blocking = task.request.can_block();
-        let is_paused = self.handover.is_paused();
+        let is_behind_queue = self.handover.must_queue(task);
+        let is_paused = is_behind_queue && self.handover.is_paused();
         if is_paused && is_blocking {
             // The sender routes it again.
             return RequestOutcome::Replied(FwdStatus::Unserved);
         }
         // The sender routed by the previous topology, so the request may need another hop.
         let mode = ForwardMode { is_reforwarded: mode.is_reforwarded && !is_paused, ..mode };
-        if self.is_queueing() && !is_blocking && !mode.is_fallback {
+        let may_wait = is_behind_queue || self.cluster.is_on_standby() || self.cluster.is_leaving();
+        if may_wait && !is_blocking && !mode.is_fallback {
             return match self.try_queue(batch, task, mode, reply_to) {
                 Ok(()) => RequestOutcome::Pending,
+                Err(reply_to) if self.handover.must_queue(task) => {
+                    self.queue_for_coordinator(batch, task, mode, reply_to)
+                }
                 Err(reply_to) => {
                     self.serve_peer(batch, task, mode, out, &mut take_once(|| reply_to))
                 }
@@ -350,7 +355,7 @@ impl Router {
     /// Ends the standby and starts coordinating.
     fn resume_coordinating(&self, batch: &mut Batch) {
         self.cluster.update_local_state(&self.engine);
-        self.drain_queue(batch, Cluster::end_standby);
+        self.run_unblocked_queue(batch, || self.cluster.end_standby());
     }
 
     /// Runs the queued requests, then those that arrive meanwhile. Calls `end` under the lock once
@@ -378,6 +383,9 @@ impl Router {
                 let task = VnodeRequest { request, vnode };
                 with_caller(batch, caller.as_ref(), |batch| match decision {
                     // It has waited long enough, so do not queue it again.
+                    RouteDecision::Rejected(_) if self.cluster.routes.is_held(vnode) => {
+                        self.coordinator.reject(out, AdmissionError::CoordinatorChanging)
+                    }
                     RouteDecision::Rejected(error) => self.coordinator.reject(out, error),
                     _ if batch.origin.is_some() => self.serve_peer(batch, task, mode, out, take),
                     _ if self.must_split(request) => {
@@ -414,7 +422,7 @@ impl Executor {
     }
 
     /// Waits until the writes of all batches started so far are in the replication streams.
-    async fn wait_for_earlier_batches(&self) {
+    pub(in crate::node) async fn wait_for_earlier_batches(&self) {
         let mut before = loop {
             match self.grace_periods.start_grace_period() {
                 Some(before) => break before,

@@ -265,6 +265,7 @@ impl Node {
             self.repair.start_exchanges_with(peer);
         }
         self.cluster.update_local_state(&self.engine);
+        self.regions.on_topology();
         Ok(must_wait)
     }
 }

@@ -79,6 +79,7 @@ impl OwnedTestMessage {
             kind::PUT_WITH_AUTHORS => {
                 Message::PutWithWatermark { id, vnode, gc_watermark: &[7; 20], record: bytes }
             }
+            kind::REGION => Message::Region { body: bytes },
             kind::AUTHOR_PROGRESS => Message::AuthorProgress { body: bytes },
             kind::FORK => Message::Fork { fork: id },
             kind::GC_WATERMARKS => Message::GcWatermarks { body: bytes },

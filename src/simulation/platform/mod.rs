@@ -141,6 +141,10 @@ impl Testbed {
         network::set_round_trip(round_trip);
     }
 
+    pub(crate) fn set_wan_rate(&self, rate: Option<u64>) {
+        network::set_wan(WAN_ROUND_TRIP, rate);
+    }
+
     pub(crate) fn set_region(&self, id: usize, region: usize) {
         network::set_region(id, region);
         network::set_wan(WAN_ROUND_TRIP, None);

@@ -2,6 +2,7 @@
 
 mod changes;
 mod failures;
+mod home;
 mod locality;
 mod residency;
 

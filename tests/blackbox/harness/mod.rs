@@ -27,6 +27,7 @@ mod consumers;
 mod degradation;
 pub(crate) mod degraded;
 pub(crate) mod dynamo;
+pub(crate) mod home;
 mod ledger;
 pub(crate) mod linear;
 mod liveness;

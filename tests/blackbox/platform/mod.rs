@@ -127,6 +127,11 @@ impl Testbed {
         self.network.set_round_trip(round_trip);
     }
 
+    /// Limits each connection between regions to `rate` bytes per second, or lifts that.
+    pub(crate) fn set_wan_rate(&self, rate: Option<u64>) {
+        self.network.set_wan_rate(rate);
+    }
+
     /// Puts a host into a region, far from the hosts of other regions.
     pub(crate) fn set_region(&self, id: usize, region: usize) {
         self.network.set_region(id, region);

@@ -31,6 +31,8 @@ struct State {
     cuts: BTreeMap<Edge, Cut>,
     round_trip: Duration,
     regions: BTreeMap<usize, usize>,
+    /// The bytes per second of each connection between regions.
+    wan_rate: Option<u64>,
     connections: BTreeMap<u64, (Edge, [Arc<TcpStream>; 2])>,
     next_id: u64,
 }
@@ -42,6 +44,11 @@ impl State {
         } else {
             WAN_ROUND_TRIP
         }
+    }
+
+    fn transfer_time(&self, (from, to): Edge, size: usize) -> Duration {
+        let rate = self.wan_rate.filter(|_| self.regions.get(&from) != self.regions.get(&to));
+        rate.map_or(Duration::ZERO, |rate| Duration::from_secs_f64(size as f64 / rate as f64))
     }
 
     fn is_reset(&self, (from, to): Edge) -> bool {
@@ -64,6 +71,10 @@ impl Network {
     /// Slows down the connections that are opened from now on.
     pub(super) fn set_round_trip(&self, round_trip: Duration) {
         self.state().round_trip = round_trip;
+    }
+
+    pub(super) fn set_wan_rate(&self, rate: Option<u64>) {
+        self.state().wan_rate = rate;
     }
 
     pub(super) fn set_region(&self, node: usize, region: usize) {
@@ -132,7 +143,8 @@ impl Network {
         mut sink: &TcpStream,
     ) {
         let _ = reads.try_for_each(|(due, bytes)| {
-            thread::sleep(due.saturating_duration_since(Instant::now()));
+            let transfer_time = self.state().transfer_time(edge, bytes.len());
+            thread::sleep(due.saturating_duration_since(Instant::now()) + transfer_time);
             self.wait_while_stalled(edge);
             sink.write_all(&bytes)
         });

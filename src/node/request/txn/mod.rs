@@ -286,7 +286,7 @@ impl Router {
             && self
                 .local
                 .single_vnode(request)
-                .and_then(|vnode| routes.route(vnode).coordinator)
+                .and_then(|vnode| routes.expected_coordinator(vnode))
                 .is_some_and(supports_txns)
     }
 

@@ -1,0 +1,190 @@
+//! What the nodes send each other for [region handover](super::region_handover).
+//!
+//! ```text
+//!  report    | 1 | flags u8 | links u16 | node u16 … | one standing per vnode … |
+//!  flags     1: has written    2: is recovering
+//!  standing  bits 0 to 2: role    8: has a quorum    16: is the candidate    32: forwards
+//!  request   | 2 | id u64 | waits for requests u8 |
+//!  request   | 3 | id u64 | origin u16 |
+//!  reply     | 4 | id u64 | position u64 |
+//! ```
+
+use crate::base::id::{NodeId, VnodeId};
+use crate::base::wire::{Cursor, WireError, WireWrite};
+
+/// A node's part in deciding which region coordinates a vnode. The value is its code on the wire.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum RegionRole {
+    /// It must not coordinate.
+    #[default]
+    Idle = 0,
+    /// It takes over a vnode that no other region serves.
+    Claiming = 1,
+    /// It takes over from another region, which must stop.
+    Preempting = 2,
+    /// It has the writes of the other regions, and may coordinate.
+    Serving = 3,
+    /// It may coordinate beside other regions: `HOME any`.
+    Sharing = 4,
+}
+
+/// A node's report on one vnode.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct VnodeStanding {
+    /// Its role.
+    pub role: RegionRole,
+    /// Whether its region has enough healthy nodes to acknowledge a write.
+    pub has_quorum: bool,
+    /// Whether it is the replica that would coordinate for its region.
+    pub is_candidate: bool,
+    /// Whether it forwards requests to another region that serves them.
+    pub is_forwarding: bool,
+}
+
+impl VnodeStanding {
+    fn encode(self) -> u8 {
+        self.role as u8
+            | u8::from(self.has_quorum) << 3
+            | u8::from(self.is_candidate) << 4
+            | u8::from(self.is_forwarding) << 5
+    }
+
+    fn decode(byte: u8) -> Result<VnodeStanding, WireError> {
+        let role = match byte & 7 {
+            0 => RegionRole::Idle,
+            1 => RegionRole::Claiming,
+            2 => RegionRole::Preempting,
+            3 => RegionRole::Serving,
+            4 => RegionRole::Sharing,
+            _ => return Err(WireError::Malformed("role in a region")),
+        };
+        let has = |bit: u8| byte >> bit & 1 == 1;
+        Ok(VnodeStanding { role, has_quorum: has(3), is_candidate: has(4), is_forwarding: has(5) })
+    }
+}
+
+/// A node's state. It is sent on every new link, and whenever it changes.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct RegionReport {
+    /// Whether its region has coordinated a write since all of its nodes were last down.
+    pub has_written: bool,
+    /// Whether it is restoring lost data.
+    pub is_recovering: bool,
+    /// The peers that it has links to.
+    pub links: Vec<NodeId>,
+    /// Indexed by vnode.
+    pub standings: Vec<VnodeStanding>,
+}
+
+impl RegionReport {
+    /// The standing for `vnode`, which the sender's topology may not have yet.
+    pub fn standing(&self, vnode: VnodeId) -> VnodeStanding {
+        self.standings.get(vnode.index()).copied().unwrap_or_default()
+    }
+}
+
+/// One message.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum RegionMessage {
+    /// The sender's state.
+    Report(RegionReport),
+    /// Requests the position in the receiver's stream that covers its writes so far.
+    PositionRequest {
+        /// Echoed in the reply.
+        id: u64,
+        /// Whether that includes the requests that it has admitted and not yet run.
+        waits_for_requests: bool,
+    },
+    /// Requests a reply once the receiver has the writes that another region has made so far.
+    CatchUpRequest {
+        /// Echoed in the reply.
+        id: u64,
+        /// A member of that region.
+        origin: NodeId,
+    },
+    /// The reply to either request.
+    Reply {
+        /// The request's id.
+        id: u64,
+        /// The requested position, or 0.
+        position: u64,
+    },
+}
+
+impl RegionMessage {
+    /// The body of its frame.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        match *self {
+            RegionMessage::Report(ref report) => {
+                out.extend([1, u8::from(report.has_written) | u8::from(report.is_recovering) << 1]);
+                out.put_u16(report.links.len() as u16);
+                report.links.iter().for_each(|node| out.put_u16(node.0));
+                out.extend(report.standings.iter().map(|standing| standing.encode()));
+            }
+            RegionMessage::PositionRequest { id, waits_for_requests } => {
+                out.put_u8(2);
+                out.put_u64(id);
+                out.put_u8(waits_for_requests.into());
+            }
+            RegionMessage::CatchUpRequest { id, origin } => {
+                out.put_u8(3);
+                out.put_u64(id);
+                out.put_u16(origin.0);
+            }
+            RegionMessage::Reply { id, position } => {
+                out.put_u8(4);
+                out.put_u64(id);
+                out.put_u64(position);
+            }
+        }
+        out
+    }
+
+    /// The inverse of [`RegionMessage::encode`].
+    pub fn decode(body: &[u8]) -> Result<RegionMessage, WireError> {
+        let mut at = Cursor::new(body);
+        Ok(match at.u8()? {
+            1 => {
+                let (flags, count) = (at.u8()?, at.u16()?);
+                let (has_written, is_recovering) = (flags & 1 != 0, flags & 2 != 0);
+                let links = (0..count).map(|_| at.u16().map(NodeId)).collect::<Result<_, _>>()?;
+                let standings = at.rest().iter().copied().map(VnodeStanding::decode);
+                let standings = standings.collect::<Result<_, _>>()?;
+                RegionMessage::Report(RegionReport { has_written, is_recovering, links, standings })
+            }
+            2 => {
+                RegionMessage::PositionRequest { id: at.u64()?, waits_for_requests: at.u8()? != 0 }
+            }
+            3 => RegionMessage::CatchUpRequest { id: at.u64()?, origin: NodeId(at.u16()?) },
+            4 => RegionMessage::Reply { id: at.u64()?, position: at.u64()? },
+            _ => return Err(WireError::Malformed("kind of region message")),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn report_keeps_its_bytes_and_a_malformed_one_is_rejected() {
+        let serving =
+            VnodeStanding { role: RegionRole::Serving, has_quorum: true, ..Default::default() };
+        let idle = VnodeStanding { is_candidate: true, is_forwarding: true, ..Default::default() };
+        let (links, standings) = (vec![NodeId(258)], vec![serving, idle]);
+        let report = RegionMessage::Report(RegionReport {
+            has_written: true,
+            is_recovering: false,
+            links,
+            standings,
+        });
+        let bytes = [1, 1, 1, 0, 2, 1, 11, 48];
+
+        assert_eq!(report.encode(), bytes);
+        assert_eq!(RegionMessage::decode(&bytes).unwrap(), report);
+        for malformed in [&bytes[..5], &[1, 0, 0, 0, 7], &[4, 0], &[9], &[]] {
+            assert!(RegionMessage::decode(malformed).is_err(), "{malformed:?}");
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! The links over which region messages travel.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::base::id::{MemberIndex, NodeId};
+use crate::coordinator::reachability::Reachability;
+use crate::coordinator::region_report::RegionMessage;
+use crate::node::cluster::Cluster;
+use crate::node::cluster::capabilities::Capability;
+use crate::node::replication::Replication;
+use crate::peer::message::Message;
+
+/// The links on which the peer has reported, each with an id that is never used again.
+pub(super) struct RegionLinks {
+    cluster: Arc<Cluster>,
+    replication: Arc<Replication>,
+    ids: BTreeMap<NodeId, u64>,
+    recovering: BTreeSet<NodeId>,
+    last_id: u64,
+}
+
+impl RegionLinks {
+    pub(super) fn new(cluster: &Arc<Cluster>, replication: &Arc<Replication>) -> RegionLinks {
+        let (cluster, replication) = (cluster.clone(), replication.clone());
+        RegionLinks {
+            cluster,
+            replication,
+            ids: BTreeMap::new(),
+            recovering: BTreeSet::new(),
+            last_id: 0,
+        }
+    }
+
+    /// A new id for a link or a request.
+    pub(super) fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    pub(super) fn on_report(&mut self, peer: NodeId, is_recovering: bool) {
+        self.recovering.remove(&peer);
+        self.recovering.extend(is_recovering.then_some(peer));
+        let id = self.next_id();
+        self.ids.entry(peer).or_insert(id);
+    }
+
+    pub(super) fn on_link_down(&mut self, peer: NodeId) {
+        self.ids.remove(&peer);
+    }
+
+    pub(super) fn id_of(&self, peer: NodeId) -> Option<u64> {
+        self.ids.get(&peer).copied()
+    }
+
+    pub(super) fn is_recovering(&self, peer: NodeId) -> bool {
+        self.recovering.contains(&peer)
+    }
+
+    pub(super) fn peers(&self) -> Vec<NodeId> {
+        self.ids.keys().copied().collect()
+    }
+
+    fn is_present(&self, peer: MemberIndex) -> bool {
+        self.cluster.routes.reachability(peer) != Reachability::Down
+    }
+
+    /// Whether `peer` takes part in the protocol, and is not down.
+    pub(super) fn is_awaited(&self, peer: NodeId) -> bool {
+        let is_awaited = |peer| self.is_present(peer) && !self.is_outdated(peer);
+        self.ids.contains_key(&peer) || self.cluster.routes.index(peer).is_some_and(is_awaited)
+    }
+
+    /// Whether `peer` is not down, and its release knows regions but not these messages.
+    pub(super) fn is_outdated(&self, peer: MemberIndex) -> bool {
+        self.is_present(peer)
+            && self.replication.supports(peer, Capability::Regions)
+            && !self.replication.supports(peer, Capability::RegionHandover)
+    }
+
+    /// Sends a message. If that fails the link is closed, so that both ends start again.
+    pub(super) fn send(&self, peer: NodeId, message: &RegionMessage) {
+        if let Some(peer) = self.cluster.routes.index(peer)
+            && let Some(link) = self.replication.outbox(peer)
+            && self.replication.supports(peer, Capability::RegionHandover)
+            && link.send(&Message::Region { body: &message.encode() }).is_err()
+        {
+            self.replication.close_link(peer);
+        }
+    }
+}
