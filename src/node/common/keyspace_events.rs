@@ -27,6 +27,8 @@ pub(in crate::node) enum Invalidation {
     /// A key by its stored name, and the source of the write: the forwarded request, or else the
     /// local connection.
     Key(Box<[u8]>, Option<(MemberIndex, u64)>, Option<Arc<ReplyQueue>>),
+    /// A key that another region has written. It concerns only the clients of this one.
+    Merged(Box<[u8]>),
     /// All keys, of one database or of all.
     All,
 }
@@ -126,7 +128,7 @@ impl KeyspaceEvents {
     /// Records a change that has no local writer, and whose events were emitted elsewhere.
     pub(in crate::node) fn on_merged(&mut self, key: &[u8]) {
         if self.is_tracked {
-            self.changed.push(Invalidation::Key(key.into(), None, None));
+            self.changed.push(Invalidation::Merged(key.into()));
         }
     }
 

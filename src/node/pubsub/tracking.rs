@@ -313,9 +313,14 @@ impl PubSub {
     pub(super) fn send_invalidation(&self, batch: &mut Batch, changed: &Invalidation) {
         let (kind, channel, forwarded) = match changed {
             Invalidation::Key(key, forwarded, _) => (KEY_CHANGED, &key[..], *forwarded),
+            Invalidation::Merged(key) => (KEY_CHANGED, &key[..], None),
             Invalidation::All => (ALL_FLUSHED, &[][..], None),
         };
         for peer in self.tracking.peers() {
+            // A third region may not have the write yet.
+            if matches!(changed, Invalidation::Merged(_)) && self.cluster.routes.is_remote(peer) {
+                continue;
+            }
             // The request id lets the forwarding peer identify the writer, for NOLOOP.
             let number =
                 forwarded.filter(|(origin, _)| *origin == peer).map(|(_, id)| id.to_le_bytes());
@@ -324,6 +329,7 @@ impl PubSub {
         }
         match changed {
             Invalidation::Key(key, _, origin) => self.invalidate_key(batch, key, origin.as_ref()),
+            Invalidation::Merged(key) => self.invalidate_key(batch, key, None),
             Invalidation::All => self.invalidate_all(),
         }
     }
