@@ -176,7 +176,8 @@ impl<T> Replica<T> {
             && !leader.members.members().contains(&me)
         {
             self.become_amnesiac();
-            let is_redundant = history_of(leader.term) == history_of(self.term());
+            let is_redundant =
+                history_of(leader.term) == history_of(self.term()) && !self.may_diverge;
             self.unload(Effect::Discard { is_redundant }, env);
         }
     }
