@@ -75,7 +75,7 @@ pub(crate) fn run(setup: Setup, rounds: usize, seed: u64, totals: &Totals) -> Re
     let flags =
         format!("--level {level} --layout {layout} --segment-size 1mb --exchange-interval 0");
     let mut run = LostDisksRun {
-        nodes: Nodes::new(Launch { size, regions, flags, ..Launch::default() }),
+        nodes: Nodes::new(Launch { size, regions, flags, threads_seed: seed, ..Launch::default() }),
         is_linear: level == "linear",
         rng: Rng::with_seed(seed),
         totals,
