@@ -80,7 +80,7 @@ impl VnodeSetRead<'_> {
             table: self.tables[at].table(),
             has_outdated_peer: store.has_outdated_peer(),
             seed: store.seed(),
-            token_signer: store.token_signer(),
+            store,
             now: self.now,
             tracks_access: store.sweep.has_budget(),
             accesses: &store.sweep.accesses,
