@@ -56,8 +56,6 @@ impl RepairService {
     /// durable. Until then, a new process would have to fetch it from the peers again. Data that no
     /// replica can restore, and that is therefore not served, stays recorded as lost.
     pub(in crate::node) fn poll_recovery(self: &Arc<RepairService>) {
-        // Check the flag first: while the record is written, reading the node state would block on
-        // the disk.
         let is_recorded = || {
             self.engine.is_clearing_loss.load(Ordering::Acquire)
                 || self.engine.node_state.is_complete()

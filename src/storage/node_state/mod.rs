@@ -77,13 +77,15 @@ impl LastShutdown {
 pub(crate) struct NodeState {
     dir: PathBuf,
     state_file: Mutex<NodeStateFile>,
+    /// Orders the changes of `state_file`, whose readers must not wait for the disk.
+    state_writes: Mutex<()>,
     peer_incarnations: Mutex<IncarnationTable>,
     /// The same with later starts that only peers have reported.
     latest_incarnations: Mutex<IncarnationTable>,
     /// Whether this start has the lasting actor of the previous one.
     has_inherited_actor: bool,
     /// Orders writes of the file `group` with [`NodeState::check_incarnation`], and those of
-    /// `users` too with [`NodeState::compact_journals`]. Taken before `state_file`.
+    /// `users` too with [`NodeState::compact_journals`]. Taken before `state_writes`.
     raft_writes: Mutex<()>,
     layout: LogLayout,
     seed: HashSeed,
@@ -178,6 +180,7 @@ impl NodeState {
         Ok(NodeState {
             dir: dir.to_owned(),
             state_file: Mutex::new(state),
+            state_writes: Mutex::new(()),
             latest_incarnations: Mutex::new(met.clone()),
             peer_incarnations: Mutex::new(met),
             has_inherited_actor,
@@ -441,17 +444,15 @@ impl NodeState {
             return Ok(false);
         }
         let _writes = self.raft_writes.lock();
-        let mut state = self.state_file.lock();
         // First: once the new incarnation is durable, no peer points out the loss again.
         topology_file::mark_raft_state_amnesiac(&self.dir)?;
-        let boot = next_boot(state.boot.max(remembered.boot))?;
-        let absent_peers = AbsentPeers::default();
-        let mut fresh = NodeStateFile { boot, complete: false, absent_peers, ..state.clone() };
-        fresh.starts.restart_after(remembered, start_nonce()?);
-        fresh.lineage.on_replaced();
-        write(&self.dir, &fresh)?;
-        reserve_replacement(&self.dir, FILE);
-        *state = fresh;
+        let (boot, nonce) = (next_boot(self.boot().max(remembered.boot))?, start_nonce()?);
+        self.update(|state| {
+            (state.boot, state.complete, state.absent_peers) =
+                (boot, false, AbsentPeers::default());
+            state.starts.restart_after(remembered, nonce);
+            state.lineage.on_replaced();
+        })?;
         Ok(true)
     }
 
@@ -523,12 +524,12 @@ impl NodeState {
     }
 
     fn update(&self, change: impl FnOnce(&mut NodeStateFile)) -> io::Result<()> {
-        let mut state = self.state_file.lock();
-        let mut fresh = state.clone();
+        let _writes = self.state_writes.lock();
+        let mut fresh = self.state_file();
         change(&mut fresh);
         write(&self.dir, &fresh)?;
         reserve_replacement(&self.dir, FILE);
-        *state = fresh;
+        *self.state_file.lock() = fresh;
         Ok(())
     }
 }
