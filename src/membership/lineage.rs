@@ -16,7 +16,8 @@
 //! tells them from those that were lost.
 //!
 //! Invariants: a replaced directory confirms no watermark before it has met all members, and has
-//! sent them its fork. A link comes up only between nodes with the same fork and number of resets.
+//! sent them its fork. A node sends its fork ahead of any watermark. A link is used only between
+//! nodes with the same number of resets.
 
 use crate::base::wire::{Cursor, WireError, WireWrite};
 
@@ -54,11 +55,6 @@ pub struct Lineage {
 }
 
 impl Lineage {
-    /// Whether nodes of these lineages may be linked.
-    pub fn matches(&self, other: &Lineage) -> bool {
-        (self.fork, self.resets) == (other.fork, other.resets)
-    }
-
     /// Whether the directory may confirm watermarks.
     pub fn is_intact(&self) -> bool {
         self.continuity == Continuity::Intact
@@ -77,13 +73,18 @@ impl Lineage {
     /// Handles a peer's handshake. `is_blank`: this directory has neither keys nor watermarks.
     pub fn on_handshake(&mut self, theirs: &Lineage, is_blank: bool) {
         self.resets = self.resets.max(theirs.resets);
-        if theirs.fork > self.fork && !is_blank {
-            self.reset();
-        }
-        self.on_fork(theirs.fork);
+        self.on_reported_fork(theirs.fork, is_blank);
         if !self.is_intact() && !theirs.is_intact() {
             self.continuity = Continuity::ReplacedWithOthers;
         }
+    }
+
+    /// A peer knows this fork, which may have started without this directory.
+    pub fn on_reported_fork(&mut self, fork: u64, is_blank: bool) {
+        if fork > self.fork && !is_blank {
+            self.reset();
+        }
+        self.on_fork(fork);
     }
 
     /// A linked peer has started a fork, which therefore includes this directory.
@@ -148,9 +149,9 @@ mod tests {
         for resets in 1..=2 {
             let mut returning = OLD;
             returning.on_handshake(&cluster, false);
-            assert!(!returning.matches(&cluster));
+            assert!(returning.resets > cluster.resets);
             cluster.on_handshake(&returning, false);
-            assert!(returning.matches(&cluster));
+            assert_eq!(returning, cluster);
             assert_eq!(cluster.resets, resets);
         }
     }

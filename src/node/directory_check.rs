@@ -55,20 +55,49 @@ impl DirectoryCheck {
             self.check_incarnation(remembered)?;
         }
         let Some(theirs) = &handshake.lineage else { return Ok(()) };
-        let store = &self.engine.store;
-        let is_blank =
-            |vnode| store.counts(vnode).key_count == 0 && store.watermark(vnode).is_none();
-        let is_blank = self.engine.vnodes().all(is_blank);
-        let (before, after) = self.update_lineage(|own| own.on_handshake(theirs, is_blank))?;
-        if !after.matches(&before) {
-            self.close_links();
-        }
-        // The peer has this lineage, or takes it from this node's handshake before it uses the link.
-        match after.matches(theirs) || after.matches(&self.replication.announced_lineage(peer)) {
+        let own = self.learn(|own| own.on_handshake(theirs, self.is_blank()))?;
+        // The peer has reset as often, or does so on this node's handshake before it uses the link.
+        match [theirs.resets, self.replication.announced_lineage(peer).resets].contains(&own.resets)
+        {
             true => Ok(()),
             false => Err(io::Error::other(
                 "handshake rejected: local lineage changed during the handshake; reconnecting",
             )),
+        }
+    }
+
+    /// Handles a new link. The caller holds the `link_up_lock`.
+    pub(super) fn on_link_up(&self, peer: MemberIndex) {
+        let fork = self.engine.node_state.lineage().fork;
+        if fork != self.replication.announced_lineage(peer).fork {
+            self.send_fork(peer, fork, false);
+        }
+        self.review();
+    }
+
+    fn is_blank(&self) -> bool {
+        let store = &self.engine.store;
+        let is_blank =
+            |vnode| store.counts(vnode).key_count == 0 && store.watermark(vnode).is_none();
+        self.engine.vnodes().all(is_blank)
+    }
+
+    /// Applies what a peer has reported, and passes a new fork on to the other peers.
+    fn learn(&self, change: impl FnOnce(&mut Lineage)) -> io::Result<Lineage> {
+        let before = self.engine.node_state.lineage();
+        let after = self.update_lineage(change)?;
+        if after.fork != before.fork {
+            self.cluster.peers().for_each(|peer| self.send_fork(peer, after.fork, false));
+        }
+        Ok(after)
+    }
+
+    fn send_fork(&self, peer: MemberIndex, fork: u64, is_new: bool) {
+        if let Some(link) = self.replication.outbox(peer)
+            && self.replication.supports(peer, Capability::Lineage)
+        {
+            // If the link is closed, the next handshake has the fork.
+            let _ = link.send(&Message::Fork { fork, is_new });
         }
     }
 
@@ -100,11 +129,14 @@ impl DirectoryCheck {
         Ok(())
     }
 
-    /// Handles a fork that `peer` has started.
-    pub(super) fn on_fork(&self, peer: MemberIndex, fork: u64) {
+    /// Handles the fork of `peer`. `is_new`: that has just started it.
+    pub(super) fn on_fork(&self, peer: MemberIndex, fork: u64, is_new: bool) {
         let persist = || {
             let _links = self.replication.link_up_lock.lock();
-            self.update_lineage(|own| own.on_fork(fork))
+            match is_new {
+                true => self.update_lineage(|own| own.on_fork(fork)),
+                false => self.learn(|own| own.on_reported_fork(fork, self.is_blank())),
+            }
         };
         if let Err(why) = block_in_place(persist) {
             error!(%why, "cannot persist the cluster's lineage; closing the link");
@@ -156,19 +188,14 @@ impl DirectoryCheck {
         let mut lineage = state.lineage();
         lineage.on_all_linked(has_spare_copy, host::random_u64()?);
         // Sent first: once the directory is intact, it may confirm a watermark.
-        for peer in self.cluster.peers() {
-            if let Some(link) = self.replication.outbox(peer)
-                && self.replication.supports(peer, Capability::Lineage)
-            {
-                // If the link is closed, the next handshake has the fork.
-                let _ = link.send(&Message::Fork { fork: lineage.fork });
-            }
+        if lineage.fork != state.lineage().fork {
+            self.cluster.peers().for_each(|peer| self.send_fork(peer, lineage.fork, true));
         }
         state.record_lineage(lineage)
     }
 
-    /// Changes and persists the lineage. Returns it as it was before and after.
-    fn update_lineage(&self, change: impl FnOnce(&mut Lineage)) -> io::Result<(Lineage, Lineage)> {
+    /// Changes, persists and returns the lineage.
+    fn update_lineage(&self, change: impl FnOnce(&mut Lineage)) -> io::Result<Lineage> {
         let before = self.engine.node_state.lineage();
         let mut after = before;
         change(&mut after);
@@ -184,7 +211,7 @@ impl DirectoryCheck {
         if after != before {
             self.engine.node_state.record_lineage(after)?;
         }
-        Ok((before, after))
+        Ok(after)
     }
 
     fn close_links(&self) {

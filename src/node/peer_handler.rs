@@ -165,6 +165,7 @@ impl PeerHandler for NodePeerHandler {
         node.replication.record_link_up(index);
         node.on_peer_linked(peer, index, life, handshake.is_lossy);
         node.repair.begin_stream(index, &handshake, link);
+        node.directory_check.on_link_up(index);
         node.cluster.set_supports_handover(index, handshake.capabilities.has(Capability::Handover));
         node.cluster.set_client_address(peer, handshake.client_address.as_ref());
         node.cluster.set_listener_ports(peer, handshake.listener_ports);
@@ -178,7 +179,6 @@ impl PeerHandler for NodePeerHandler {
         if supports_users {
             node.send_users(peer);
         }
-        node.directory_check.review();
         node.repair.on_gc_link_up(index);
         node.regions.on_link_up(peer);
         node.pubsub.link_up(index, handshake.capabilities.has(Capability::PubSub));
@@ -465,7 +465,7 @@ impl Node {
             }
             Message::EntrySent { id } => reader.waiting.lock().on_answered(id),
             Message::AuthorProgress { body } => self.repair.on_progress_report(peer, body),
-            Message::Fork { fork } => self.directory_check.on_fork(peer, fork),
+            Message::Fork { fork, is_new } => self.directory_check.on_fork(peer, fork, is_new),
             Message::GcWatermarks { body } => self.repair.on_gc_watermarks(peer, body),
             Message::PutAck { id, ok } => match self.replication.take_put_rpc(peer, id) {
                 Some(PendingRpc::Hint(sent)) => self.repair.on_hint_ack(&sent, ok),

@@ -340,11 +340,12 @@ pub enum Message<'a> {
         /// The encoded report.
         body: &'a [u8],
     },
-    /// The sender has started a [fork](crate::membership::lineage). Sent only to peers that have a
-    /// lineage.
+    /// The sender's [fork](crate::membership::lineage). Sent only to peers that have a lineage.
     Fork {
-        /// The new fork.
+        /// The fork.
         fork: u64,
+        /// Whether the sender has started it just now.
+        is_new: bool,
     },
     /// The acknowledgement of a `Put`.
     PutAck {
@@ -587,7 +588,9 @@ impl<'a> Message<'a> {
             Message::AuthorProgress { body } => {
                 MessageHeader::new(kind::AUTHOR_PROGRESS).finish(body, out)
             }
-            Message::Fork { fork } => header_with_u64(kind::FORK, fork).finish(&[], out),
+            Message::Fork { fork, is_new } => {
+                header_with_u64(kind::FORK, fork).finish(&[u8::from(is_new)], out)
+            }
             Message::PutAck { id, ok } => {
                 let mut header = header_with_u64(kind::PUT_ACK, id);
                 header.put_u8(u8::from(ok));
@@ -703,7 +706,7 @@ impl<'a> Message<'a> {
                 Message::PutWithWatermark { id, vnode, gc_watermark, record: cursor.rest() }
             }
             kind::AUTHOR_PROGRESS => Message::AuthorProgress { body: cursor.rest() },
-            kind::FORK => Message::Fork { fork: read_final_u64(cursor)? },
+            kind::FORK => Message::Fork { fork: cursor.u64()?, is_new: read_final_bool(cursor)? },
             kind::GC_WATERMARKS => Message::GcWatermarks { body: cursor.rest() },
             kind::PUT_ACK => Message::PutAck { id: cursor.u64()?, ok: read_final_bool(cursor)? },
             kind::TREE => Message::Tree {

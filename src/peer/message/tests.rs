@@ -81,7 +81,7 @@ impl OwnedTestMessage {
             }
             kind::REGION => Message::Region { body: bytes },
             kind::AUTHOR_PROGRESS => Message::AuthorProgress { body: bytes },
-            kind::FORK => Message::Fork { fork: id },
+            kind::FORK => Message::Fork { fork: id, is_new: a & 1 == 1 },
             kind::GC_WATERMARKS => Message::GcWatermarks { body: bytes },
             other => panic!("no sample for message kind {other}"),
         }
