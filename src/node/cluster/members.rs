@@ -189,12 +189,15 @@ impl Cluster {
         })
     }
 
+    /// Whether `peer` has responded or refused a connection since this node started.
+    pub(in crate::node) fn is_contacted(&self, peer: MemberIndex) -> bool {
+        self.members.contacted[usize::from(peer)].load(Ordering::Acquire)
+    }
+
     /// Waits briefly for peers that have not responded yet.
     pub(in crate::node) async fn wait_for_peer_contact(&self) {
         let deadline = Instant::now() + STARTUP_CONTACT_WAIT;
-        let is_contacted =
-            |peer: MemberIndex| self.members.contacted[usize::from(peer)].load(Ordering::Acquire);
-        while !self.peers().all(is_contacted) && Instant::now() < deadline {
+        while !self.peers().all(|peer| self.is_contacted(peer)) && Instant::now() < deadline {
             sleep(Duration::from_millis(5)).await;
         }
     }

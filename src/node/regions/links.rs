@@ -4,12 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::base::id::{MemberIndex, NodeId};
+use crate::base::time::MonotonicMs;
 use crate::coordinator::reachability::Reachability;
 use crate::coordinator::region_report::RegionMessage;
 use crate::node::cluster::Cluster;
 use crate::node::cluster::capabilities::Capability;
 use crate::node::replication::Replication;
 use crate::peer::message::Message;
+
+/// How long a starting node waits for a silent member of another region, which may be serving. A
+/// handshake takes several round trips, and the link may lag.
+const FIRST_CONTACT_WAIT_MS: u64 = 15_000;
 
 /// The links on which the peer has reported, each with an id that is never used again.
 pub(super) struct RegionLinks {
@@ -18,6 +23,8 @@ pub(super) struct RegionLinks {
     ids: BTreeMap<NodeId, u64>,
     recovering: BTreeSet<NodeId>,
     last_id: u64,
+    /// When this node began to connect to its peers.
+    pub(super) started_at: Option<MonotonicMs>,
 }
 
 impl RegionLinks {
@@ -29,6 +36,7 @@ impl RegionLinks {
             ids: BTreeMap::new(),
             recovering: BTreeSet::new(),
             last_id: 0,
+            started_at: None,
         }
     }
 
@@ -65,9 +73,18 @@ impl RegionLinks {
         self.cluster.routes.reachability(peer) != Reachability::Down
     }
 
+    fn may_be_connecting(&self, peer: MemberIndex) -> bool {
+        let is_recent = |at| self.cluster.monotonic_now().since(at) < FIRST_CONTACT_WAIT_MS;
+        self.cluster.routes.is_remote(peer)
+            && !self.cluster.is_contacted(peer)
+            && self.started_at.is_none_or(is_recent)
+    }
+
     /// Whether `peer` takes part in the protocol, and is not down.
     pub(super) fn is_awaited(&self, peer: NodeId) -> bool {
-        let is_awaited = |peer| self.is_present(peer) && !self.is_outdated(peer);
+        let is_awaited = |peer| {
+            (self.is_present(peer) || self.may_be_connecting(peer)) && !self.is_outdated(peer)
+        };
         self.ids.contains_key(&peer) || self.cluster.routes.index(peer).is_some_and(is_awaited)
     }
 

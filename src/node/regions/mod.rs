@@ -94,6 +94,7 @@ impl RegionService {
     /// Runs for as long as the node does.
     pub(super) async fn run(self: Arc<Self>) {
         let (mut batch, mut interval) = (self.executor.batch(), POLL_INTERVAL_MIN);
+        self.state.lock().links.started_at = Some(self.cluster.monotonic_now());
         loop {
             while self.state.lock().own_report.is_none() {
                 self.wake.notified().await;

@@ -191,3 +191,19 @@ fn region_that_lost_all_its_disks_never_misses_an_old_key() {
         check_keys(cluster, 5, 0);
     });
 }
+
+#[test]
+fn restarted_home_waits_for_links_that_come_up_late() {
+    simulate(|| {
+        let cluster = &mut Cluster::with(two_regions(""));
+        EU.into_iter().for_each(|node| cluster.kill(node));
+        await_reply(cluster, 4, "SET lock us", &Value::ok());
+        cluster.partition(&EU, &US);
+        EU.into_iter().for_each(|node| cluster.launch(node));
+        thread::sleep(Duration::from_secs(4));
+        let reply = run(cluster, 1, "SET lock eu NX");
+        assert!(reply.is_rejection(), "{reply:?}");
+        cluster.heal();
+        await_reply(cluster, 1, "GET lock", &Value::bulk("us"));
+    });
+}
