@@ -7,6 +7,8 @@
 //! The frequent replies (`ok`, `integer`, `bulk`, `null` and headers) check the buffer's capacity
 //! once.
 
+use std::num::NonZeroU32;
+
 use bytes::BytesMut;
 
 use crate::base::wire::WireWrite;
@@ -32,12 +34,19 @@ pub struct Reply {
     pub bytes: BytesMut,
     /// The protocol in which they are encoded.
     pub protocol: Protocol,
+    /// Beyond this size, strings may be left out, so the caller must discard a longer reply.
+    pub(crate) size_max: Option<NonZeroU32>,
 }
 
 impl Reply {
     /// An empty encoder for `protocol`.
     pub fn new(protocol: Protocol) -> Reply {
-        Reply { bytes: BytesMut::new(), protocol }
+        Reply { bytes: BytesMut::new(), protocol, size_max: None }
+    }
+
+    /// Whether it has outgrown its `size_max`.
+    pub(crate) fn is_too_large(&self) -> bool {
+        self.size_max.is_some_and(|max| self.bytes.len() > max.get() as usize)
     }
 
     fn is_resp3(&self) -> bool {
@@ -133,6 +142,9 @@ impl Reply {
     pub fn bulk(&mut self, bytes: &[u8]) {
         let size = bytes.len() + HEADER_SIZE_MAX + 2;
         if unlikely!(size > self.bytes.capacity() - self.bytes.len()) {
+            if self.is_too_large() {
+                return self.null();
+            }
             self.bytes.reserve(size);
         }
         self.header(b'$', bytes.len() as i64);

@@ -135,7 +135,11 @@ impl PublishBatch {
         patterns: SmallVec<[Arc<Topic>; 1]>,
     ) {
         let start = self.buffer.len();
-        let mut text = Reply { bytes: std::mem::take(&mut self.buffer), protocol: Protocol::Resp2 };
+        let mut text = Reply {
+            bytes: std::mem::take(&mut self.buffer),
+            protocol: Protocol::Resp2,
+            size_max: None,
+        };
         text.push(3);
         let write_bulk = |text: &mut Reply, write_bulk: &[u8]| {
             text.bulk(write_bulk);

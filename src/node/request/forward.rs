@@ -118,7 +118,8 @@ fn with_vnode_list<T>(
 /// Encodes a request as RESP.
 fn encode_request(args: &[&[u8]], out: &mut bytes::BytesMut) {
     out.clear();
-    let mut request = Reply { bytes: std::mem::take(out), protocol: Protocol::Resp2 };
+    let mut request =
+        Reply { bytes: std::mem::take(out), protocol: Protocol::Resp2, size_max: None };
     request.array(args.len());
     args.iter().for_each(|arg| request.bulk(arg));
     *out = request.bytes;

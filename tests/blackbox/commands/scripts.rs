@@ -375,3 +375,19 @@ fn scripts_sent_by_eval_are_evicted_on_every_node_and_loaded_ones_stay() {
     let call = [b"EVALSHA", loaded.last_string().expect("a SHA-1"), b"0"];
     assert_eq!(cluster.client(1).call(&call).expect("an answer"), Value::bulk("kept"));
 }
+
+#[test]
+fn replies_and_messages_within_a_script_are_limited() {
+    let cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--maxmemory 64mb"));
+    let setup = "local s, t = ('x'):rep(1e6), {} for i = 1, 300 do t[i] = 'k' end
+                 redis.call('set', 'k', s) redis.call('hset', 'h', 'k', s)";
+    for (body, what) in [
+        ("for i = 1, 300 do redis.call('publish', 'c', s) end", "messages"),
+        ("redis.call('mget', unpack(t))", "reply"),
+        ("redis.call('hmget', 'h', unpack(t))", "reply"),
+    ] {
+        let reply = cluster.client(1).call(&["EVAL", &format!("{setup} {body}"), "0"]);
+        let reply = reply.expect("an answer").text();
+        assert!(reply.contains(&format!("not enough memory for the {what}")), "{body}: {reply}");
+    }
+}

@@ -715,6 +715,7 @@ impl TxnExecutor<'_, '_> {
             ExecKind::PerKey { stride, merge, .. } => {
                 let (mut parts, mut ends) =
                     (Reply::new(out.protocol), SmallVec::<[usize; 8]>::new());
+                parts.size_max = out.size_max;
                 parts.bytes.reserve(PART_REPLY_SIZE * args.len());
                 for keyed in args[1..].chunks_exact(stride) {
                     let mut part_args: SmallVec<[&[u8]; 3]> = SmallVec::from_slice(&args[..1]);

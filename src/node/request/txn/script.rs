@@ -32,6 +32,7 @@ use crate::node::cluster::Cluster;
 use crate::node::common::ResolvedCommand;
 use crate::node::common::batch::Batch;
 use crate::node::common::function_cache::FunctionCache;
+use crate::node::common::publish_batch::PendingMessage;
 use crate::node::common::reply_queue::ReplyQueue;
 use crate::node::common::script_cache::{PeerLookup, ScriptCache, ScriptDuration};
 use crate::node::engine::Engine;
@@ -206,6 +207,8 @@ struct ScriptHost<'h, 'r, 'u> {
     busy: Option<Arc<BusyScript>>,
     /// When other tasks were last allowed to count the locked keys.
     last_yield: Instant,
+    /// Bytes of the messages that wait for the end of the script.
+    published_size: usize,
 }
 
 /// A script's keys and arguments.
@@ -329,6 +332,7 @@ impl TxnExecutor<'_, '_> {
             parts,
             busy: None,
             last_yield: begun,
+            published_size: 0,
         };
         let request = ScriptRequest { keys: &keys, args: parts.args, now, random };
         requests.scripting.with_engine(|engine| run(engine, &request, &mut host));
@@ -429,7 +433,19 @@ impl ScriptHost<'_, '_, '_> {
                 self.txn.run_all_keys_command(whole, &args, false, reply);
                 self.publish_locked_vnodes();
             }
-            ExecKind::Session(SessionCommand::Pubsub(what)) => self.txn.pubsub(what, args, reply),
+            ExecKind::Session(SessionCommand::Pubsub(what)) => {
+                if matches!(what, Pubsub::Publish | Pubsub::SPublish) {
+                    self.published_size +=
+                        size_of::<PendingMessage>() + args[1].len() + args[2].len();
+                    if self.published_size
+                        > 2 * self.txn.executor.engine.script_memory_limit(MEMORY_MAX)
+                    {
+                        let why = "ERR not enough memory for the messages of this script";
+                        return CallOutcome::Refused(ScriptCallError::Other(why.into()));
+                    }
+                }
+                self.txn.pubsub(what, args, reply);
+            }
             ExecKind::Session(SessionCommand::Connection(Connection::Ping)) => match args.get(1) {
                 Some(text) => reply.bulk(text),
                 None => reply.simple("PONG"),
