@@ -113,6 +113,33 @@ fn keys_that_empty_nodes_wrote_without_the_keyspaces_stay_reachable() {
     });
 }
 
+/// One of the two topologies prevails, so a ring disappears or becomes another keyspace's.
+#[test]
+fn keys_of_keyspaces_that_empty_nodes_created_differently_stay_reachable() {
+    const CART: &str = "cart: N 4 LAYOUT together";
+    const SPARE: &str = "spare: N 5 LAYOUT together";
+    const OTHERS: [&str; 2] = ["bank: LEVEL linear", "user: LEVEL quorum"];
+    simulate(|| {
+        for later in [&[OTHERS[0], OTHERS[1], CART, SPARE][..], &[CART]] {
+            let cluster = &mut start(3, EVENTUAL, "");
+            let fill = |cluster: &Cluster, keyspaces: &[&str], key: &str| {
+                for keyspace in keyspaces {
+                    run(cluster, 1, &format!("KV.KEYSPACE CREATE {keyspace}"));
+                }
+                run(cluster, 1, &format!("KV.QUORUM W 3 SET {key} 1"));
+            };
+            fill(cluster, if later.len() > 1 { &[CART] } else { &[SPARE, CART] }, "cart:old");
+            let disk = cluster.back_up(3);
+            (1..=3).for_each(|node| cluster.kill_and_wipe(node));
+            (1..=3).for_each(|node| cluster.launch(node));
+            fill(cluster, later, "cart:new");
+            restart_on(cluster, 3, &disk);
+            (0..2).for_each(|_| settle());
+            assert_eq!(run(cluster, 2, "EXISTS cart:old cart:new"), Value::Integer(2), "{later:?}");
+        }
+    });
+}
+
 #[test]
 fn disk_that_returns_after_all_nodes_ran_empty_is_not_erased() {
     simulate(|| {

@@ -1,5 +1,6 @@
 //! Moves *stray keys* to their keyspace's ring. Empty nodes that took themselves for a new cluster
-//! have written them to the main ring, where no request finds them once the keyspaces are back.
+//! have written them to the main ring, or have given their ring to another keyspace, so that no
+//! request finds them.
 //!
 //! Causality does not carry over between rings, so a stray key is written again, and replaces
 //! nothing. It gets a prefix if its name is taken, or belongs to a group of level `linear`.
@@ -21,7 +22,8 @@ use crate::node::common::scatter_gather::bulk;
 use crate::node::request::Executor;
 use crate::node::request::invoke::Invocation;
 use crate::resp::reply::Reply;
-use crate::ring::database::{Database, name_of};
+use crate::ring::database::{Database, keyspace_vnode, name_of};
+use crate::ring::slot::slot_of;
 use crate::runtime::time::sleep;
 use crate::value::mutation::Mutation;
 use crate::value::view::KeyReader;
@@ -63,13 +65,18 @@ impl StrayKeyMover {
         let node = self.client.node.clone();
         loop {
             sleep(POLL_INTERVAL).await;
-            if !node.cluster.key_placement().uses_keyspace_rings() {
-                continue;
-            }
             let lineage = node.engine.node_state.lineage();
             let (current, mut moved) = ((lineage.fork, lineage.resets), 0);
-            for vnode in (0..node.cluster.topology().main_vnodes()).map(VnodeId) {
-                if self.cleared_at.get(&vnode) == Some(&current) || !self.is_in_charge(vnode) {
+            let has_rings = node.cluster.key_placement().uses_keyspace_rings();
+            let main = node.cluster.routes.main_vnodes();
+            let first = if has_rings { 0 } else { main };
+            // Other rings have none unless two topologies have met, and their vnodes can be huge.
+            let end = if lineage.resets > 0 { node.engine.store.vnode_count() } else { main };
+            for vnode in (first..end).map(VnodeId) {
+                if self.cleared_at.get(&vnode) == Some(&current)
+                    || node.engine.store.counts(vnode).live == 0
+                    || !self.is_in_charge(vnode)
+                {
                     continue;
                 }
                 let strays = self.find_strays(vnode);
@@ -89,20 +96,32 @@ impl StrayKeyMover {
         }
     }
 
-    /// Whether this node coordinates `vnode`, and has all of it and the cluster's keyspaces.
+    /// Whether `vnode` is in a ring that replicates it. If not, each node moves its own copy.
+    fn has_coordinator(&self, vnode: VnodeId) -> bool {
+        let node = &self.client.node;
+        vnode.0 < node.cluster.routes.vnodes() && !node.groups.contains(vnode)
+    }
+
+    /// Whether this node decides about `vnode`, and has all of it and the cluster's keyspaces.
     fn is_in_charge(&self, vnode: VnodeId) -> bool {
         let node = &self.client.node;
-        node.coordinator.evicts_from(vnode)
+        (!self.has_coordinator(vnode) || node.coordinator.evicts_from(vnode))
+            && node.cluster.is_quorum_eligible(&node.engine)
             && node.cluster.topology().prefix_move().is_none()
             && node.cluster.unsettled.read(PendingSync::is_fully_synced)
     }
 
     fn find_strays(&self, vnode: VnodeId) -> Vec<Vec<u8>> {
         let (node, mut strays) = (&self.client.node, Vec::new());
-        let placement = node.cluster.key_placement();
+        let (placement, has_coordinator) =
+            (node.cluster.key_placement(), self.has_coordinator(vnode));
         node.engine.store.read(vnode, clock::now(), |keys| {
             keys.scan(0..1 << 16, |key, _| {
-                let is_stray = placement.ring_of(name_of(key)).is_some() && !placement.serves(key);
+                let (database, name) = (Database::of(key), name_of(key));
+                let is_stray = database != Database::INTERNAL
+                    && (!has_coordinator
+                        || keyspace_vnode(key)
+                            != placement.ring_of(name).map(|ring| ring.vnode_at(slot_of(name))));
                 strays.extend(is_stray.then(|| key.to_vec()));
             });
         });
@@ -123,10 +142,14 @@ impl StrayKeyMover {
             let args: [&[u8]; 5] =
                 [b"RESTORE", &target, expire_at.as_bytes(), &dumped.payload, b"ABSTTL"];
             let reply = self.client.call(&ShardCommand::new(lookup(args[0])?, args)).await;
-            if reply.starts_with(b"+OK") {
+            let is_there = reply.starts_with(b"+OK") || {
+                reply.starts_with(b"-BUSYKEY").then_some(())?;
+                // Another node, or an earlier attempt, may have moved it.
+                let dump = ShardCommand::new(lookup(b"DUMP")?, [&b"DUMP"[..], &target[..]]);
+                bulk(&self.client.call(&dump).await)? == dumped.payload
+            };
+            if is_there {
                 return self.delete(vnode, key, dumped.state).await;
-            } else if !reply.starts_with(b"-BUSYKEY") {
-                break;
             }
         }
         None
@@ -154,6 +177,14 @@ impl StrayKeyMover {
     async fn delete(&mut self, vnode: VnodeId, key: &[u8], state: Digest) -> Option<()> {
         let (node, mut batch) = (&self.client.node, self.client.node.batch());
         node.begin(&mut batch);
+        if !self.has_coordinator(vnode) {
+            let (store, actor) = (&node.engine.store, node.engine.actor());
+            store
+                .write(vnode, batch.now, |keys| keys.drop_handed_off(key, state, actor))
+                .then_some(())?;
+            node.engine.require_commit(&mut batch, vnode);
+            return node.commit_batch(&mut batch).await.ok();
+        }
         node.local.load_for_delete(&mut batch, vnode, &[key.to_vec()]);
         let out = &mut batch.records.bytes;
         let is_deleted = node.engine.store.write(vnode, batch.now, |keys| {
