@@ -198,7 +198,7 @@ fn restarted_home_waits_for_links_that_come_up_late() {
         let cluster = &mut Cluster::with(two_regions(""));
         EU.into_iter().for_each(|node| cluster.kill(node));
         await_reply(cluster, 4, "SET lock us", &Value::ok());
-        cluster.partition(&EU, &US);
+        cluster.stall(&US, &EU);
         EU.into_iter().for_each(|node| cluster.launch(node));
         thread::sleep(Duration::from_secs(4));
         let reply = run(cluster, 1, "SET lock eu NX");

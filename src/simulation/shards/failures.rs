@@ -284,6 +284,7 @@ fn backup_of_slow_shards_gives_up_its_locks_in_the_time_of_a_request() {
 fn backups_of_many_slow_shards_succeed_beside_requests_across_them() {
     simulate(|| {
         let cluster = start(Options::new(3, 3, 2, 2).args("--level linear --vnodes 16"));
+        await_balance(&cluster, 3);
         // One commit after the other, the locks would take longer than a request may.
         (1..=3).for_each(|node| cluster.set_sync_delay_ms(node, 200));
         let is_done = AtomicBool::new(false);
