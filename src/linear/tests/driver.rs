@@ -281,6 +281,10 @@ impl Cluster {
                     self.count("admissions");
                 }
             }
+            // Here no restored disk goes unnoticed, so this only hides the breach of another rule.
+            Effect::Send(_, Message { body: GroupRpc::Diverged { term }, .. }) => {
+                self.require(at, Err(format!("has committed entries that {term:?} contradicts")));
+            }
             Effect::Send(to, message) => {
                 if let GroupRpc::Raft(inner) = &message.body
                     && inner.body == (RaftRpc::Vote { is_pre_vote: false, granted: true })

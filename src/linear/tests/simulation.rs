@@ -86,7 +86,7 @@ const MUTANTS: [Mutant; 24] = [
 const MUTANT_SEEDS_MAX: u64 = 10_000;
 
 /// Tried first, to save the search: the seeds that catch the rarest mutants.
-const RARE_SEEDS: [u64; 6] = [947, 1_020, 2_076, 2_335, 5_073, 5_089];
+const RARE_SEEDS: [u64; 5] = [156, 444, 947, 1_020, 7_665];
 
 /// Only a violation of safety counts: not a panic, a lack of progress or a search that gave up.
 #[test]
