@@ -55,6 +55,14 @@ fn home_any_takes_no_round_trip_while_replicas_differ_or_a_node_restarts() {
 fn home_region_coordinates_and_other_regions_take_one_round_trip() {
     simulate(|| {
         let cluster = &Cluster::with(two_regions("--home us"));
+        // The other region may have been ready first.
+        for node in EU.into_iter().chain(US) {
+            until("the home has taken over", WITHIN, || {
+                await_reply(cluster, node, "EXISTS key", &Value::Integer(0));
+                let found = coordinator(&mut cluster.client(node), "key");
+                US.contains(&found).then_some(()).ok_or(format!("n{found}"))
+            });
+        }
         for node in EU.into_iter().chain(US) {
             assert!(US.contains(&coordinator(&mut cluster.client(node), "key")));
             let round_trips = time(cluster, node, "INCR key").div_duration_f32(WAN_ROUND_TRIP);
