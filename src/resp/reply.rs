@@ -17,6 +17,9 @@ use crate::resp::double;
 /// Space for a tag, the longest integer and a line end.
 const HEADER_SIZE_MAX: usize = 24;
 
+/// A shorter string that fits the buffer is not checked against the size limit of its reply.
+const UNCHECKED_SIZE_MAX: usize = 1 << 10;
+
 /// The protocol version of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Protocol {
@@ -141,7 +144,7 @@ impl Reply {
     #[inline(never)]
     pub fn bulk(&mut self, bytes: &[u8]) {
         let size = bytes.len() + HEADER_SIZE_MAX + 2;
-        if unlikely!(size > self.bytes.capacity() - self.bytes.len()) {
+        if unlikely!(size > UNCHECKED_SIZE_MAX.min(self.bytes.capacity() - self.bytes.len())) {
             if self.is_too_large() {
                 return self.null();
             }
@@ -371,5 +374,12 @@ mod tests {
             },
             "-E\r\n*2\r\n:10\r\n$1\r\nx\r\n-A B\r\n",
         );
+    }
+
+    #[test]
+    fn reply_beyond_its_limit_takes_no_further_long_strings() {
+        let mut reply = Reply { size_max: NonZeroU32::new(100_000), ..Reply::default() };
+        (0..1_000).for_each(|_| reply.bulk(&[0; 10_000]));
+        assert!(reply.is_too_large() && reply.bytes.len() < 120_000, "{}", reply.bytes.len());
     }
 }
