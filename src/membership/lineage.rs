@@ -70,7 +70,7 @@ impl Lineage {
         self.resets = self.resets.saturating_add(1);
     }
 
-    /// Handles a peer's handshake. `is_blank`: this directory has neither keys nor watermarks.
+    /// Handles a peer's handshake. `is_blank`: this directory has no keys, watermarks or keyspaces.
     pub fn on_handshake(&mut self, theirs: &Lineage, is_blank: bool) {
         self.resets = self.resets.max(theirs.resets);
         self.on_reported_fork(theirs.fork, is_blank);

@@ -79,7 +79,10 @@ impl DirectoryCheck {
         let store = &self.engine.store;
         let is_blank =
             |vnode| store.counts(vnode).key_count == 0 && store.watermark(vnode).is_none();
-        self.engine.vnodes().all(is_blank)
+        // The rings of another fork may displace those in which a peer has keys.
+        let has_own_rings =
+            self.engine.node_state.lineage().fork > 0 && self.cluster.has_keyspaces();
+        !has_own_rings && self.engine.vnodes().all(is_blank)
     }
 
     /// Applies what a peer has reported, and passes a new fork on to the other peers.

@@ -2,7 +2,7 @@
 //! [holds messages](held_messages) behind the writes before them.
 //!
 //! Invariant: routes are changed and reports are sent under one lock, in that order. So a peer that
-//! is told that this node is idle can rely on it, and has every report before a later reply.
+//! learns that this node is idle can rely on it, and has every report before a later reply.
 
 mod catch_up;
 mod held_messages;

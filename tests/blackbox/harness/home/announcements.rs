@@ -1,4 +1,4 @@
-//! With `HOME any`, a client that is told of another region's write must be able to read it.
+//! With `HOME any`, a client that learns of another region's write must be able to read it.
 
 use crate::harness::nodes::Nodes;
 use crate::harness::{PREFIX, WITHIN, eventually};
