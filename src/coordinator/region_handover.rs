@@ -305,6 +305,10 @@ impl<'a> Contest<'a> {
             Some(peer) if self.with_role(&[Preempting]).any(|it| it.region == peer.region) => {
                 RegionTarget::Held
             }
+            // Nor may the other side of a cut, which lacks the writes of this node's clients.
+            Some(peer) if has_any(&[Preempting]) && last != RegionTarget::Region(peer.region) => {
+                RegionTarget::Held
+            }
             Some(peer) => RegionTarget::Region(peer.region),
             None if role == Claiming || has_any(&[Claiming, Preempting, Sharing]) => {
                 RegionTarget::Held
