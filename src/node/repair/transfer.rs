@@ -335,9 +335,12 @@ impl RepairService {
     ) -> io::Result<Vec<Vec<u8>>> {
         let store = self.engine.store.clone();
         let read = spawn_blocking(move || {
-            let is_removed = |why: &io::Error| why.kind() == io::ErrorKind::NotFound;
+            // A record that a full disk has not taken must not keep the peer's vnode unsettled.
+            let is_absent = |why: &io::Error| {
+                matches!(why.kind(), io::ErrorKind::NotFound | io::ErrorKind::WriteZero)
+            };
             let all = cold.iter().map(|record| store.fetch(vnode, record));
-            all.filter(|read| !read.as_ref().is_err_and(is_removed)).collect()
+            all.filter(|read| !read.as_ref().is_err_and(is_absent)).collect()
         });
         read.await?
     }

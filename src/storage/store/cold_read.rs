@@ -111,7 +111,7 @@ fn read(
         log.extend_commit(vnode, &mut commit);
         // Write, but do not wait for durability: after a failed fsync, the sync thread itself loads
         // keys.
-        log.write_out(&commit).map_err(io::Error::other)?;
+        log.write_out(&commit).map_err(|why| io::Error::new(io::ErrorKind::WriteZero, why))?;
     }
     match mode {
         ReadMode::CachedOnly => log.read_if_cached(vnode, cold.position, cold.size),
@@ -151,7 +151,8 @@ impl Store {
     /// disk I/O.
     ///
     /// # Errors
-    /// A disk error; `NotFound` if the key is no longer stored; `InvalidData` for corruption.
+    /// A disk error; `NotFound` if the key is no longer stored; `InvalidData` for corruption;
+    /// `WriteZero` if the record has not reached the disk, and cannot be written.
     pub fn fetch(&self, vnode: VnodeId, cold: &ColdRecord) -> io::Result<Vec<u8>> {
         let log = self.log().ok_or(io::ErrorKind::NotFound)?;
         let mut cold = cold.clone();
