@@ -200,6 +200,11 @@ impl<'a> Contest<'a> {
         rival.standing.has_quorum || !self.own.has_quorum
     }
 
+    /// Whether a peer, which may be a neighbour, demands that all other nodes stop.
+    fn is_preempted(&self) -> bool {
+        self.with_role(&[Preempting]).any(|peer| self.is_viable(peer))
+    }
+
     fn must_give_up(&self, role: RegionRole) -> bool {
         let has_quorum = self.own.has_quorum;
         match role {
@@ -212,13 +217,14 @@ impl<'a> Contest<'a> {
                         && (!has_quorum || !self.has_written && self.outranks(rival))
                 };
                 let is_cut_off = self.peers.iter().all(|peer| peer.region == OWN);
-                self.with_role(&[Preempting]).any(|peer| self.is_viable(peer))
+                self.is_preempted()
                     || is_cut_off && !self.has_written && self.relay().is_some()
                     || self.rivals(&[Serving]).any(is_in_charge)
             }
             _ if !self.view.is_eligible && !self.own.is_candidate => true,
             Claiming => {
                 self.has_rival(&[Preempting, Serving])
+                    || self.is_preempted()
                     || self.relay().is_some()
                     || self.rivals(&[Claiming]).any(|rival| !self.outranks(rival))
             }
@@ -267,7 +273,7 @@ impl<'a> Contest<'a> {
             return if needs_no_pre_copy { Preempting } else { Idle };
         }
         let is_ahead = |peer: &PeerStanding<'_>| peer.standing.is_candidate && !self.outranks(peer);
-        let is_next = !self.rivals(&[Idle, Sharing]).any(is_ahead) && self.relay().is_none();
+        let is_next = !self.rivals(&[Idle, Sharing]).any(is_ahead) && !self.must_give_up(Claiming);
         if is_next { Claiming } else { Idle }
     }
 

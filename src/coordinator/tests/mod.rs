@@ -2,5 +2,6 @@
 
 pub(crate) mod linearizability;
 pub(super) mod operation;
+mod region_handover;
 pub(super) mod simulation;
 pub(super) mod state_machine;
