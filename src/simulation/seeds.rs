@@ -6,16 +6,19 @@
 //! | `SEED` | runs this seed in this process, and keeps its log |
 //! | `SIM_FROM`, `SIM_TO` | the seeds to run |
 //! | `SIM_SECONDS`, `SIM_FAILURES` | starts no further seed after this time, or so many failures |
+//! | `SIM_SCENARIO` | only the seeds whose set-up has this in its name |
 //! | `SIM_JOBS` | how many run at once; by default one per processor |
 //! | `SIM_RUNS` | runs each seed so many times, and compares the histories |
 
 use std::env;
+use std::fmt::Display;
 use std::ops::Range;
 use std::process::Command;
 use std::sync::Mutex;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::harness::Totals;
 use crate::linear::txn::DISABLED_RULE;
 use crate::runtime::simulator;
 use crate::support::env::env_or;
@@ -37,9 +40,36 @@ pub(super) fn simulate<F: FnOnce() + Send + 'static>(body: F) {
             "passed".to_owned()
         });
     }
+    run_in_processes(test_of::<F>(), chosen_range(1), env_or("SIM_RUNS", 1));
+}
+
+/// Runs a test whose seed chooses one of `setups`; by default `count` seeds. `run` must be a closure
+/// that is written in the test function.
+pub(super) fn simulate_setups<S, F>(setups: &[S], count: u64, run: F)
+where
+    S: Copy + Display + Send + Sync + 'static,
+    F: FnOnce(S, u64, &Totals) -> Result<(), String> + Send + 'static,
+{
+    let setup_of = |seed: u64| setups[seed as usize % setups.len()];
+    let Some(seed) = chosen_seed() else {
+        let wanted = env::var("SIM_SCENARIO").unwrap_or_default();
+        let is_wanted = |seed: &u64| setup_of(*seed).to_string().contains(&wanted);
+        let seeds = chosen_range(count).filter(is_wanted);
+        return run_in_processes(test_of::<F>(), seeds, env_or("SIM_RUNS", 1));
+    };
+    let (setup, totals) = (setup_of(seed), Totals::default());
+    run_here(seed, move || {
+        run(setup, seed, &totals).unwrap_or_else(|why| panic!("{setup}: {why}"));
+        let totals = totals.0.into_inner().unwrap();
+        let counted = |name| Some(format!("{setup}, {} {name}", totals.get(name)?));
+        ["replies judged", "requests acknowledged"].into_iter().find_map(counted).expect("requests")
+    });
+}
+
+/// The name of the test in which the closure `F` is written.
+fn test_of<F>() -> &'static str {
     let path = std::any::type_name::<F>().strip_suffix("::{{closure}}").expect("a closure");
-    let (_crate, test) = path.split_once("::").expect("a path");
-    run_in_processes(test, chosen_range(1), env_or("SIM_RUNS", 1));
+    path.split_once("::").expect("a path").1
 }
 
 /// The seed that this process is to run.

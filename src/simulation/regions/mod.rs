@@ -9,17 +9,16 @@ mod residency;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use crate::harness::StopOnDrop;
 use crate::harness::regions::{draw_plan, setups};
-use crate::harness::{StopOnDrop, Totals};
 use crate::platform::{Instant, thread};
 use crate::support::admin::{WITHIN, await_status};
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::divergence::await_equal;
-use crate::support::env::env_or;
 use crate::support::poll::until;
 
-use super::seeds::{chosen_range, chosen_seed, run_here, run_in_processes};
+use super::seeds::simulate_setups;
 
 const EU: [usize; 3] = [1, 2, 3];
 const US: [usize; 3] = [4, 5, 6];
@@ -111,17 +110,7 @@ fn under_load(
 
 #[test]
 fn regions_keep_their_promises_whatever_fails() {
-    const TEST: &str = "simulation::regions::regions_keep_their_promises_whatever_fails";
-    let setup_of = |seed: u64| setups()[seed as usize % setups().len()];
-    let Some(seed) = chosen_seed() else {
-        let wanted = std::env::var("SIM_SCENARIO").unwrap_or_default();
-        let is_wanted = |seed: &u64| setup_of(*seed).to_string().contains(&wanted);
-        return run_in_processes(TEST, chosen_range(2).filter(is_wanted), env_or("SIM_RUNS", 1));
-    };
-    run_here(seed, move || {
-        let (setup, totals) = (setup_of(seed), Totals::default());
-        let plan = draw_plan(seed, Duration::from_secs(12));
-        setup.run(&plan, seed, &totals).unwrap_or_else(|why| panic!("{setup}: {why}"));
-        format!("{setup}, {} acknowledged", totals.0.lock().unwrap()["requests acknowledged"])
+    simulate_setups(&setups(), 2, |setup, seed, totals| {
+        setup.run(&draw_plan(seed, Duration::from_secs(12)), seed, totals)
     });
 }

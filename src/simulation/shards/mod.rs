@@ -6,17 +6,15 @@ mod groups;
 
 use std::time::Duration;
 
-use crate::harness::Totals;
 use crate::harness::linear::{SHARDED_SETUPS, run};
 use crate::harness::shards::draw_plan;
 use crate::support::admin::WITHIN;
 use crate::support::client::{Client, Value, text};
 use crate::support::cluster::{Cluster, Options};
-use crate::support::env::env_or;
 use crate::support::group_view::GroupView;
 use crate::support::poll::until;
 
-use super::seeds::{chosen_range, chosen_seed, run_here, run_in_processes};
+use super::seeds::simulate_setups;
 
 /// A cluster of four shards, in which the keys `b`, `c`, `d` and `a` lie in this order.
 pub(super) fn sharded(nodes: usize) -> Options {
@@ -69,17 +67,7 @@ fn leaders(cluster: &Cluster, at: usize) -> Vec<usize> {
 
 #[test]
 fn requests_across_shards_are_strictly_serializable() {
-    const TEST: &str = "simulation::shards::requests_across_shards_are_strictly_serializable";
-    let setup_of = |seed: u64| SHARDED_SETUPS[seed as usize % SHARDED_SETUPS.len()];
-    let Some(seed) = chosen_seed() else {
-        let wanted = std::env::var("SIM_SCENARIO").unwrap_or_default();
-        let is_wanted = |seed: &u64| setup_of(*seed).to_string().contains(&wanted);
-        return run_in_processes(TEST, chosen_range(2).filter(is_wanted), env_or("SIM_RUNS", 1));
-    };
-    run_here(seed, move || {
-        let (setup, totals) = (setup_of(seed), Totals::default());
-        let plan = draw_plan(setup, seed, Duration::from_secs(12));
-        run(setup, &plan, seed, &totals).unwrap_or_else(|why| panic!("{setup}: {why}"));
-        format!("{setup}, {} acknowledged", totals.0.lock().unwrap()["requests acknowledged"])
+    simulate_setups(&SHARDED_SETUPS, 2, |setup, seed, totals| {
+        run(setup, &draw_plan(setup, seed, Duration::from_secs(12)), seed, totals)
     });
 }
