@@ -29,6 +29,24 @@ impl BufferedRun {
         let prewritten = self.prewritten.as_ref().map_or(0, PrewrittenFrame::len);
         self.offset + self.bytes.len() as u32 + prewritten
     }
+
+    /// A copy of the frame at `position`, if the run has it.
+    pub(super) fn frame_at(&self, position: LogPosition) -> Option<Vec<u8>> {
+        copy_frame(
+            LogPosition { segment: self.segment, offset: self.offset },
+            &self.bytes,
+            position,
+        )
+    }
+}
+
+/// Copies the frame at `position` out of `frames`, which begin at `start`.
+fn copy_frame(start: LogPosition, frames: &[u8], position: LogPosition) -> Option<Vec<u8>> {
+    let offset = position.offset.checked_sub(start.offset)?;
+    let rest = frames.get(offset as usize..).filter(|_| position.segment == start.segment)?;
+    // The header may have no checksum yet.
+    let payload_size = u32::from_le_bytes(*rest.first_chunk()?) as usize;
+    rest.get(..frame::HEADER_SIZE + payload_size).map(<[u8]>::to_vec)
 }
 
 /// Appended frames that the writer has not taken yet.
@@ -58,6 +76,13 @@ pub(super) struct LaneBuffer {
 impl LaneBuffer {
     pub(super) fn end(&self) -> u64 {
         pack_position(self.segment, self.offset + self.complete_len as u32)
+    }
+
+    /// A copy of the frame at `position`, if the buffer has it.
+    pub(super) fn frame_at(&self, position: LogPosition) -> Option<Vec<u8>> {
+        let start = LogPosition { segment: self.segment, offset: self.offset };
+        copy_frame(start, &self.bytes[..self.complete_len], position)
+            .or_else(|| self.rolled.iter().find_map(|run| run.frame_at(position)))
     }
 
     /// Whether the current segment has no frames, so that there is nothing to roll.

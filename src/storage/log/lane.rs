@@ -537,6 +537,15 @@ impl Lane {
         Ok(())
     }
 
+    /// Copies the frame at `position` from memory, if it waits there for a write that has failed.
+    pub(super) fn unwritten_frame(&self, position: LogPosition) -> Option<Vec<u8>> {
+        let writer = self.writer.lock();
+        let taken = writer.runs.iter().find_map(|run| run.frame_at(position));
+        let mut frame = taken.or_else(|| self.buffer.lock().frame_at(position))?;
+        frame::add_checksums(&mut frame);
+        Some(frame)
+    }
+
     fn fail_write(
         &self,
         context: &LaneContext,

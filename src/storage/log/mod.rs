@@ -408,7 +408,13 @@ impl Log {
     /// As [`Log::read`].
     pub fn read_pinned(&self, frame: &PinnedFrame) -> io::Result<Vec<u8>> {
         let PinnedFrame { vnode, position, size, ref file } = *frame;
-        self.write_before_read(vnode, position)?;
+        if let Err(why) = self.write_before_read(vnode, position) {
+            match self.lane_of(vnode).unwritten_frame(position) {
+                Some(frame) => return checked_payload(vnode, position, frame),
+                None if self.is_written(vnode, position) => {}
+                None => return Err(why),
+            }
+        }
         let file = file.clone().map_or_else(|| self.lane_of(vnode).file(position.segment), Ok)?;
         let mut read = |offset, buffer: &mut [u8]| file.read_at(offset, buffer).map(Some);
         let payload = read_frame(vnode, position, size, &mut read, || file.len())?;
@@ -425,7 +431,9 @@ impl Log {
         position: LogPosition,
         size: usize,
     ) -> io::Result<Option<Vec<u8>>> {
-        self.write_before_read(vnode, position)?;
+        if !self.is_written(vnode, position) {
+            return Ok(None);
+        }
         let file = self.lane_of(vnode).file(position.segment)?;
         let mut read = |offset, buffer: &mut [u8]| file.read_if_cached(offset, buffer);
         read_frame(vnode, position, size, &mut read, || file.len())
@@ -768,10 +776,19 @@ fn read_frame(
         let Some(more) = read(offset + len as u64, &mut frame[len..])? else { return Ok(None) };
         frame.truncate(len + more);
     }
-    if header.vnode != vnode || header.payload(&frame).is_none() {
-        return Err(corrupt_frame_error(position));
-    }
-    frame.truncate(frame_size);
+    checked_payload(vnode, position, frame).map(Some)
+}
+
+/// The payload of the frame of `vnode` that `frame` starts with.
+fn checked_payload(
+    vnode: VnodeId,
+    position: LogPosition,
+    mut frame: Vec<u8>,
+) -> io::Result<Vec<u8>> {
+    let header = WalFrameHeader::read(&frame)
+        .filter(|header| header.vnode == vnode && header.payload(&frame).is_some())
+        .ok_or_else(|| corrupt_frame_error(position))?;
+    frame.truncate(header.frame_size());
     frame.drain(..HEADER_SIZE);
-    Ok(Some(frame))
+    Ok(frame)
 }

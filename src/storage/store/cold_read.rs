@@ -10,9 +10,9 @@ use std::sync::atomic::Ordering;
 use crate::base::hash::HashSeed;
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
+use crate::storage::log::Log;
 use crate::storage::log::frame::HEADER_SIZE;
 use crate::storage::log::position::LogPosition;
-use crate::storage::log::{CommitPoint, Log};
 use crate::value::entry::Entry;
 use crate::value::record::{self, Record, encoded_size, plain_size};
 
@@ -96,23 +96,12 @@ fn mismatch_error() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "the log has another record at that position")
 }
 
-/// Reads a cold record, which may be unwritten if compaction has just moved it.
 fn read(
     log: &Log,
     vnode: VnodeId,
     cold: &ColdRecord,
     mode: ReadMode,
 ) -> io::Result<Option<Vec<u8>>> {
-    if !log.is_written(vnode, cold.position) {
-        if mode == ReadMode::CachedOnly {
-            return Ok(None);
-        }
-        let mut commit = CommitPoint::default();
-        log.extend_commit(vnode, &mut commit);
-        // Write, but do not wait for durability: after a failed fsync, the sync thread itself loads
-        // keys.
-        log.write_out(&commit).map_err(|why| io::Error::new(io::ErrorKind::WriteZero, why))?;
-    }
     match mode {
         ReadMode::CachedOnly => log.read_if_cached(vnode, cold.position, cold.size),
         ReadMode::Blocking => log.read(vnode, cold.position, cold.size).map(Some),
@@ -151,8 +140,7 @@ impl Store {
     /// disk I/O.
     ///
     /// # Errors
-    /// A disk error; `NotFound` if the key is no longer stored; `InvalidData` for corruption;
-    /// `WriteZero` if the record has not reached the disk, and cannot be written.
+    /// A disk error; `NotFound` if the key is no longer stored; `InvalidData` for corruption.
     pub fn fetch(&self, vnode: VnodeId, cold: &ColdRecord) -> io::Result<Vec<u8>> {
         let log = self.log().ok_or(io::ErrorKind::NotFound)?;
         let mut cold = cold.clone();

@@ -336,6 +336,23 @@ fn failed_write_rejects_writes_until_retry_succeeds() {
 }
 
 #[test]
+fn frames_that_the_disk_refuses_are_read_from_memory() {
+    let disk = SimDisk::default();
+    let log = started(&disk, FsyncPolicy::Always);
+    put(&log, 0, b"before").unwrap();
+    disk.fail_writes(true);
+    // They span several segments.
+    let mut positions = Vec::new();
+    for nth in 0..8 {
+        positions.push(append(&log, 0, &[nth; 300]));
+        for (nth, &position) in (0..).zip(&positions) {
+            assert_eq!(log.read(VnodeId(0), position, 0).unwrap(), [nth; 300]);
+            assert!(!log.is_written(VnodeId(0), position));
+        }
+    }
+}
+
+#[test]
 fn full_disk_is_detected_before_a_write_fails() {
     let disk = SimDisk::default();
     let log = started(&disk, FsyncPolicy::Everysec);
