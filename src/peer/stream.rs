@@ -235,6 +235,15 @@ impl ReplicationStream {
         self.acked
     }
 
+    /// The sequence number of the last unacknowledged change that later frames may overtake.
+    pub fn last_large_change(&self) -> Option<u64> {
+        self.retained
+            .iter()
+            .chain(&self.ready)
+            .rfind(|piece| piece.is_large)
+            .map(|piece| piece.last)
+    }
+
     /// Whether the peer must run anti-entropy with this node.
     pub const fn has_gap(&self) -> bool {
         self.gap.is_some()

@@ -45,6 +45,7 @@ use crate::storage::store::vnode_read::VnodeRead;
 
 use super::RepairService;
 use super::commands::{DivergenceCheck, Repair};
+use super::periodic_partners::is_periodic_partner;
 use super::transfer::{EntryCost, EntryTransfer, ExchangeWork};
 
 /// Exchanges restart if their peer is silent for this long. Longer than any wait that a budget
@@ -252,12 +253,7 @@ impl RepairService {
         let shared: Vec<VnodeId> = self.cluster.shared_vnodes(peer).collect();
         self.exchanges.locks.lock().retain(other, &shared);
         self.exchanges.locks.lock().set_remote(other, self.cluster.routes.is_remote(peer));
-        let ours = shared
-            .into_iter()
-            .filter(|&vnode| {
-                is_initiator(me, other, vnode) && self.cluster.is_periodic_partner(vnode, peer)
-            })
-            .collect();
+        let ours = shared.into_iter().filter(|&vnode| is_initiator(me, other, vnode)).collect();
         self.exchanges.schedule.lock().on_link_up(other, ours, self.exchanges.now());
         self.exchanges.mailbox(peer).wake();
     }
@@ -493,7 +489,11 @@ impl RepairService {
         let busy = |vnode| !locks.is_free(vnode, node, now);
         let urgent = self.cluster.unsettled.read(|pending| pending.urgent(node, is_eligible, busy));
         let next = self.exchanges.schedule.lock().next(node, now, urgent, busy);
-        next.map(|(vnode, need)| (vnode, ExchangePurpose::Need(need)))
+        drop(locks);
+        let (vnode, need) = next?;
+        let is_wanted =
+            need != ExchangeTrigger::Periodic || is_periodic_partner(&self.cluster, vnode, peer);
+        is_wanted.then_some((vnode, ExchangePurpose::Need(need)))
     }
 
     async fn begin_exchange(
@@ -921,6 +921,15 @@ impl RepairService {
         }
         self.metrics.exchanges.bump();
         self.record_exchange(peer);
+        if let ExchangePurpose::Need(ExchangeTrigger::Periodic) = active.reason {
+            // The replicas that are no partners are compared through this one.
+            let is_indirect = |&other: &MemberIndex| {
+                self.replication.is_linked(other)
+                    && !is_periodic_partner(&self.cluster, vnode, other)
+            };
+            let indirect = self.cluster.routes.keepers(vnode).filter(is_indirect);
+            indirect.for_each(|other| self.record_exchange(other));
+        }
         if outcome.buckets > 0 {
             self.metrics.exchanges_differing.bump();
             self.metrics.exchange_keys_differing.add(u64::from(outcome.divergence.keys));

@@ -10,6 +10,7 @@ pub mod gc_watermark;
 pub(super) mod handoff;
 pub(super) mod part_transfer;
 pub(super) mod peer_state;
+mod periodic_partners;
 mod range_sync;
 pub(super) mod readiness;
 pub(super) mod transfer;

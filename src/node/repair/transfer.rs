@@ -42,6 +42,9 @@ const LINK_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// How long a link stays open after an entry could not be read. Clients share it.
 const READ_RETRY_DELAY: Duration = Duration::from_secs(5);
 
+/// How long entries wait for a large record. That may itself wait for an entry from this task.
+const LARGE_RECORD_WAIT_MAX: Duration = Duration::from_secs(1);
+
 /// Entries collected per read of the vnode.
 const ENTRIES_AT_ONCE: usize = 64;
 
@@ -188,7 +191,8 @@ impl RepairService {
         let count = session.entry_cost.entries_within(allowance);
         let upto = transfer.hashes.len().min(transfer.sent + count);
         let some = &transfer.hashes[transfer.sent..upto];
-        if !self.send_entries(session, transfer.vnode, some).await {
+        let barrier = self.wait_for_stream(session.peer, transfer.vnode);
+        if !self.send_entries_after(barrier, session, transfer.vnode, some).await {
             // Without them the exchange would be incomplete.
             return session.link.close(DownReason::Aborted);
         }
@@ -228,6 +232,38 @@ impl RepairService {
         vnode: VnodeId,
         hashes: &[u64],
     ) -> bool {
+        self.send_entries_after(std::future::ready(()), session, vnode, hashes).await
+    }
+
+    /// Waits until nothing sent to `peer` can overtake this node's writes so far, if the peer is up
+    /// to date otherwise. Its readers would see one key of a transaction before the others.
+    async fn wait_for_stream(&self, peer: MemberIndex, vnode: VnodeId) {
+        let routes = &self.cluster.routes;
+        if routes.route(vnode).coordinator != Some(routes.me())
+            || !routes.is_serving(vnode, peer)
+            || !self.replication.has_caught_up(peer)
+        {
+            return;
+        }
+        self.executor.wait_for_earlier_batches().await;
+        let Some(link) = self.replication.outbox(peer) else { return };
+        let last = link.with_stream(|stream| stream.last_large_change()).flatten().unwrap_or(0);
+        let deadline = Instant::now() + LARGE_RECORD_WAIT_MAX;
+        while link.with_stream(|stream| stream.acked() < last) == Some(true)
+            && Instant::now() < deadline
+        {
+            sleep(LINK_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Reads the entries, then awaits `barrier`, and then sends them.
+    async fn send_entries_after(
+        &self,
+        barrier: impl Future<Output = ()>,
+        session: &mut ExchangeSession,
+        vnode: VnodeId,
+        hashes: &[u64],
+    ) -> bool {
         let mut records = RecordBuffer::default();
         let mut gather = |record: &[u8]| match record.len() > FORWARD_SIZE_MAX {
             false => records.push(record),
@@ -252,6 +288,18 @@ impl RepairService {
                 (watermark, purged, keys.records_of(hashes, &mut take, &mut gather))
             })
         });
+        if !cold.is_empty() {
+            match self.read_cold_records(vnode, cold).await {
+                Ok(read) => read.iter().for_each(|record| records.push(record)),
+                Err(why) => {
+                    // If the exchange ended without it, a watermark would declare it deleted.
+                    error!(vnode = vnode.0, %why, "cannot read a record from disk; the exchange starts again");
+                    sleep(READ_RETRY_DELAY).await;
+                    return false;
+                }
+            }
+        }
+        barrier.await;
         if !self.commit_before_sending(vnode).await {
             return false;
         }
@@ -264,17 +312,6 @@ impl RepairService {
         for (key, entry) in very_large {
             if !self.send_in_parts(session, (vnode, &watermark), &key, entry).await {
                 return false;
-            }
-        }
-        if !cold.is_empty() {
-            match self.read_cold_records(vnode, cold).await {
-                Ok(read) => read.iter().for_each(|record| records.push(record)),
-                Err(why) => {
-                    // If the exchange ended without it, a watermark would declare it deleted.
-                    error!(vnode = vnode.0, %why, "cannot read a record from disk; the exchange starts again");
-                    sleep(READ_RETRY_DELAY).await;
-                    return false;
-                }
             }
         }
         let count = records.ends.len();
@@ -335,10 +372,7 @@ impl RepairService {
     ) -> io::Result<Vec<Vec<u8>>> {
         let store = self.engine.store.clone();
         let read = spawn_blocking(move || {
-            // A record that a full disk has not taken must not keep the peer's vnode unsettled.
-            let is_absent = |why: &io::Error| {
-                matches!(why.kind(), io::ErrorKind::NotFound | io::ErrorKind::WriteZero)
-            };
+            let is_absent = |why: &io::Error| why.kind() == io::ErrorKind::NotFound;
             let all = cold.iter().map(|record| store.fetch(vnode, record));
             all.filter(|read| !read.as_ref().is_err_and(is_absent)).collect()
         });

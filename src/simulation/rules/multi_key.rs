@@ -7,6 +7,7 @@ use crate::harness::StopOnDrop;
 use crate::platform::thread;
 use crate::simulation::seeds::simulate;
 use crate::support::client::Value;
+use crate::support::cluster::{Cluster, Options};
 
 use super::{EVENTUAL, QUORUM, await_equal, run, settle, start, try_run};
 
@@ -66,6 +67,27 @@ fn mget_at_a_lagging_replica_sees_no_part_of_an_mset() {
             let seen = [(); 20].map(|()| common_value(run(cluster, 3, &on_keys("MGET", ""))));
             assert_ne!(seen.first(), seen.last());
         });
+    });
+}
+
+/// n2 has the write before n3, and they compare all vnodes in a second.
+#[test]
+fn periodic_exchange_shows_a_replica_no_part_of_an_mset() {
+    simulate(|| {
+        let args = "--vnodes 64 --layout together --exchange-interval 1";
+        let cluster = &Cluster::with(Options::new(3, 3, 1, 2).together().args(args));
+        let mut reader = cluster.client(3);
+        assert_eq!(reader.run("READONLY").expect("a reply"), Value::ok());
+        for (old, new) in [("a", "b"), ("c", "d"), ("e", "f")] {
+            settle();
+            run(cluster, 1, &on_keys("KV.QUORUM W 3 MSET", old));
+            cluster.stall(&[1], &[3]);
+            run(cluster, 1, &on_keys("MSET", new));
+            thread::sleep(Duration::from_millis(150));
+            let reply = reader.run(&on_keys("MGET", "")).expect("a reply");
+            assert_eq!(common_value(reply), Value::bulk(old));
+            cluster.heal();
+        }
     });
 }
 

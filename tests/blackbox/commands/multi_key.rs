@@ -18,8 +18,7 @@ const WITHIN: Duration = Duration::from_secs(60);
 const CHANGES_MIN: usize = 40;
 
 fn start(nodes: usize, r: usize, args: &str) -> Cluster {
-    // An exchange goes key by key, and may bring a replica part of a write ahead of its stream.
-    let args = format!("--threads 4 --exchange-interval 0 --request-timeout-ms 30000 {args}");
+    let args = format!("--threads 4 --exchange-interval 1 --request-timeout-ms 30000 {args}");
     Cluster::with(Options::new(nodes, nodes, r, nodes.min(2)).together().args(&args))
 }
 
