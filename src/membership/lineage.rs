@@ -15,14 +15,30 @@
 //! fork causes a *reset*. Keys on it that were deleted meanwhile then return too, because nothing
 //! tells them from those that were lost.
 //!
+//! A single replacement starts a *minor* fork. That concerns only a directory that has acknowledged
+//! writes alone, at a client's request.
+//!
 //! Invariants: a replaced directory confirms no watermark before it has met all members, and has
 //! sent them its fork. A node sends its fork ahead of any watermark. A link is used only between
 //! nodes with the same number of resets.
 
 use crate::base::wire::{Cursor, WireError, WireWrite};
 
-/// A fork is `the number of forks so far:24 │ random:40`, so a later one is greater.
-const RANDOM_BITS: u32 = 40;
+/// A fork is `the number of forks so far:16 │ random:32 │ minor forks since:16`, so a later one is
+/// greater.
+const COUNT_SHIFT: u32 = 48;
+const MINOR_BITS: u32 = 16;
+
+/// What a directory has that a watermark could erase.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DirectoryContents {
+    /// No keys, watermarks or keyspaces.
+    Blank,
+    /// Writes that were acknowledged by their keyspace's contract.
+    Replicated,
+    /// Also writes that were acknowledged without a second copy.
+    SoleCopies,
+}
 
 /// Whether a directory continues its member's last one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -70,18 +86,28 @@ impl Lineage {
         self.resets = self.resets.saturating_add(1);
     }
 
-    /// Handles a peer's handshake. `is_blank`: this directory has no keys, watermarks or keyspaces.
-    pub fn on_handshake(&mut self, theirs: &Lineage, is_blank: bool) {
+    /// Whether both know the same fork, apart from minor ones.
+    pub fn shares_fork_with(&self, other: &Lineage) -> bool {
+        self.fork >> MINOR_BITS == other.fork >> MINOR_BITS
+    }
+
+    /// Handles a peer's handshake.
+    pub fn on_handshake(&mut self, theirs: &Lineage, contents: impl FnOnce() -> DirectoryContents) {
         self.resets = self.resets.max(theirs.resets);
-        self.on_reported_fork(theirs.fork, is_blank);
+        self.on_reported_fork(theirs.fork, contents);
         if !self.is_intact() && !theirs.is_intact() {
             self.continuity = Continuity::ReplacedWithOthers;
         }
     }
 
     /// A peer knows this fork, which may have started without this directory.
-    pub fn on_reported_fork(&mut self, fork: u64, is_blank: bool) {
-        if fork > self.fork && !is_blank {
+    pub fn on_reported_fork(&mut self, fork: u64, contents: impl FnOnce() -> DirectoryContents) {
+        let is_concerned = || match contents() {
+            DirectoryContents::Blank => false,
+            DirectoryContents::Replicated => !self.shares_fork_with(&Lineage { fork, ..*self }),
+            DirectoryContents::SoleCopies => true,
+        };
+        if fork > self.fork && is_concerned() {
             self.reset();
         }
         self.on_fork(fork);
@@ -92,16 +118,15 @@ impl Lineage {
         self.fork = self.fork.max(fork);
     }
 
-    /// All members are linked. `has_spare_copy`: acknowledged writes are on two disks or more.
-    pub fn on_all_linked(&mut self, has_spare_copy: bool, random: u64) {
-        let may_have_lost_writes = match std::mem::take(&mut self.continuity) {
-            Continuity::Intact => false,
-            Continuity::Replaced => !has_spare_copy,
-            Continuity::ReplacedWithOthers => true,
-        };
-        if may_have_lost_writes {
-            let count = (self.fork >> RANDOM_BITS) + 1;
-            self.on_fork(count << RANDOM_BITS | random >> (u64::BITS - RANDOM_BITS));
+    /// All members are linked. `has_spare_copy`: every contract puts a write on two disks or more.
+    pub fn on_all_linked(&mut self, has_spare_copy: bool, random: u32) {
+        match std::mem::take(&mut self.continuity) {
+            Continuity::Intact => {}
+            Continuity::Replaced if has_spare_copy => self.fork = self.fork.saturating_add(1),
+            Continuity::Replaced | Continuity::ReplacedWithOthers => {
+                let count = (self.fork >> COUNT_SHIFT) + 1;
+                self.on_fork(count << COUNT_SHIFT | u64::from(random) << MINOR_BITS);
+            }
         }
     }
 
@@ -124,6 +149,7 @@ impl Lineage {
 
 #[cfg(test)]
 mod tests {
+    use super::DirectoryContents::*;
     use super::*;
 
     const OLD: Lineage = Lineage { fork: 7, resets: 0, continuity: Continuity::Intact };
@@ -131,16 +157,24 @@ mod tests {
 
     fn refilled_from(peers: [Lineage; 2], has_spare_copy: bool) -> Lineage {
         let mut own = EMPTY;
-        peers.iter().for_each(|peer| own.on_handshake(peer, true));
+        peers.iter().for_each(|peer| own.on_handshake(peer, || Blank));
         own.on_all_linked(has_spare_copy, 0);
         own
     }
 
     #[test]
-    fn fork_starts_only_if_an_acknowledged_write_may_be_lost() {
-        assert_eq!(refilled_from([OLD, OLD], true), OLD);
-        assert!(refilled_from([OLD, OLD], false).fork > OLD.fork);
-        assert!(refilled_from([EMPTY, OLD], true).fork > OLD.fork);
+    fn watermarks_are_reset_only_if_an_acknowledged_write_may_be_lost() {
+        let resets_of_old = |cluster: Lineage| {
+            [Blank, Replicated, SoleCopies].map(|contents| {
+                let mut returning = OLD;
+                returning.on_handshake(&cluster, || contents);
+                returning.resets
+            })
+        };
+        assert_eq!(resets_of_old(OLD), [0, 0, 0]);
+        assert_eq!(resets_of_old(refilled_from([OLD, OLD], true)), [0, 0, 1]);
+        assert_eq!(resets_of_old(refilled_from([OLD, OLD], false)), [0, 1, 1]);
+        assert_eq!(resets_of_old(refilled_from([EMPTY, OLD], true)), [0, 1, 1]);
     }
 
     #[test]
@@ -148,9 +182,9 @@ mod tests {
         let mut cluster = refilled_from([EMPTY, OLD], true);
         for resets in 1..=2 {
             let mut returning = OLD;
-            returning.on_handshake(&cluster, false);
+            returning.on_handshake(&cluster, || Replicated);
             assert!(returning.resets > cluster.resets);
-            cluster.on_handshake(&returning, false);
+            cluster.on_handshake(&returning, || Replicated);
             assert_eq!(returning, cluster);
             assert_eq!(cluster.resets, resets);
         }

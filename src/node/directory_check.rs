@@ -12,7 +12,7 @@ use tracing::{debug, error, warn};
 
 use crate::base::id::{Actor, MemberIndex};
 use crate::membership::incarnation::Incarnation;
-use crate::membership::lineage::Lineage;
+use crate::membership::lineage::{DirectoryContents, Lineage};
 use crate::peer::message::Message;
 use crate::runtime::host;
 use crate::runtime::task::{block_in_place, spawn_blocking};
@@ -55,9 +55,9 @@ impl DirectoryCheck {
             self.check_incarnation(remembered)?;
         }
         let Some(theirs) = &handshake.lineage else { return Ok(()) };
-        let own = self.learn(|own| own.on_handshake(theirs, self.is_blank()))?;
+        let own = self.learn(|own| own.on_handshake(theirs, || self.contents()))?;
         // The peer has reset as often, or does so on this node's handshake before it uses the link.
-        match [theirs.resets, self.replication.announced_lineage(peer).resets].contains(&own.resets)
+        match [theirs.resets, self.replication.announced(peer).lineage.resets].contains(&own.resets)
         {
             true => Ok(()),
             false => Err(io::Error::other(
@@ -69,20 +69,26 @@ impl DirectoryCheck {
     /// Handles a new link. The caller holds the `link_up_lock`.
     pub(super) fn on_link_up(&self, peer: MemberIndex) {
         let fork = self.engine.node_state.lineage().fork;
-        if fork != self.replication.announced_lineage(peer).fork {
+        if fork != self.replication.announced(peer).lineage.fork {
             self.send_fork(peer, fork, false);
         }
         self.review();
     }
 
-    fn is_blank(&self) -> bool {
+    fn contents(&self) -> DirectoryContents {
         let store = &self.engine.store;
         let is_blank =
             |vnode| store.counts(vnode).key_count == 0 && store.watermark(vnode).is_none();
         // The rings of another fork may displace those in which a peer has keys.
         let has_own_rings =
             self.engine.node_state.lineage().fork > 0 && self.cluster.has_keyspaces();
-        !has_own_rings && self.engine.vnodes().all(is_blank)
+        if !has_own_rings && self.engine.vnodes().all(is_blank) {
+            DirectoryContents::Blank
+        } else if self.engine.node_state.has_sole_copies() {
+            DirectoryContents::SoleCopies
+        } else {
+            DirectoryContents::Replicated
+        }
     }
 
     /// Applies what a peer has reported, and passes a new fork on to the other peers.
@@ -132,19 +138,21 @@ impl DirectoryCheck {
         Ok(())
     }
 
-    /// Handles the fork of `peer`. `is_new`: that has just started it.
-    pub(super) fn on_fork(&self, peer: MemberIndex, fork: u64, is_new: bool) {
+    /// Handles the fork of `peer`. `is_new`: that has just started it. Returns whether the link is
+    /// still in use; if not, the watermarks in its further messages may be void.
+    pub(super) fn on_fork(&self, peer: MemberIndex, fork: u64, is_new: bool) -> bool {
         let persist = || {
             let _links = self.replication.link_up_lock.lock();
             match is_new {
                 true => self.update_lineage(|own| own.on_fork(fork)),
-                false => self.learn(|own| own.on_reported_fork(fork, self.is_blank())),
+                false => self.learn(|own| own.on_reported_fork(fork, || self.contents())),
             }
         };
         if let Err(why) = block_in_place(persist) {
             error!(%why, "cannot persist the cluster's lineage; closing the link");
             self.replication.close_link(peer);
         }
+        self.replication.outbox(peer).is_some_and(|link| !link.is_closed())
     }
 
     /// Accepts the directory if all members are linked, since each has then checked it. The caller
@@ -154,15 +162,9 @@ impl DirectoryCheck {
             return;
         }
         self.is_accepted.store(true, Ordering::Release);
-        let (state, me) = (&self.engine.node_state, self.cluster.id());
+        let state = &self.engine.node_state;
         if state.is_complete() {
-            // An earlier release would take each write of a drawn actor for an orphan.
-            self.engine.store.set_actor(
-                match self.replication.member_without(Capability::Lineage) {
-                    Some(_) => Actor::new(me, state.boot()),
-                    None => state.incarnation().lasting_actor(me),
-                },
-            );
+            self.engine.store.set_actor(self.checked_actor());
         }
         if !state.lineage().is_intact()
             && let Err(why) = self.end_replacement()
@@ -171,9 +173,30 @@ impl DirectoryCheck {
         }
     }
 
+    /// Whether only a handshake can give a review something to do.
+    fn is_settled(&self) -> bool {
+        let state = &self.engine.node_state;
+        self.is_accepted.load(Ordering::Acquire)
+            && state.lineage().is_intact()
+            && self.engine.actor() == self.checked_actor()
+    }
+
+    /// The actor of a directory that all members have checked.
+    fn checked_actor(&self) -> Actor {
+        let (state, me) = (&self.engine.node_state, self.cluster.id());
+        // An earlier release would take each write of a drawn actor for an orphan.
+        match self.replication.member_without(Capability::Lineage) {
+            Some(_) => Actor::new(me, state.boot()),
+            None => state.incarnation().lasting_actor(me),
+        }
+    }
+
     pub(super) async fn review_loop(self: Arc<Self>) {
         loop {
             sleep(REVIEW_INTERVAL).await;
+            if self.is_settled() {
+                continue;
+            }
             let check = self.clone();
             let review = move || {
                 let _links = check.replication.link_up_lock.lock();
@@ -189,7 +212,7 @@ impl DirectoryCheck {
             ownership.quorums.keyspace_rings.values().chain([&ownership.quorums.main]);
         let has_spare_copy = !ownership.peers.is_empty() && quorums.all(|quorums| quorums.w > 1);
         let mut lineage = state.lineage();
-        lineage.on_all_linked(has_spare_copy, host::random_u64()?);
+        lineage.on_all_linked(has_spare_copy, host::random_u64()? as u32);
         // Sent first: once the directory is intact, it may confirm a watermark.
         if lineage.fork != state.lineage().fork {
             self.cluster.peers().for_each(|peer| self.send_fork(peer, lineage.fork, true));

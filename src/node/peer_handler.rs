@@ -66,6 +66,8 @@ struct LinkReader {
     announced_lossy: bool,
     /// Whether the batch must be acknowledged although it contains no write.
     must_ack: bool,
+    /// Whether the rest of the link's messages must be ignored, and not acknowledged.
+    is_void: bool,
     /// Partially received large records, in order.
     partial_records: VecDeque<PartialRecord>,
     /// Dependent records that cannot be merged yet.
@@ -103,7 +105,8 @@ impl PeerHandler for NodePeerHandler {
     /// recorded for it has lost its state.
     fn handshake_payload(&self, to: NodeId) -> Vec<u8> {
         let node = &self.node;
-        node.replication.handshake_for(node.cluster.routes.index(to), &node.engine).encode()
+        let (peer, keyspaces) = (node.cluster.routes.index(to), node.linear.keyspace_summary());
+        node.replication.handshake_for(peer, &node.engine, keyspaces).encode()
     }
 
     fn on_link_up(
@@ -116,7 +119,8 @@ impl PeerHandler for NodePeerHandler {
         let node = &self.node;
         let index = node.cluster.routes.index(peer).ok_or("not a member")?;
         let handshake = HandshakeInfo::decode(handshake).map_err(|error| error.to_string())?;
-        node.cluster.check_peer_config(&node.engine.node_state, index, &handshake)?;
+        let keyspaces = node.linear.keyspace_summary();
+        node.cluster.check_peer_config(&node.engine.node_state, index, &handshake, &keyspaces)?;
         let supports_users = handshake.capabilities.has(Capability::Users);
         node.check_peer_users(supports_users)?;
         node.cluster
@@ -124,14 +128,14 @@ impl PeerHandler for NodePeerHandler {
             .set_allows_together(index, handshake.capabilities.has(Capability::LayoutTogether));
         let _one = node.replication.link_up_lock.lock();
         node.directory_check.on_handshake(index, &handshake).map_err(|error| error.to_string())?;
-        let (announced_start, announced_lossy) = node.replication.announced_state(index);
-        if announced_start != node.engine.node_state.incarnation().start {
+        let announced = node.replication.announced(index);
+        if announced.start != node.engine.node_state.incarnation().start {
             return Err(
                 "handshake rejected: local incarnation changed during the handshake; reconnecting"
                     .into(),
             );
         }
-        if node.engine.is_ignoring_changes() && !announced_lossy {
+        if node.engine.is_ignoring_changes() && !announced.is_lossy {
             return Err(
                 "handshake rejected: the WAL became unwritable during the handshake; reconnecting"
                     .into(),
@@ -141,8 +145,9 @@ impl PeerHandler for NodePeerHandler {
             batch: node.executor.batch(),
             scanner: RequestScanner::new(),
             reply: Reply::default(),
-            announced_lossy,
+            announced_lossy: announced.is_lossy,
             must_ack: false,
+            is_void: false,
             partial_records: VecDeque::new(),
             waiting: SharedWaitingRecords::default(),
             arriving_state: None,
@@ -244,6 +249,9 @@ impl PeerHandler for NodePeerHandler {
             }
             node.prefetch(ahead.iter().map(|(message, _)| message));
             for (message, number) in &ahead {
+                if reader.is_void {
+                    break;
+                }
                 node.handle_message(reader, index, message, *number);
                 node.executor.router.serve_blocked_clients(&mut reader.batch);
             }
@@ -264,6 +272,7 @@ impl PeerHandler for NodePeerHandler {
         node.metrics.deltas_received.add(messages.change_count());
         let is_durable = !node.engine.is_ignoring_changes();
         let must_ack = std::mem::take(&mut reader.must_ack) || messages.change_count() > 0;
+        let must_ack = must_ack && !reader.is_void;
         if must_ack && (is_durable || reader.announced_lossy) {
             node.replication.acknowledge_to(index, upto, reader.batch.to(index));
         }
@@ -465,7 +474,9 @@ impl Node {
             }
             Message::EntrySent { id } => reader.waiting.lock().on_answered(id),
             Message::AuthorProgress { body } => self.repair.on_progress_report(peer, body),
-            Message::Fork { fork, is_new } => self.directory_check.on_fork(peer, fork, is_new),
+            Message::Fork { fork, is_new } => {
+                reader.is_void = !self.directory_check.on_fork(peer, fork, is_new);
+            }
             Message::GcWatermarks { body } => self.repair.on_gc_watermarks(peer, body),
             Message::PutAck { id, ok } => match self.replication.take_put_rpc(peer, id) {
                 Some(PendingRpc::Hint(sent)) => self.repair.on_hint_ack(&sent, ok),

@@ -25,6 +25,7 @@ use crate::storage::node_state::NodeState;
 use super::Cluster;
 use super::config_fingerprint::ConfigFingerprint;
 use super::handshake::HandshakeInfo;
+use super::keyspace_summary::KeyspaceSummary;
 
 /// The result of a peer's latest handshake with this process.
 #[derive(Clone, Debug, Default)]
@@ -178,6 +179,7 @@ impl Cluster {
         node_state: &NodeState,
         peer: MemberIndex,
         handshake: &HandshakeInfo,
+        keyspaces: &KeyspaceSummary,
     ) -> Result<(), LinkRejection> {
         let (me, node) = (self.id, self.routes.node(peer));
         let fingerprint = self.config_fingerprint();
@@ -207,7 +209,11 @@ impl Cluster {
             }
             _ => None,
         };
-        let difference = difference.or_else(|| match seeds {
+        let other_fork = handshake.lineage.filter(|it| !it.shares_fork_with(&node_state.lineage()));
+        let conflict = other_fork.and_then(|_| {
+            keyspaces.conflict((me, &topology), (node, handshake.epoch, &handshake.keyspaces))
+        });
+        let difference = conflict.or(difference).or_else(|| match seeds {
             Some((SeedOwner::Neither, _)) => Some(format!(
                 "the data of {} and of {} were begun with different secrets; one of them must \
                  restart with an empty data directory",

@@ -3,7 +3,7 @@
 //! ```text
 //!  | incarnation … incarnations | fingerprint | capabilities 0-7 u8 | replaced u8 |
 //!  | epoch u64 | fenced u64 | client address | capabilities 8-63 varint, omitted if 0 |
-//!  | listener ports | lineage |
+//!  | listener ports | lineage | keyspaces |
 //! ```
 //!
 //! Releases only append fields. A reader ignores what follows the fields that it knows, and takes
@@ -19,6 +19,7 @@ use crate::ring::topology::{Epoch, decode_text};
 use super::advertised_address::ListenerPorts;
 use super::capabilities::Capabilities;
 use super::config_fingerprint::ConfigFingerprint;
+use super::keyspace_summary::KeyspaceSummary;
 
 /// The state and capabilities that each node sends when a link starts.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -53,6 +54,8 @@ pub(in crate::node) struct HandshakeInfo {
     pub(in crate::node) listener_ports: ListenerPorts,
     /// The lineage of its data directory; `None` from an earlier release.
     pub(in crate::node) lineage: Option<Lineage>,
+    /// Its keyspaces; sent with the lineage.
+    pub(in crate::node) keyspaces: KeyspaceSummary,
 }
 
 impl HandshakeInfo {
@@ -89,7 +92,10 @@ impl HandshakeInfo {
                 bytes.put_u16(self.listener_ports.tls);
                 bytes.put_u8(u8::from(self.listener_ports.is_tls_only));
             }
-            self.lineage.iter().for_each(|lineage| lineage.encode(&mut bytes));
+            if let Some(lineage) = &self.lineage {
+                lineage.encode(&mut bytes);
+                self.keyspaces.encode(&mut bytes);
+            }
         }
         bytes
     }
@@ -112,6 +118,7 @@ impl HandshakeInfo {
             client_address: None,
             listener_ports: ListenerPorts::default(),
             lineage: None,
+            keyspaces: KeyspaceSummary::default(),
         };
         if !at.is_empty() {
             handshake.capabilities.0 = at.u8()?.into();
@@ -140,6 +147,7 @@ impl HandshakeInfo {
         }
         if !at.is_empty() {
             handshake.lineage = Some(Lineage::decode(&mut at)?);
+            handshake.keyspaces = KeyspaceSummary::decode(&mut at)?;
         }
         // The host appears in client replies whose fields are separated by spaces and commas.
         let is_token =
@@ -182,6 +190,7 @@ mod tests {
             client_address: None,
             listener_ports: ListenerPorts::default(),
             lineage: None,
+            keyspaces: KeyspaceSummary::default(),
         }
     }
 

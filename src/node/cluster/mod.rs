@@ -14,6 +14,7 @@ pub(crate) mod disk_state;
 pub(super) mod epoch_fence;
 pub(super) mod handover;
 pub(super) mod handshake;
+pub(super) mod keyspace_summary;
 mod layout;
 pub mod members;
 mod regions;

@@ -31,6 +31,7 @@ use crate::runtime::lock::{Mutex, RwLock};
 use crate::runtime::task::{Task, TaskSet, spawn, spawn_blocking};
 use crate::runtime::time::{Instant, Ticker, sleep};
 
+use super::cluster::keyspace_summary::KeyspaceSummary;
 use super::common::options::Options;
 use super::request::Executor;
 use super::request::group::LinearGroup;
@@ -164,6 +165,14 @@ impl LinearService {
     }
 
     // ---- links ----
+
+    /// This node's keyspaces, for a handshake.
+    pub(super) fn keyspace_summary(&self) -> KeyspaceSummary {
+        let views = self.views();
+        KeyspaceSummary::new(&self.executor.cluster.topology(), |group| {
+            views.iter().find(|view| view.spec.id == group).is_none_or(GroupView::may_have_log)
+        })
+    }
 
     /// Sends signs of life from the gossip thread for as long as the links live: a leader's to all
     /// members, the others' to the leaders.

@@ -71,6 +71,10 @@ impl GroupView {
         }
     }
 
+    pub(super) fn may_have_log(&self) -> bool {
+        self.role == "loading" || self.last > LogIndex(0)
+    }
+
     pub(super) fn update<T>(
         &mut self,
         me: NodeId,

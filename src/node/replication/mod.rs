@@ -10,12 +10,11 @@ pub(super) mod pending_rpc;
 pub(super) mod streams;
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use crate::base::id::{MemberIndex, NodeId};
 use crate::coordinator::handover::DeathVote;
-use crate::membership::lineage::Lineage;
 use crate::metrics::counters::Metrics;
 use crate::peer::link;
 use crate::peer::message::Message;
@@ -36,6 +35,7 @@ use super::engine::Engine;
 
 use ack_waiters::PeerStream;
 use pending_rpc::PendingRpc;
+use streams::AnnouncedState;
 
 /// Replication state for one peer.
 #[derive(Debug)]
@@ -45,11 +45,7 @@ struct PeerReplication {
     incoming: Mutex<StreamReceiver>,
     /// Number of links that have come up.
     link_count: AtomicU32,
-    /// This node's start number as announced in the current or pending handshake.
-    announced_start: AtomicU32,
-    /// Whether that handshake announced that this node may have lost data, or stores no writes.
-    announced_lossy: AtomicBool,
-    announced_lineage: Mutex<Lineage>,
+    announced: Mutex<AnnouncedState>,
     /// The [`Capabilities`] of the peer's last handshake.
     capabilities: AtomicU64,
     /// Rate limiter for background traffic to the peer.
@@ -74,9 +70,7 @@ impl PeerReplication {
             stream: PeerStream::new(bounds),
             incoming: Mutex::default(),
             link_count: AtomicU32::new(0),
-            announced_start: AtomicU32::new(0),
-            announced_lineage: Mutex::default(),
-            announced_lossy: AtomicBool::new(false),
+            announced: Mutex::default(),
             capabilities: AtomicU64::new(Capabilities::ASSUMED.0),
             rate_limiter: Arc::default(),
             drain_lock: tokio::sync::Mutex::default(),
@@ -99,8 +93,7 @@ impl PeerReplication {
     fn reset(&self, bounds: BacklogLimits) {
         self.stream.reset(bounds);
         *self.incoming.lock() = StreamReceiver::default();
-        self.announced_start.store(0, Ordering::Release);
-        self.announced_lossy.store(false, Ordering::Release);
+        *self.announced.lock() = AnnouncedState::default();
         self.capabilities.store(Capabilities::ASSUMED.0, Ordering::Release);
         self.last_reply_ms.store(0, Ordering::Release);
         self.last_ack_ms.store(0, Ordering::Release);

@@ -26,11 +26,21 @@ use crate::base::id::{MemberIndex, NodeId};
 use crate::membership::lineage::Lineage;
 use crate::node::cluster::capabilities::{Capabilities, Capability};
 use crate::node::cluster::handshake::HandshakeInfo;
+use crate::node::cluster::keyspace_summary::KeyspaceSummary;
 use crate::node::engine::Engine;
 use crate::peer::outbox::Outbox;
 use crate::peer::stream::{ReplicationLag, ReplicationStream, ResumeInfo};
 
 use super::Replication;
+
+/// What this node said about itself in the current or pending handshake with a peer.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::node) struct AnnouncedState {
+    pub(in crate::node) start: u32,
+    /// Whether it may have lost data, or stores no writes.
+    pub(in crate::node) is_lossy: bool,
+    pub(in crate::node) lineage: Lineage,
+}
 
 impl Replication {
     /// Builds this node's handshake for `peer`.
@@ -38,6 +48,7 @@ impl Replication {
         &self,
         peer: Option<MemberIndex>,
         engine: &Engine,
+        keyspaces: KeyspaceSummary,
     ) -> HandshakeInfo {
         let state = peer.map(|peer| &self.peers[usize::from(peer)]);
         let (known_run, stream_position) =
@@ -45,10 +56,6 @@ impl Replication {
         let incarnation = engine.node_state.incarnation();
         let is_lossy = engine.is_ignoring_changes()
             || !self.cluster.unsettled.read(|pending| pending.recovery().is_eligible());
-        if let Some(state) = state {
-            state.announced_start.store(incarnation.start, Ordering::Release);
-            state.announced_lossy.store(is_lossy, Ordering::Release);
-        }
         let (run, topology) = (self.run, self.cluster.topology());
         let (placement_hash, epoch) = (topology.placement_hash(), topology.epoch());
         let (incarnations, fingerprint) =
@@ -63,7 +70,10 @@ impl Replication {
         if !engine.node_state.is_complete() {
             lineage.on_replaced();
         }
-        state.into_iter().for_each(|state| *state.announced_lineage.lock() = lineage);
+        if let Some(state) = state {
+            *state.announced.lock() =
+                AnnouncedState { start: incarnation.start, is_lossy, lineage };
+        }
         HandshakeInfo {
             incarnation,
             run,
@@ -76,6 +86,7 @@ impl Replication {
             capabilities,
             has_replaced_peer,
             lineage: Some(lineage),
+            keyspaces,
             epoch,
             fenced: self.cluster.fenced(),
             client_address: self.cluster.client_addresses().get(&self.cluster.id()).cloned(),
@@ -97,19 +108,9 @@ impl Replication {
         Some(self.peers[usize::from(peer)].incoming.lock().resume_position().0)
     }
 
-    /// What the handshake announced to `peer`: this node's start number, and whether it may have
-    /// lost data.
-    pub(in crate::node) fn announced_state(&self, peer: MemberIndex) -> (u32, bool) {
-        let state = &self.peers[usize::from(peer)];
-        (
-            state.announced_start.load(Ordering::Acquire),
-            state.announced_lossy.load(Ordering::Acquire),
-        )
-    }
-
-    /// The lineage that the handshake announced to `peer`.
-    pub(in crate::node) fn announced_lineage(&self, peer: MemberIndex) -> Lineage {
-        *self.peers[usize::from(peer)].announced_lineage.lock()
+    /// What the handshake announced to `peer`.
+    pub(in crate::node) fn announced(&self, peer: MemberIndex) -> AnnouncedState {
+        *self.peers[usize::from(peer)].announced.lock()
     }
 
     /// Whether `peer` supports transactions; not assumed for a peer that was never linked.

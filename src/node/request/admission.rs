@@ -10,10 +10,12 @@ use crate::command::spec::error::EXEC_ABORT_PREFIX;
 use crate::command::spec::handler::AtomicCommand;
 use crate::command::spec::{ExecKind, Spec};
 use crate::coordinator::admission::AdmissionError;
+use crate::coordinator::quorum::QuorumOverride;
 use crate::coordinator::sloppy_quorum::QuorumPlan;
 use crate::node::common::{Request, RequestOutcome, reply_error};
 use crate::node::engine::WriteError;
 use crate::resp::reply::Reply;
+use crate::runtime::task::block_in_place;
 
 use super::quorum::QuorumCoordinator;
 
@@ -29,8 +31,8 @@ pub(super) enum Rejection {
 }
 
 impl QuorumCoordinator {
-    /// Decides whether a request that is routed to this node may run, and plans its quorum. Has no
-    /// side effects.
+    /// Decides whether a request that is routed to this node may run, and plans its quorum. May be
+    /// repeated, and changes no data.
     pub(super) fn admit(
         &self,
         request: &Request<'_>,
@@ -63,7 +65,25 @@ impl QuorumCoordinator {
         }
         let is_unsettled = |vnode| self.cluster.unsettled.contains(vnode);
         let may_be_stale = || self.engine.any_vnode(request, vnode, is_unsettled);
-        admission.plan(vnode, &request.traits(), may_be_stale).map_err(Rejection::Routing)
+        let plan = admission.plan(vnode, &request.traits(), may_be_stale);
+        if request.quorum_override != QuorumOverride::default()
+            && request.writes()
+            && plan.as_ref().is_ok_and(|plan| plan.effective.w == 1 && plan.effective.n > 1)
+        {
+            self.record_sole_copies()?;
+        }
+        plan.map_err(Rejection::Routing)
+    }
+
+    /// Marks the data directory before it first acknowledges a write alone: see
+    /// [`crate::membership::lineage`].
+    fn record_sole_copies(&self) -> Result<(), Rejection> {
+        let state = &self.engine.node_state;
+        if state.has_sole_copies() {
+            return Ok(());
+        }
+        block_in_place(|| state.record_sole_copies())
+            .map_err(|why| Rejection::Write(WriteError::Misconf(why.to_string())))
     }
 
     /// Why the local engine does not take a write, if it does not.

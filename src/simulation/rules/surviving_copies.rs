@@ -1,6 +1,7 @@
 //! Whatever else is lost, a write that some member's disk still has reaches every replica.
 
 use crate::simulation::seeds::simulate;
+use crate::storage::log::disk::local_disk;
 use crate::support::client::Value;
 use crate::support::cluster::{Cluster, Options};
 use crate::support::filler::noise;
@@ -9,6 +10,7 @@ use crate::support::poll::until;
 
 use super::{
     EVENTUAL, FILLERS, VNODES, WITHIN, await_equal, fill_vnodes, run, run_each, settle, start,
+    try_run,
 };
 
 /// Deletes keys in every vnode, and waits for the watermarks to pass them.
@@ -137,6 +139,91 @@ fn keys_of_keyspaces_that_empty_nodes_created_differently_stay_reachable() {
             (0..2).for_each(|_| settle());
             assert_eq!(run(cluster, 2, "EXISTS cart:old cart:new"), Value::Integer(2), "{later:?}");
         }
+    });
+}
+
+/// Creates `original` with a key, and then `later` on empty disks. Returns the original disks, of
+/// which n3 has its own again.
+fn create_unrelated_keyspaces(
+    cluster: &mut Cluster,
+    original: &str,
+    later: &[&str],
+) -> [Backup; 3] {
+    run(cluster, 1, &format!("KV.KEYSPACE CREATE bank: {original}"));
+    run(cluster, 1, "SET bank:1 kept");
+    fill_vnodes(cluster);
+    settle();
+    let disks = [1, 2, 3].map(|node| shut_down_and_back_up(cluster, node));
+    (1..=3).for_each(|node| cluster.wipe(node));
+    (1..=3).for_each(|node| cluster.launch(node));
+    for keyspace in later {
+        run(cluster, 1, &format!("KV.KEYSPACE CREATE {keyspace}"));
+    }
+    settle();
+    restart_on(cluster, 3, &disks[2]);
+    settle();
+    assert!((1..=3).all(|node| cluster.log_text(node).contains("have unrelated keyspaces")));
+    assert!(try_run(cluster, 3, "GET bank:1").is_rejection());
+    disks
+}
+
+const LATER_KEYSPACES: [&str; 2] = ["cart: LEVEL linear", "user: LEVEL linear"];
+
+#[test]
+fn linear_keyspace_that_empty_nodes_lack_returns_with_its_disks() {
+    simulate(|| {
+        for count in [1, 2] {
+            let cluster = &mut start(3, EVENTUAL, "");
+            let later = &LATER_KEYSPACES[..count];
+            let disks = create_unrelated_keyspaces(cluster, "LEVEL linear", later);
+            for node in [2, 1] {
+                restart_on(cluster, node, &disks[node - 1]);
+                assert_eq!(run(cluster, node, "GET bank:1"), Value::bulk("kept"));
+            }
+            assert_eq!(run(cluster, 1, "DBSIZE"), Value::Integer(FILLERS as i64 + 1));
+        }
+    });
+}
+
+#[test]
+fn disk_whose_linear_keyspace_is_given_up_is_merged() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        create_unrelated_keyspaces(cluster, "LEVEL linear", &LATER_KEYSPACES);
+        let log = cluster.log_text(3);
+        let named = log.split(' ').find(|word| word.starts_with("linear/")).unwrap().to_owned();
+        cluster.kill(3);
+        cluster.run_on(3, move |dir| local_disk().remove_dir(&dir.join(named)).unwrap());
+        cluster.launch(3);
+        (0..2).for_each(|_| settle());
+        assert_eq!(run(cluster, 1, "GET filler:0"), Value::bulk("1"));
+    });
+}
+
+#[test]
+fn change_of_keyspaces_decides_between_topologies_of_the_same_epoch() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        create_unrelated_keyspaces(cluster, "LEVEL quorum", &["cart: LEVEL quorum"]);
+        run(cluster, 1, "KV.KEYSPACE CREATE bank: LEVEL quorum");
+        assert_key_count(cluster, FILLERS + 1);
+    });
+}
+
+#[test]
+fn write_at_w_1_survives_a_start_without_its_disk() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        cluster.partition(&[3], &[1, 2]);
+        settle();
+        run_each(cluster, 3, 0..FILLERS, "KV.QUORUM W 1 SET sole:# 1");
+        let disk = shut_down_and_back_up(cluster, 3);
+        cluster.heal();
+        cluster.wipe(3);
+        cluster.launch(3);
+        raise_watermarks(cluster);
+        restart_on(cluster, 3, &disk);
+        assert_key_count(cluster, FILLERS);
     });
 }
 

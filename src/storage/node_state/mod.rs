@@ -168,6 +168,7 @@ impl NodeState {
             rotated_identity,
             stamp: Some(lock.stamp.clone()),
             lineage,
+            has_sole_copies: before.as_ref().is_some_and(|old| old.has_sole_copies),
         };
         if let Err(error) = write(dir, &state) {
             if !is_disk_full(&error) {
@@ -224,6 +225,19 @@ impl NodeState {
     /// The directory cannot be written. Nothing was changed.
     pub(crate) fn record_lineage(&self, lineage: Lineage) -> io::Result<()> {
         self.update(|state| state.lineage = lineage)
+    }
+
+    /// Whether the directory may have the only copy of an acknowledged write.
+    pub(crate) fn has_sole_copies(&self) -> bool {
+        self.with_state(|state| state.has_sole_copies)
+    }
+
+    /// Records that it may, from now on.
+    ///
+    /// # Errors
+    /// The directory cannot be written. Nothing was changed.
+    pub(crate) fn record_sole_copies(&self) -> io::Result<()> {
+        self.update(|state| state.has_sole_copies = true)
     }
 
     /// Whether the directory knows an incarnation that a peer remembers of this node.

@@ -13,6 +13,7 @@
 //! damaged 17 233        vnodes that had corrupt records; only with `whole no`
 //! apart 2               absent peers ([`super::absent_peers`]); only if there are any
 //! authors yes           all members support author watermarks; only once that is known
+//! sole yes              a client has asked this directory for W=1; only if so
 //! marks 9fd3… 10b2…     nonces of the latest starts ([`crate::membership::incarnation`])
 //! stamp 1835021-17…     differs in a copy of the directory ([`super::dir_lock`])
 //! lineage 1c0ffee00c0 0 0   fork, resets and continuity ([`crate::membership::lineage`])
@@ -70,6 +71,8 @@ pub struct NodeStateFile {
     pub stamp: Option<String>,
     /// The directory's lineage.
     pub lineage: Lineage,
+    /// Whether it has acknowledged a write alone, although the contract asks for more copies.
+    pub has_sole_copies: bool,
 }
 
 impl NodeStateFile {
@@ -97,6 +100,7 @@ pub(super) fn format(state: &NodeStateFile) -> String {
         uses_author_watermarks,
         stamp,
         lineage,
+        has_sole_copies,
     } = state;
     let yes = |flag: &bool| if *flag { "yes" } else { "no" };
     let (start, clean, complete) = (starts.last(), yes(clean), yes(complete));
@@ -113,6 +117,9 @@ pub(super) fn format(state: &NodeStateFile) -> String {
     text += &absent_peers.lines();
     if *uses_author_watermarks {
         text += "authors yes\n";
+    }
+    if *has_sole_copies {
+        text += "sole yes\n";
     }
     let (_, marks) = starts.retained();
     let marks: String = marks.map(|mark| format!(" {mark:016x}")).collect();
@@ -153,6 +160,7 @@ pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
             uses_author_watermarks: false,
             stamp: None,
             lineage: Lineage::default(),
+            has_sole_copies: false,
         });
     }
     let marked = text.strip_prefix(HEAD);
@@ -199,6 +207,7 @@ pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
         rotated_identity,
         stamp: value("stamp").map(str::to_owned),
         lineage: value("lineage").map_or(Some(Lineage::default()), parse_lineage)?,
+        has_sole_copies: flag("sole") == Some(true),
     })
 }
 
@@ -232,6 +241,7 @@ mod tests {
             uses_author_watermarks: false,
             stamp: None,
             lineage: Lineage::default(),
+            has_sole_copies: false,
             boot: Boot(7),
             starts: StartHistory::with_nonces(11, [0x9FD3, 0xC0FF_EE00_C0FF_EE00]),
             clean: false,
@@ -253,6 +263,8 @@ mod tests {
         assert_eq!(format(&changed), format!("{text}{recorded}"));
         assert_eq!(parse(&format(&changed)), Some(changed));
         assert_eq!(parse(&format!("{text}seed 1\n")), None);
+        let sole = text.replace("marks", "sole yes\nmarks");
+        assert_eq!(parse(&sole).map(|it| (it.has_sole_copies, format(&it))), Some((true, sole)));
         let stamped = format!("{text}stamp 1-2.3\nlineage 1c0ffee00c0 b 2\n");
         let continuity = Continuity::ReplacedWithOthers;
         let lineage = Lineage { fork: 0x1C0_FFEE_00C0, resets: 11, continuity };

@@ -60,6 +60,7 @@ struct WrittenKey {
 struct LostDisksRun<'a> {
     nodes: Nodes,
     is_linear: bool,
+    allows_w_1: bool,
     rng: Rng,
     totals: &'a Totals,
     running: BTreeSet<usize>,
@@ -77,6 +78,7 @@ pub(crate) fn run(setup: Setup, rounds: usize, seed: u64, totals: &Totals) -> Re
     let mut run = LostDisksRun {
         nodes: Nodes::new(Launch { size, regions, flags, threads_seed: seed, ..Launch::default() }),
         is_linear: level == "linear",
+        allows_w_1: level == "eventual" && seed.is_multiple_of(2),
         rng: Rng::with_seed(seed),
         totals,
         running: (1..=size).collect(),
@@ -156,6 +158,8 @@ impl LostDisksRun<'_> {
                 _ => (format!("string:{}", self.writes), "SET @ #", "GET @"),
             };
             let [write, read] = [write, read].map(|it| it.replace('@', &key).replace('#', &text));
+            let is_sole = self.allows_w_1 && self.rng.u8(..4) == 0;
+            let write = if is_sole { format!("KV.QUORUM W 1 {write}") } else { write };
             if self.nodes.request(id, &write).is_ok() {
                 self.nodes.log(&format!("n{id} acknowledges {write}"));
                 self.totals.add("requests acknowledged", 1);
