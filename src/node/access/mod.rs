@@ -140,9 +140,11 @@ impl AccessControl {
         });
         let document = with_file.unwrap_or_else(|| sources.document.clone());
         let table = self.table().successor(document, sources.password, sources.is_current);
-        let generation = table.generation;
-        self.table.send_replace(Arc::new(table));
-        self.generation.store(generation, Ordering::Release);
+        // A session that the signal wakes looks only at the generation, and is not woken again.
+        self.table.send_modify(|current| {
+            self.generation.store(table.generation, Ordering::Release);
+            *current = Arc::new(table);
+        });
     }
 
     /// Counts a failed login or a denied command, and records it in both logs.
@@ -156,5 +158,38 @@ impl AccessControl {
         }
         self.audit.record_denial(&denied);
         self.denials.record(denied, clock::now());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::sync::OnceLock;
+    use std::task::{Context, Wake, Waker};
+
+    use super::*;
+
+    /// A session that runs at the moment when it is woken.
+    struct IdleSession {
+        access: AccessControl,
+        table: Arc<UserTable>,
+        has_seen_change: OnceLock<bool>,
+    }
+
+    impl Wake for IdleSession {
+        fn wake(self: Arc<Self>) {
+            self.has_seen_change.get_or_init(|| self.access.has_replaced(&self.table));
+        }
+    }
+
+    #[test]
+    fn table_counts_as_replaced_when_the_change_is_signalled() {
+        let access = AccessControl::new(&Arc::default());
+        let (table, mut changes) = (access.table(), access.changes());
+        let session = Arc::new(IdleSession { access, table, has_seen_change: OnceLock::new() });
+        let (waker, mut changed) = (Waker::from(session.clone()), pin!(changes.changed()));
+        assert!(changed.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+        session.access.set_password(Some("word"));
+        assert_eq!(session.has_seen_change.get(), Some(&true));
     }
 }
