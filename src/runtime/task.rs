@@ -4,7 +4,9 @@
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
+use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, RuntimeFlavor};
 use tokio::sync::oneshot;
@@ -73,6 +75,35 @@ pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
         _ => work(),
+    }
+}
+
+/// Upper bound on one wait for another thread to take over, however busy the machine is.
+const TAKEOVER_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// Keeps the runtime's tasks running beside work that turns out to be long only after it has begun,
+/// and so cannot be wrapped in [`block_in_place`].
+///
+/// One short call of that is not enough. At its end a thread takes its tasks back if no other
+/// thread has them just then, as when its successor has blocked too. So the probe, an empty task,
+/// shows whether they still run.
+#[derive(Debug)]
+pub struct StarvationProbe(Receiver<()>);
+
+impl StarvationProbe {
+    pub fn spawn() -> StarvationProbe {
+        let (ran, has_run) = channel();
+        spawn(async move { ran.send(()) });
+        StarvationProbe(has_run)
+    }
+
+    /// Hands this thread's tasks to another unless the probe has run, and spawns the next probe.
+    /// Call it at intervals until the work ends.
+    pub fn relieve_runtime(&mut self) {
+        if self.0.try_recv() == Err(TryRecvError::Empty) {
+            block_in_place(|| self.0.recv_timeout(TAKEOVER_WAIT_MAX).ok());
+        }
+        *self = StarvationProbe::spawn();
     }
 }
 

@@ -9,7 +9,6 @@
 
 use std::cell::RefCell;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::channel;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -41,7 +40,7 @@ use crate::resp::reply::Reply;
 use crate::ring::database::{Database, name_of};
 use crate::runtime::host;
 use crate::runtime::lock::Mutex;
-use crate::runtime::task::{block_in_place, spawn};
+use crate::runtime::task::StarvationProbe;
 use crate::runtime::time::{Instant, unix_time};
 use crate::script::engine::{Options, ScriptEngine, ScriptRequest};
 use crate::script::flags::RunConditions;
@@ -69,9 +68,8 @@ const BUSY_AFTER: Duration = Duration::from_millis(20);
 /// visit vnodes one at a time.
 const YIELD_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Upper bound on the wait for another thread to take over the runtime's tasks, however busy the
-/// machine is.
-const OFFLOAD_WAIT_MAX: Duration = Duration::from_secs(1);
+/// How often a long-running script checks that it does not hold up the runtime's other tasks.
+const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 
 thread_local! {
     static ENGINE: RefCell<Option<ScriptEngine>> = const { RefCell::new(None) };
@@ -205,6 +203,8 @@ struct ScriptHost<'h, 'r, 'u> {
     /// The script's keys and arguments.
     parts: &'h ScriptArgs<'h>,
     busy: Option<Arc<BusyScript>>,
+    /// Set once it is long-running, with the time of the next check.
+    probe: Option<(StarvationProbe, Instant)>,
     /// When other tasks were last allowed to count the locked keys.
     last_yield: Instant,
     /// Bytes of the messages that wait for the end of the script.
@@ -331,6 +331,7 @@ impl TxnExecutor<'_, '_> {
             begun,
             parts,
             busy: None,
+            probe: None,
             last_yield: begun,
             published_size: 0,
         };
@@ -343,8 +344,7 @@ impl TxnExecutor<'_, '_> {
 }
 
 impl ScriptHost<'_, '_, '_> {
-    /// Registers the script as long-running, and waits until another thread has taken over the
-    /// runtime's other tasks, which a spawned task signals.
+    /// Registers the script as long-running.
     fn mark_busy(&mut self) -> Arc<BusyScript> {
         let requests = self.txn.executor;
         let busy = Arc::new(BusyScript {
@@ -356,11 +356,18 @@ impl ScriptHost<'_, '_, '_> {
         });
         requests.scripting.busy_scripts.enter(&busy);
         requests.parked.add_busy_script();
-        let (taken, is_taken) = channel();
-        spawn(async move { taken.send(()) });
-        block_in_place(|| is_taken.recv_timeout(OFFLOAD_WAIT_MAX).ok());
         self.busy = Some(busy.clone());
         busy
+    }
+
+    /// Has another thread run the runtime's other tasks.
+    fn relieve_runtime(&mut self) {
+        let now = Instant::now();
+        let (probe, due) = self.probe.get_or_insert_with(|| (StarvationProbe::spawn(), now));
+        if now >= *due {
+            probe.relieve_runtime();
+            *due = Instant::after(PROBE_INTERVAL);
+        }
     }
 
     /// Publishes the vnodes locked so far, if the script is long-running.
@@ -550,6 +557,7 @@ impl LuaHost for ScriptHost<'_, '_, '_> {
         self.txn.txn.release_metadata();
         let has_written = self.txn.has_written();
         busy.has_written.store(has_written, Ordering::Release);
+        self.relieve_runtime();
         match busy.is_killed.load(Ordering::Acquire) && !has_written {
             true => Interrupt::Kill,
             false => Interrupt::Continue,
