@@ -1,6 +1,8 @@
 //! Loads cold values from disk on demand, and makes a batch wait until what it has read is in the
 //! WAL.
 
+use std::time::Duration;
+
 use bytes::BytesMut;
 use tracing::error;
 
@@ -10,6 +12,7 @@ use crate::command::spec::flags::Flag;
 use crate::node::common::batch::Batch;
 use crate::node::common::{ColdKeys, Request, keys_of};
 use crate::runtime::task::block_in_place;
+use crate::runtime::thread;
 use crate::storage::store::cold_read::{LoadOutcome, ReadMode, Tier};
 
 use super::Engine;
@@ -17,6 +20,9 @@ use super::Engine;
 /// Attempts to run a command before waiting for the disk: one value may be spilled again while
 /// another of the same command is loaded.
 const RUNS_MAX: usize = 4;
+
+/// Pause of work that cannot be parked, and has found its keys locked for long.
+const LOCKED_PAUSE: Duration = Duration::from_millis(5);
 
 impl Engine {
     /// Records that everything written or read in `vnode` so far must be committed to the WAL
@@ -91,7 +97,7 @@ impl Engine {
                     self.store.load(self.store.vnode_of(key), key, batch.now, ReadMode::CachedOnly);
                 matches!(loaded, LoadOutcome::Done)
             };
-            if !cold.iter().all(load) {
+            if cold.is_empty() || !cold.iter().all(load) {
                 return Err(cold);
             }
         }
@@ -111,7 +117,10 @@ impl Engine {
                 Err(cold) => cold,
             };
             // Move the runtime's other tasks to another thread meanwhile.
-            block_in_place(|| self.load_blocking(batch, &cold))?;
+            match cold.is_empty() {
+                true => block_in_place(|| thread::sleep(LOCKED_PAUSE)),
+                false => block_in_place(|| self.load_blocking(batch, &cold))?,
+            }
         }
     }
 

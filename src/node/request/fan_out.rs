@@ -209,7 +209,8 @@ impl Router {
             return later;
         }
         let database = request.database;
-        let all = PerVnodeReader { store: &self.engine.store, now: batch.now };
+        let (store, mark) = (&self.engine.store, out.bytes.len());
+        let all = PerVnodeReader { store, now: batch.now, is_incomplete: false.into() };
         match kind {
             FanOutCommand::DbSize => scan::count(&all, database, vnodes, out),
             FanOutCommand::Keys => scan::list(&all, (database, request.args[1]), vnodes, out),
@@ -223,6 +224,13 @@ impl Router {
                 }
                 Err(error) => return reply_error(out, error.to_string()),
             },
+            // A flush cannot give up halfway.
+            FanOutCommand::Flush | FanOutCommand::FlushDb
+                if store.is_script_running()
+                    && vnodes.iter().any(|&vnode| store.is_busy(vnode)) =>
+            {
+                all.is_incomplete.set(true)
+            }
             FanOutCommand::Flush => {
                 return self.coordinator.flush_vnodes(batch, request, None, vnodes, out, reply_to);
             }
@@ -236,6 +244,11 @@ impl Router {
                     reply_to,
                 );
             }
+        }
+        if all.is_incomplete.get() {
+            // This time it is deferred, unless the script has ended.
+            out.bytes.truncate(mark);
+            return self.run_vnode_part(batch, request, kind, vnodes, out, reply_to);
         }
         DONE
     }

@@ -14,7 +14,7 @@ use crate::command::spec::fast_path::{FastPath, reply_string};
 use crate::command::spec::{CommandContext, ExecKind, Spec};
 use crate::node::common::batch::Batch;
 use crate::node::common::hit_stats::CountingViews;
-use crate::node::common::{ColdKeys, Request, VnodeRequest};
+use crate::node::common::{ColdKeys, Request, VnodeRequest, locked_out};
 use crate::resp::reply::Reply;
 use crate::storage::store::vnode_read::VnodeRead;
 use crate::value::view::{KeyReader, KeyView};
@@ -87,7 +87,9 @@ impl LocalExecutor {
                 self.require_unlocked(|| wanted_slots(task.request)).ok()?;
                 Some(reply_string(out, keys.plain_string(key)?))
             };
-            if let Some(is_hit) = self.engine.store.read(task.vnode, batch.now, get) {
+            if let Some(is_hit) =
+                self.engine.store.read_unless_busy(task.vnode, batch.now, || None, get)
+            {
                 batch.hit_stats.record(is_hit);
                 self.engine.require_commit(batch, task.vnode);
                 return Ok(());
@@ -111,7 +113,7 @@ impl LocalExecutor {
         let (now, random, mark) = (batch.now, batch.random.u64(..), out.bytes.len());
         let records_misses = batch.events.classes.contains(EventClass::Miss);
         let _touch = request.touch_guard();
-        let read = self.engine.store.read(vnode, now, |keys| {
+        let read = self.engine.store.read_unless_busy(vnode, now, locked_out, |keys| {
             self.require_unlocked(|| wanted_slots(request))?;
             let counted = CountingViews::new(keys, batch.hit_stats, records_misses);
             let mut call = Invocation::new(request.spec, request.args, now, random);

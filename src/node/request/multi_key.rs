@@ -22,7 +22,7 @@ use crate::coordinator::operation::KeySnapshots;
 use crate::node::common::batch::Batch;
 use crate::node::common::hit_stats::CountingViews;
 use crate::node::common::scatter_gather::{PARTLY_WRITTEN_REPLY, integer};
-use crate::node::common::{ColdKeys, LocatedKey, Request, keys_of};
+use crate::node::common::{ColdKeys, LocatedKey, Request, keys_of, locked_out};
 use crate::resp::reply::Reply;
 use crate::runtime::task::block_in_place;
 use crate::storage::store::txn::TxnGuard;
@@ -119,11 +119,16 @@ impl<'a> MultiKeyCommand<'a> {
     ) -> Result<AbsentKeys, ColdKeys> {
         let LocalExecutor { engine, exclusive_txn, .. } = self.executor;
         let _touch = self.request.touch_guard();
-        let shared = engine.store.read_set(&self.vnodes, exclusive_txn, batch.now);
+        let Some(shared) = engine.store.read_set(&self.vnodes, exclusive_txn, batch.now) else {
+            return locked_out();
+        };
         let mut read = self.read_locked(batch, |it| shared.read_vnode(it), out, &mut seen);
         drop(shared);
         if unlikely!(read.is_err()) && batch.loads_under_locks {
-            let mut txn = engine.store.write_set(&self.vnodes, exclusive_txn, batch.now);
+            let Some(mut txn) = engine.store.write_set(&self.vnodes, exclusive_txn, batch.now)
+            else {
+                return locked_out();
+            };
             while let Err(cold) = &read
                 && block_in_place(|| cold.iter().all(|key| txn.load(key).is_ok()))
             {
@@ -182,7 +187,9 @@ impl<'a> MultiKeyCommand<'a> {
         let _touch = self.request.touch_guard();
         batch.records.clear();
         batch.records.is_txn = true;
-        let mut txn = engine.store.write_set(&self.vnodes, exclusive_txn, batch.now);
+        let Some(mut txn) = engine.store.write_set(&self.vnodes, exclusive_txn, batch.now) else {
+            return locked_out();
+        };
         let (cold, size) =
             if txn.has_cold() { self.needed_values(batch, &mut txn) } else { Default::default() };
         if cold.is_empty() {

@@ -104,9 +104,10 @@ impl LocalExecutor {
         };
         args.iter().map(|arg| arg.len()).sum::<usize>() > LARGE
             || keys.any(|(vnode, key)| {
-                store.read(vnode, now, |keys| {
+                let is_large = |keys: &VnodeRead<'_>| {
                     keys.has_collection_larger_than(key, LARGE) && !copies_little(keys, key)
-                })
+                };
+                store.read_unless_busy(vnode, now, || false, is_large)
             })
     }
 

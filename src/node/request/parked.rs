@@ -170,9 +170,6 @@ impl Router {
         }
         batch.has_lock_turn = false;
         let (requester, writes) = (batch.origin, request.writes());
-        if requester.is_some() && self.engine.store.is_script_running() {
-            self.local.wait_for_starting_script(task);
-        }
         let must_wait = || {
             self.coordinator.must_throttle_write(request, vnode)
                 || self.local.should_offload(request, vnode)
@@ -314,7 +311,12 @@ impl Router {
                 match ran {
                     Ok(outcome) => return outcome,
                     Err(more) if more.is_empty() => {
-                        if batch.monotonic.since(parked.parked_at) >= parked.routing_ms {
+                        // The wait for a script has its own limit.
+                        let is_slot_locked = self.local.txns().is_some()
+                            && self.local.busy_script_for_parked(parked).is_none();
+                        if is_slot_locked
+                            && batch.monotonic.since(parked.parked_at) >= parked.routing_ms
+                        {
                             return reply_error(out, SLOT_LOCKED);
                         }
                         *parked.reply_to.lock() = Some(take());
@@ -406,7 +408,7 @@ impl Executor {
             self.replication.count_deferred(requester, false);
             // The next request runs even if this one fails to commit.
             let _ = self.commit_batch_blocking(&mut batch);
-            // It has found a slot locked, and stays first for its keys.
+            // It has found a slot or vnode locked, and stays first for its keys.
             if parked.reply_to.lock().is_some()
                 && let Some(node) = self.router.executor.upgrade()
             {

@@ -2,6 +2,7 @@
 //!
 //! Vnodes are read one at a time, or all together while a transaction has them locked.
 
+use std::cell::Cell;
 use std::ops::Range;
 
 use crate::base::id::VnodeId;
@@ -65,6 +66,8 @@ pub(super) trait KeySource {
 pub(super) struct PerVnodeReader<'a> {
     pub(super) store: &'a Store,
     pub(super) now: UnixMs,
+    /// Set once a vnode was left out because a long-running script holds it.
+    pub(super) is_incomplete: Cell<bool>,
 }
 
 impl KeySource for PerVnodeReader<'_> {
@@ -86,7 +89,11 @@ impl KeySource for PerVnodeReader<'_> {
     }
 
     fn read<T>(&self, vnode: VnodeId, read: impl FnOnce(&VnodeRead<'_>) -> T) -> Option<T> {
-        Some(self.store.read(vnode, self.now, read))
+        let skip = || {
+            self.is_incomplete.set(true);
+            None
+        };
+        self.store.read_unless_busy(vnode, self.now, skip, |keys| Some(read(keys)))
     }
 }
 

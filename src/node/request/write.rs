@@ -14,7 +14,7 @@ use crate::node::common::batch::{Batch, CommandRecords};
 use crate::node::common::blocked_clients::BlockedClients;
 use crate::node::common::expired_events::ExpiredEvents;
 use crate::node::common::keyspace_events::KeyspaceEvents;
-use crate::node::common::{ColdKeys, VnodeRequest};
+use crate::node::common::{ColdKeys, VnodeRequest, locked_out};
 use crate::resp::reply::Reply;
 use crate::storage::store::off_lock_write::KeySnapshot;
 use crate::storage::store::txn::TxnGuard;
@@ -249,7 +249,7 @@ impl LocalExecutor {
         let _touch = request.touch_guard();
         batch.records.clear();
         let mut write = self.write_context(&[vnode], &mut batch.records, &mut batch.events);
-        self.engine.store.write(vnode, batch.now, |keys| {
+        self.engine.store.write_unless_busy(vnode, batch.now, locked_out, |keys| {
             self.require_unlocked(|| wanted_slots(request))?;
             write.run(keys, (request.spec, request.args), (batch.now, &mut batch.random), out)
         })?;

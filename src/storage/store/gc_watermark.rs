@@ -490,7 +490,7 @@ impl Store {
         if hashes.is_empty() || self.is_script_running() && self.is_write_locked(vnode) {
             return 0;
         }
-        self.read(vnode, now, |keys| keys.count_expired(&hashes, database))
+        self.read_unless_busy(vnode, now, || 0, |keys| keys.count_expired(&hashes, database))
     }
 
     /// A vnode's GC watermark.

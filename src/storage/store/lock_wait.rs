@@ -4,15 +4,24 @@
 //! SCRIPT KILL. So while a script runs, a waiter spins briefly and then hands its thread's other
 //! tasks to another thread.
 //!
+//! A request must not wait for the whole script, because it owes its client `-BUSY`. No check before
+//! the lock can ensure that: the script may start, or lock another vnode, just afterwards. So a
+//! request locks with the functions named `…_unless_busy`, which give up once the holder is a
+//! long-running (*busy*) script.
+//!
 //! Invariant: a script never overtakes a waiter that has kept its thread's tasks. A script
 //! registers before it takes any lock, and lets the earlier waiters for a table pass; waiters for a
 //! mutex wake up now and then to look for scripts.
 
+use std::iter::repeat_with;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use smallvec::SmallVec;
+
 use crate::base::id::VnodeId;
-use crate::runtime::lock::{Mutex, MutexGuard};
+use crate::runtime::lock::{Condvar, Mutex, MutexGuard};
 use crate::runtime::task::block_in_place;
 use crate::runtime::thread;
 use crate::runtime::time::Instant;
@@ -23,26 +32,39 @@ use super::{Store, VnodeState};
 /// Most scripts finish within this time, and handing off tasks would cost more.
 pub(super) const SPIN_MAX: Duration = Duration::from_millis(1);
 
+/// How long a request waits for a lock before it looks for a busy script again.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(5);
+
+/// After so many failed attempts a request holds up new scripts, which could otherwise starve it.
+const POLLS_BEFORE_PRIORITY: usize = 8;
+
+/// The vnodes that a busy script has locked so far.
+pub type BusyVnodes = Arc<Mutex<SmallVec<[VnodeId; 4]>>>;
+
 /// The running scripts, and the waiters that know of none.
 #[derive(Debug, Default)]
 pub(super) struct RunningScripts {
     count: AtomicUsize,
     blocked_threads: AtomicUsize,
+    busy: Mutex<Vec<BusyVnodes>>,
+    /// Signals that a script has released its locks. A waiter may miss it.
+    ended: Condvar,
 }
 
 /// Marks a script as running until dropped.
-pub struct ScriptGuard<'a>(&'a AtomicUsize);
+pub struct ScriptGuard<'a>(&'a RunningScripts);
 
 impl Drop for ScriptGuard<'_> {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
+        self.0.count.fetch_sub(1, Ordering::Relaxed);
+        self.0.ended.notify_all();
     }
 }
 
 impl Store {
     /// Registers a script, which may hold locks indefinitely. The caller must hold no vnode lock.
     pub fn enter_script(&self) -> ScriptGuard<'_> {
-        let RunningScripts { count, blocked_threads } = &self.running_scripts;
+        let RunningScripts { count, blocked_threads, .. } = &self.running_scripts;
         count.fetch_add(1, Ordering::SeqCst);
         let have_passed = || (blocked_threads.load(Ordering::SeqCst) == 0).then_some(());
         if have_passed().is_none() {
@@ -52,7 +74,22 @@ impl Store {
                 }
             });
         }
-        ScriptGuard(count)
+        ScriptGuard(&self.running_scripts)
+    }
+
+    /// Makes requests stop waiting for the locks of a running script.
+    pub fn add_busy_script(&self, vnodes: &BusyVnodes) {
+        self.running_scripts.busy.lock().push(vnodes.clone());
+    }
+
+    /// Records that the script is about to release them.
+    pub fn remove_busy_script(&self, vnodes: &BusyVnodes) {
+        self.running_scripts.busy.lock().retain(|other| !Arc::ptr_eq(other, vnodes));
+    }
+
+    /// Whether a busy script holds `vnode`. Waits for a script that is not busy yet.
+    pub fn is_busy(&self, vnode: VnodeId) -> bool {
+        self.is_script_running() && self.table_to_read_unless_busy(vnode).is_none()
     }
 
     /// Waits a moment for the threads that are blocked on a table. Its lock prefers readers, so long
@@ -83,12 +120,47 @@ impl Store {
 
     #[cold]
     fn lock_contended<'m, T>(&self, mutex: &'m Mutex<T>) -> MutexGuard<'m, T> {
+        self.lock_before_scripts(mutex)
+            .unwrap_or_else(|| wait_off_runtime(|| mutex.try_lock(), || mutex.lock()))
+    }
+
+    /// Locks a mutex that scripts hold. `None` if it is taken while any script is busy.
+    #[inline]
+    pub fn lock_unless_busy<'m>(&self, mutex: &'m Mutex<()>) -> Option<MutexGuard<'m, ()>> {
+        mutex.try_lock().or_else(|| self.lock_contended_unless_busy(mutex))
+    }
+
+    #[cold]
+    fn lock_contended_unless_busy<'m>(&self, mutex: &'m Mutex<()>) -> Option<MutexGuard<'m, ()>> {
+        let wait = || {
+            while self.running_scripts.busy.lock().is_empty() {
+                if let Some(locked) = mutex.try_lock_for(RECHECK_INTERVAL) {
+                    return Some(locked);
+                }
+            }
+            None
+        };
+        self.lock_before_scripts(mutex)
+            .or_else(|| wait_off_runtime(|| mutex.try_lock().map(Some), wait))
+    }
+
+    /// Waits for a mutex for as long as no script runs.
+    fn lock_before_scripts<'m, T>(&self, mutex: &'m Mutex<T>) -> Option<MutexGuard<'m, T>> {
         while !self.is_script_running() {
             if let Some(locked) = mutex.try_lock_for(SPIN_MAX) {
-                return locked;
+                return Some(locked);
             }
         }
-        wait_off_runtime(|| mutex.try_lock(), || mutex.lock())
+        None
+    }
+
+    /// Waits for a table, and keeps scripts from starting meanwhile. `None` if one is running.
+    fn lock_table_before_scripts<T>(&self, wait: impl FnOnce() -> T) -> Option<T> {
+        let blocked_threads = &self.running_scripts.blocked_threads;
+        blocked_threads.fetch_add(1, Ordering::SeqCst);
+        let locked = (!self.is_script_running()).then(wait);
+        blocked_threads.fetch_sub(1, Ordering::SeqCst);
+        locked
     }
 
     /// Locks a table, whose lock has no timeout.
@@ -96,18 +168,56 @@ impl Store {
     fn lock_table_contended<T>(
         &self,
         attempt: impl FnMut() -> Option<T>,
-        wait: impl FnOnce() -> T,
+        wait: impl Fn() -> T,
     ) -> T {
         if_simulated!(crate::runtime::simulator::locks::retry(attempt));
-        let blocked_threads = &self.running_scripts.blocked_threads;
-        blocked_threads.fetch_add(1, Ordering::SeqCst);
-        if self.is_script_running() {
+        self.lock_table_before_scripts(&wait).unwrap_or_else(|| wait_off_runtime(attempt, wait))
+    }
+
+    /// The same for a request. While scripts run it polls, because `wait` cannot be interrupted.
+    #[cold]
+    fn lock_table_unless_busy<T>(
+        &self,
+        vnode: VnodeId,
+        attempt: impl Fn() -> Option<T>,
+        wait: impl Fn() -> T,
+    ) -> Option<T> {
+        let RunningScripts { busy, ended, blocked_threads, .. } = &self.running_scripts;
+        let is_busy = || busy.lock().iter().any(|held| held.lock().contains(&vnode));
+        let try_once = || attempt().map(Some).or_else(|| is_busy().then_some(None));
+        if_simulated!(crate::runtime::simulator::locks::retry(try_once));
+        let try_later = || {
+            self.lock_table_before_scripts(&wait).map(Some).or_else(|| {
+                ended.wait_until(&mut busy.lock(), Instant::after(RECHECK_INTERVAL));
+                try_once()
+            })
+        };
+        let try_with_priority = || {
+            blocked_threads.fetch_add(1, Ordering::SeqCst);
+            let outcome = repeat_with(try_later).flatten().next();
             blocked_threads.fetch_sub(1, Ordering::SeqCst);
-            return wait_off_runtime(attempt, wait);
-        }
-        let locked = wait();
-        blocked_threads.fetch_sub(1, Ordering::SeqCst);
-        locked
+            outcome
+        };
+        let poll = || {
+            let outcome =
+                try_once().or_else(|| (0..POLLS_BEFORE_PRIORITY).find_map(|_| try_later()));
+            outcome.or_else(try_with_priority).flatten()
+        };
+        self.lock_table_before_scripts(&wait).or_else(|| wait_off_runtime(try_once, poll))
+    }
+
+    #[inline]
+    pub(super) fn table_to_read_unless_busy(&self, vnode: VnodeId) -> Option<TableReadGuard<'_>> {
+        let attempt = move || self.map.try_read(vnode);
+        attempt()
+            .or_else(|| self.lock_table_unless_busy(vnode, attempt, move || self.map.read(vnode)))
+    }
+
+    #[inline]
+    pub(super) fn table_to_write_unless_busy(&self, vnode: VnodeId) -> Option<TableWriteGuard<'_>> {
+        let attempt = move || self.map.try_write(vnode);
+        attempt()
+            .or_else(|| self.lock_table_unless_busy(vnode, attempt, move || self.map.write(vnode)))
     }
 
     pub(super) fn state(&self, vnode: VnodeId) -> MutexGuard<'_, VnodeState> {
@@ -141,7 +251,6 @@ pub fn wait_off_runtime<T>(mut attempt: impl FnMut() -> Option<T>, wait: impl Fn
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
     use std::sync::mpsc::channel;
 
     use crate::base::hash::HashSeed;

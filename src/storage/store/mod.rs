@@ -120,7 +120,9 @@ use page_file::PageFile;
 use point_in_time::VnodeScans;
 use spill::SpillState;
 use state_parts::PartStates;
-use table::{PREFETCH_BATCH, TableRef, VnodeTables, prefetch_from};
+use table::{
+    PREFETCH_BATCH, TableReadGuard, TableRef, TableWriteGuard, VnodeTables, prefetch_from,
+};
 use txn::StagedFrames;
 use vnode_read::VnodeRead;
 use vnode_write::VnodeWrite;
@@ -653,7 +655,28 @@ impl Store {
         now: UnixMs,
         read_fn: impl FnOnce(&VnodeRead<'_>) -> T,
     ) -> T {
-        let locked = self.table_to_read(vnode);
+        self.read_table(self.table_to_read(vnode), now, read_fn)
+    }
+
+    /// The same, but calls `if_busy` instead if a [busy script](lock_wait) holds the vnode.
+    pub fn read_unless_busy<T>(
+        &self,
+        vnode: VnodeId,
+        now: UnixMs,
+        if_busy: impl FnOnce() -> T,
+        read_fn: impl FnOnce(&VnodeRead<'_>) -> T,
+    ) -> T {
+        let Some(locked) = self.table_to_read_unless_busy(vnode) else { return if_busy() };
+        self.read_table(locked, now, read_fn)
+    }
+
+    #[inline(always)]
+    fn read_table<T>(
+        &self,
+        locked: TableReadGuard<'_>,
+        now: UnixMs,
+        read_fn: impl FnOnce(&VnodeRead<'_>) -> T,
+    ) -> T {
         let (missing, now) = (ColdMisses::default(), self.clamp_now(now));
         let tracks_access = self.sweep.has_budget();
         read_fn(&VnodeRead {
@@ -675,7 +698,29 @@ impl Store {
         now: UnixMs,
         act: impl FnOnce(&mut VnodeWrite<'_>) -> T,
     ) -> T {
-        let mut locked = self.table_to_write(vnode);
+        self.write_table(self.table_to_write(vnode), vnode, now, act)
+    }
+
+    /// The same, but calls `if_busy` instead if a [busy script](lock_wait) holds the vnode.
+    pub fn write_unless_busy<T>(
+        &self,
+        vnode: VnodeId,
+        now: UnixMs,
+        if_busy: impl FnOnce() -> T,
+        act: impl FnOnce(&mut VnodeWrite<'_>) -> T,
+    ) -> T {
+        let Some(locked) = self.table_to_write_unless_busy(vnode) else { return if_busy() };
+        self.write_table(locked, vnode, now, act)
+    }
+
+    #[inline(always)]
+    fn write_table<T>(
+        &self,
+        mut locked: TableWriteGuard<'_>,
+        vnode: VnodeId,
+        now: UnixMs,
+        act: impl FnOnce(&mut VnodeWrite<'_>) -> T,
+    ) -> T {
         let (missing, now) = (ColdMisses::default(), self.clamp_now(now));
         let mut state = self.state(vnode);
         let done = act(&mut VnodeWrite {

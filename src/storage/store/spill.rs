@@ -31,6 +31,7 @@ use super::access_table::AccessTable;
 use super::accounting::{BlockStats, decoded};
 use super::block::{Block, ColdEntry, Encoding};
 use super::footprint::Footprint;
+use super::vnode_read::VnodeRead;
 use super::vnode_read::{fits_frame, record_of};
 use super::vnode_write::VnodeWrite;
 use super::{Store, VnodeLog};
@@ -319,7 +320,9 @@ impl Store {
             return true;
         }
         let hash = self.seed().hash_key(key);
-        let size = self.read(vnode, now, |keys| keys.find(hash, key).map_or(0, size_of_value));
+        let size_in = |keys: &VnodeRead<'_>| keys.find(hash, key).map_or(0, size_of_value);
+        // A request that finds the vnode busy is admitted again after the script.
+        let size = self.read_unless_busy(vnode, now, || 0, size_in);
         // Eviction can free the memory of the other keys.
         let keys = if self.eviction.is_active() { 0 } else { self.min_memory() };
         keys + size <= self.sweep.budget().max(self.spill_lower_bound())

@@ -174,6 +174,23 @@ impl Store {
         self.txn_prewritten(vnodes, now, None, act)
     }
 
+    /// The same, but calls `if_busy` instead if a [busy script](super::lock_wait) holds a vnode.
+    pub fn txn_unless_busy<T>(
+        &self,
+        vnodes: &[VnodeId],
+        now: UnixMs,
+        if_busy: impl FnOnce() -> T,
+        act: impl FnOnce(&mut TxnGuard<'_>) -> T,
+    ) -> T {
+        assert!(vnodes.is_sorted_by(|a, b| a < b), "locks are taken in order");
+        let mut locked = Vec::with_capacity(vnodes.len());
+        for &vnode in vnodes {
+            let Some(table) = self.table_to_write_unless_busy(vnode) else { return if_busy() };
+            locked.push(LockedVnode { vnode, table, now: self.clamp_now(now), state: None });
+        }
+        act(&mut TxnGuard::new(self, locked, now, None))
+    }
+
     /// Runs a transaction whose first State frame may have been prewritten.
     pub fn txn_prewritten<T>(
         &self,

@@ -90,13 +90,13 @@ impl VnodeSetRead<'_> {
 }
 
 impl Store {
-    /// Takes the shared locks of `vnodes`.
+    /// Takes the shared locks of `vnodes`. `None` if a busy script holds one.
     pub fn read_set<'a>(
         &'a self,
         vnodes: &'a VnodeSet,
         turn: &Mutex<()>,
         now: UnixMs,
-    ) -> VnodeSetRead<'a> {
+    ) -> Option<VnodeSetRead<'a>> {
         if vnodes.as_slice().len() > SHORT_READ_VNODES_MAX {
             self.let_waiters_pass();
         }
@@ -104,25 +104,30 @@ impl Store {
             vnodes.as_slice(),
             turn,
             |it| self.map.try_read(it),
-            |it| self.table_to_read(it),
-        );
+            |it| self.table_to_read_unless_busy(it),
+        )?;
         let (now, missing) = (self.clamp_now(now), ColdMisses::default());
-        VnodeSetRead { store: self, vnodes, tables, now, missing }
+        Some(VnodeSetRead { store: self, vnodes, tables, now, missing })
     }
 
-    /// Begins a transaction on `vnodes`. It must lock no others.
-    pub fn write_set(&self, vnodes: &VnodeSet, turn: &Mutex<()>, now: UnixMs) -> TxnGuard<'_> {
+    /// Begins a transaction on `vnodes`. It must lock no others. `None` if a busy script holds one.
+    pub fn write_set(
+        &self,
+        vnodes: &VnodeSet,
+        turn: &Mutex<()>,
+        now: UnixMs,
+    ) -> Option<TxnGuard<'_>> {
         let tables = lock_set(
             vnodes.as_slice(),
             turn,
             |it| self.map.try_write(it),
-            |it| self.table_to_write(it),
-        );
-        TxnGuard::on_tables(
+            |it| self.table_to_write_unless_busy(it),
+        )?;
+        Some(TxnGuard::on_tables(
             self,
             vnodes.as_slice().iter().copied().zip(tables),
             self.clamp_now(now),
-        )
+        ))
     }
 }
 
@@ -130,17 +135,17 @@ fn lock_set<G>(
     vnodes: &[VnodeId],
     turn: &Mutex<()>,
     attempt: impl Fn(VnodeId) -> Option<G>,
-    wait: impl Fn(VnodeId) -> G,
-) -> Guards<G> {
+    wait: impl Fn(VnodeId) -> Option<G>,
+) -> Option<Guards<G>> {
     let mut guards = Guards::with_capacity(vnodes.len());
     loop {
         guards.extend(vnodes.iter().map_while(|&vnode| attempt(vnode)));
-        let Some(&contended) = vnodes.get(guards.len()) else { return guards };
+        let Some(&contended) = vnodes.get(guards.len()) else { return Some(guards) };
         guards.clear();
         match turn.try_lock_for(SPIN_MAX) {
             Some(_turn) => return vnodes.iter().map(|&vnode| wait(vnode)).collect(),
             // A script may keep the turn for ever.
-            None => drop(wait(contended)),
+            None => drop(wait(contended)?),
         }
     }
 }
@@ -159,11 +164,11 @@ mod tests {
         let wait = |vnode: VnodeId| {
             other_holder.take();
             held.set(held.get().max(locks.iter().filter(|lock| lock.is_locked()).count()));
-            locks[vnode.index()].lock()
+            Some(locks[vnode.index()].lock())
         };
         let guards =
             lock_set(&[0, 1, 2].map(VnodeId), turn, |it| locks[it.index()].try_lock(), wait);
-        assert_eq!(guards.len(), 3);
+        assert_eq!(guards.unwrap().len(), 3);
         held.get()
     }
 

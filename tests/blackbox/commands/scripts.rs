@@ -1,6 +1,6 @@
 //! Lua scripts in a cluster, including scripts that never finish.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::support::admin::{await_keyspaces_active, create_keyspace};
 use crate::support::client::{Client, Value};
@@ -103,9 +103,6 @@ fn keyless_requests_run_when_a_quorum_keyspace_exists() {
     assert_keyless_requests_run(&cluster);
 }
 
-/// Timeout of a client that will retry.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// Retries a command until its reply starts with the given prefix.
 fn await_reply_prefix(client: &mut Client, words: &str, prefix: &str) {
     until(words, WITHIN, || match client.run(words).expect("an answer").text() {
@@ -116,8 +113,7 @@ fn await_reply_prefix(client: &mut Client, words: &str, prefix: &str) {
 
 #[test]
 fn endless_script_blocks_only_requests_for_its_keys() {
-    let cluster =
-        Cluster::with(Options::new(1, 1, 1, 1).args("--threads 1 --busy-reply-threshold 300"));
+    let cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--busy-reply-threshold 300"));
     let mut client = cluster.client(1);
     assert_eq!(client.call(&["SET", "held", "1"]).expect("an answer"), Value::ok());
     let mut looping = cluster.client(1);
@@ -150,9 +146,39 @@ fn endless_script_blocks_only_requests_for_its_keys() {
 }
 
 #[test]
-fn endless_script_over_many_keys_leaves_a_thread_for_script_kill() {
+fn request_that_arrives_as_a_script_starts_gets_busy() {
     let cluster =
-        Cluster::with(Options::new(1, 1, 1, 1).args("--threads 1 --busy-reply-threshold 300"));
+        Cluster::with(Options::new(1, 1, 1, 1).args("--threads 4 --busy-reply-threshold 50"));
+    let [mut looping, mut client] = [(); 2].map(|()| cluster.client(1));
+    let requests = [
+        "SET held 1",
+        "GET held",
+        "STRLEN held",
+        "MGET free held",
+        "MSET free 1 held 1",
+        "COPY held free",
+        "SUNIONSTORE free held",
+        "EVAL return 1 held",
+        "WATCH held",
+        "KEYS *",
+        "SCAN 0",
+    ];
+    for words in requests.iter().cycle().take(3 * requests.len()) {
+        assert_eq!(client.run("SET held 1").expect("an answer"), Value::ok());
+        looping.send(&["EVAL", "while true do end", "1", "held"]).expect("it is sent");
+        // Without a pause, so that one arrives before the script counts as long-running.
+        let deadline = Instant::now() + WITHIN;
+        while client.run(words).expect(words).error_code() != Some("BUSY") {
+            assert!(Instant::now() < deadline, "{words}");
+        }
+        assert_eq!(client.run("SCRIPT KILL").expect("an answer"), Value::ok());
+        assert!(looping.receive().expect("an answer").text().contains("Script killed by user"));
+    }
+}
+
+#[test]
+fn endless_script_over_many_keys_leaves_a_thread_for_script_kill() {
+    let cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--busy-reply-threshold 300"));
     let mut looping = cluster.client(1);
     let text = "local i = 0 while true do i = i + 1 redis.call('get', 'key' .. i % 5000) end";
     looping.send(&["EVAL", text, "0"]).expect("it is sent");
@@ -170,8 +196,7 @@ fn endless_script_over_many_keys_leaves_a_thread_for_script_kill() {
 
 #[test]
 fn script_can_be_killed_through_any_node() {
-    let cluster =
-        Cluster::with(Options::new(3, 3, 1, 2).args("--threads 1 --busy-reply-threshold 300"));
+    let cluster = Cluster::with(Options::new(3, 3, 1, 2).args("--busy-reply-threshold 300"));
     let library =
         "#!lua name=lib\nredis.register_function('loop', function() while true do end end)";
     let loaded = cluster.client(1).call(&["FUNCTION", "LOAD", library]).expect("an answer");
@@ -181,13 +206,7 @@ fn script_can_be_killed_through_any_node() {
         looping.send(&["EVAL", "while true do end", "1", "held"]).expect("it is sent");
         // The script runs for longer than the normal request timeout.
         for other in 1..=3 {
-            until("other clients get BUSY", WITHIN, || {
-                // A request sent just after the script starts waits for its end.
-                let mut client = Client::connect_within(cluster.address(other), RETRY_TIMEOUT)
-                    .map_err(|error| error.to_string())?;
-                let reply = client.run("GET held").map_err(|error| error.to_string())?;
-                if reply.error_code() == Some("BUSY") { Ok(()) } else { Err(reply.text()) }
-            });
+            await_reply_prefix(&mut cluster.client(other), "GET held", "-BUSY ");
         }
         let killer = cluster.client(entry_node % 3 + 1).run("SCRIPT KILL").expect("an answer");
         assert_eq!(killer, Value::ok(), "asked n{entry_node}");
@@ -212,9 +231,7 @@ fn script_can_be_killed_through_any_node() {
 fn endless_script_without_keys_holds_up_only_transactions() {
     for r in [1, 2] {
         let cluster = Cluster::with(
-            Options::new(3, 3, r, 2)
-                .together()
-                .args("--vnodes 32 --threads 1 --busy-reply-threshold 100"),
+            Options::new(3, 3, r, 2).together().args("--vnodes 32 --busy-reply-threshold 100"),
         );
         cluster.await_settled();
         for node in [1, 2] {
@@ -318,8 +335,7 @@ fn script_that_writes_many_keys_loses_none() {
 
 #[test]
 fn script_that_has_written_is_stopped_only_by_shutdown() {
-    let mut cluster =
-        Cluster::with(Options::new(1, 1, 1, 1).args("--threads 1 --busy-reply-threshold 300"));
+    let mut cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--busy-reply-threshold 300"));
     let mut client = cluster.client(1);
     assert_eq!(client.run("SET kept 1").expect("an answer"), Value::ok());
     let mut looping = cluster.client(1);

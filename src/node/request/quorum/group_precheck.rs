@@ -62,7 +62,8 @@ impl GroupPrecheck {
 
 impl Router {
     /// Starts a precheck of `keys`, which are open in a main ring with the layout `together`. It
-    /// takes the next position in `replies`. `None` if there is no replica to ask.
+    /// takes the next position in `replies`. `None` if there is no replica to ask, or a
+    /// long-running script holds a key.
     pub fn begin_group_precheck(
         &self,
         batch: &mut Batch,
@@ -70,6 +71,10 @@ impl Router {
         replies: &Arc<ReplyQueue>,
     ) -> Option<PrecheckResult> {
         let peer = self.cluster.routes.first_read_target(ANY_VNODE).filter(|_| !keys.is_empty())?;
+        let store = &self.engine.store;
+        if store.is_script_running() && keys.iter().any(|key| store.is_busy(store.vnode_of(key))) {
+            return None;
+        }
         let result = PrecheckResult::default();
         let precheck = GroupPrecheck {
             peer,

@@ -88,11 +88,7 @@ impl QuorumCoordinator {
     pub(super) fn is_behind_script(&self, operation: &QuorumTask) -> bool {
         self.engine.store.is_script_running()
             && operation.work.request.with(|request| {
-                self.local.wait_for_starting_script(VnodeRequest {
-                    request,
-                    vnode: operation.work.vnode,
-                });
-                self.local.busy_script_for(request).is_some()
+                self.local.is_behind_script(VnodeRequest { request, vnode: operation.work.vnode })
             })
     }
 }

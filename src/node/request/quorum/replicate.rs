@@ -8,7 +8,7 @@ use crate::coordinator::routing_table::WriteRecipient;
 use crate::coordinator::sloppy_quorum::{Fallback, QuorumPlan};
 use crate::node::common::batch::{AckWait, AckWaiter, Batch, PendingWrite, ReplyTo, TakeReplyTo};
 use crate::node::common::reply_queue::ReplyBytes;
-use crate::node::common::{ColdKeys, DONE, RequestOutcome, VnodeRequest};
+use crate::node::common::{ColdKeys, DONE, RequestOutcome, VnodeRequest, locked_out};
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::Reply;
 use crate::value::record::{decode_key, decode_txn, is_txn};
@@ -30,6 +30,9 @@ impl QuorumCoordinator {
             Err(rejection) => return Ok(self.reply_rejection(request, rejection, out)),
         };
         if plan.needs_quorum_round(request.writes()) {
+            if self.engine.store.is_script_running() && self.local.is_behind_script(task) {
+                return locked_out();
+            }
             let outcome = match self.digest_read_peer(task, &plan) {
                 Some(peer) => self.begin_digest_read(batch, task, &plan, peer, out, reply_to)?,
                 None => {

@@ -9,8 +9,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use smallvec::SmallVec;
-
 use crate::base::id::VnodeId;
 use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::{AtomicCommand, FanOutCommand};
@@ -26,20 +24,14 @@ use crate::node::request::router::Router;
 use crate::resp::reply::Reply;
 use crate::runtime::lock::Mutex;
 use crate::runtime::task::spawn;
-use crate::runtime::thread;
 use crate::runtime::time::{Instant, sleep};
-use crate::storage::store::lock_wait::wait_off_runtime;
+use crate::storage::store::lock_wait::BusyVnodes;
 
 use super::script::Scripting;
 use crate::node::request::run_detached;
 
 /// Interval between checks whether a script has released the requested vnodes.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// Interval between checks whether a script that has just started has ended or counts as
-/// long-running, and the upper bound on that wait.
-const START_POLL_INTERVAL: Duration = Duration::from_millis(1);
-const START_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// The error when no script is running for long.
 pub const NOT_BUSY_ERROR: &str = "NOTBUSY No scripts in execution right now.";
@@ -95,7 +87,7 @@ impl ScriptControl {
 #[derive(Debug)]
 pub(in crate::node::request) struct BusyScript {
     pub(in crate::node::request) since: Instant,
-    pub(in crate::node::request) vnodes: Mutex<SmallVec<[VnodeId; 4]>>,
+    pub(in crate::node::request) vnodes: BusyVnodes,
     /// For a function, the request that called it: FCALL, its name, and so on.
     pub(in crate::node::request) function: Option<Vec<Vec<u8>>>,
     pub(in crate::node::request) has_written: AtomicBool,
@@ -283,26 +275,16 @@ impl Scripting {
 }
 
 impl LocalExecutor {
-    /// Waits until the locks of a request are free, or the script that holds them counts as
-    /// long-running, so that the request is parked. A request that waited for the locks themselves
-    /// would hold up its peer's link, and with it SCRIPT KILL, for as long as the script runs.
+    /// Whether a long-running script holds the locks of a request; it waits for one that has just
+    /// started. For the steps of a quorum round, which cannot give up at the locks themselves.
     #[cold]
-    pub(in crate::node::request) fn wait_for_starting_script(&self, task: VnodeRequest<'_, '_>) {
+    pub(in crate::node::request) fn is_behind_script(&self, task: VnodeRequest<'_, '_>) -> bool {
         let (VnodeRequest { request, vnode }, store) = (task, &self.engine.store);
         let is_txn = matches!(request.spec.run, ExecKind::Atomic(_));
-        let is_decided = || {
-            let is_locked =
-                self.engine.any_vnode(request, vnode, |vnode| store.is_write_locked(vnode))
-                    || is_txn && (store.is_write_locked(vnode) || self.exclusive_txn.is_locked());
-            !is_locked || !store.is_script_running() || self.busy_script_for(request).is_some()
-        };
-        let poll = || {
-            let begun = Instant::now();
-            while !is_decided() && begun.elapsed() < START_WAIT_MAX {
-                thread::sleep(START_POLL_INTERVAL);
-            }
-        };
-        wait_off_runtime(|| is_decided().then_some(()), poll);
+        self.busy_script_for(request).is_some()
+            || is_txn
+                && (store.lock_unless_busy(&self.exclusive_txn).is_none() || store.is_busy(vnode))
+            || self.engine.any_vnode(request, vnode, |vnode| store.is_busy(vnode))
     }
 }
 

@@ -53,8 +53,11 @@ impl Scripting {
         if is_in_group || !is_serving || self.cluster.unsettled.contains(vnode) {
             return LibraryVersion::Remote(batch.monotonic);
         }
-        LibraryVersion::Local(
-            self.engine.store.read(vnode, batch.now, |keys| keys.state_digest(&LIBRARIES_KEY)),
+        self.engine.store.read_unless_busy(
+            vnode,
+            batch.now,
+            || LibraryVersion::Remote(batch.monotonic),
+            |keys| LibraryVersion::Local(keys.state_digest(&LIBRARIES_KEY)),
         )
     }
 

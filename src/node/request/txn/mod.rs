@@ -45,7 +45,7 @@ use crate::node::common::publish_batch::PendingMessage;
 use crate::node::common::scatter_gather::{MergeRule, ScatterGather};
 use crate::node::common::{
     ColdKeys, LocatedKey, Request, RequestOutcome, ResolvedCommand, VnodeRequest, keys_of,
-    reply_error,
+    locked_out, reply_error,
 };
 use crate::node::engine::WriteError;
 use crate::node::request::local::LocalExecutor;
@@ -221,18 +221,13 @@ impl LocalExecutor {
         vnodes.any(|vnode| Some(vnode) != first)
     }
 
-    /// Waits until no other transaction that may touch any key is running.
-    fn lock_exclusive_txn(&self) -> MutexGuard<'_, ()> {
-        self.engine.store.lock(&self.exclusive_txn)
-    }
-
-    /// The same, if there are several vnodes: only one task at a time may hold one vnode while it
-    /// waits for another.
+    /// Waits until no transaction that may touch any key is running, if there are several vnodes:
+    /// only one task at a time may hold one vnode while it waits for another.
     pub(in crate::node) fn lock_exclusive_if_multi(
         &self,
         vnodes: &[VnodeId],
     ) -> Option<MutexGuard<'_, ()>> {
-        (vnodes.len() > 1).then(|| self.lock_exclusive_txn())
+        (vnodes.len() > 1).then(|| self.engine.store.lock(&self.exclusive_txn))
     }
 
     /// Runs a transaction with all its keys locked, and leaves its records in `batch.records`.
@@ -367,9 +362,14 @@ impl LocalTxn<'_> {
         };
         let _running = (is_script || self.has_script()).then(|| engine.store.enter_script());
         // A keyspace ring with one coordinator is a single vnode, whose lock is enough.
-        let _one = (owns_ring && ring.is_none()).then(|| executor.lock_exclusive_txn());
+        let _one = match owns_ring && ring.is_none() {
+            true => Some(
+                engine.store.lock_unless_busy(&executor.exclusive_txn).ok_or_else(ColdKeys::new)?,
+            ),
+            false => None,
+        };
         let (mut undeclared, mut may_be_long) = (Vec::new(), false);
-        engine.store.txn(vnodes, now, |txn| {
+        engine.store.txn_unless_busy(vnodes, now, locked_out, |txn| {
             executor.require_unlocked(|| match body {
                 TxnBody::Request => wanted_slots(request),
                 _ => SlotSet::Some(keys.iter().map(|one| one.slot).collect()),

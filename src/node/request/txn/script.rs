@@ -349,13 +349,15 @@ impl ScriptHost<'_, '_, '_> {
         let requests = self.txn.executor;
         let busy = Arc::new(BusyScript {
             since: self.begun,
-            vnodes: Mutex::new(self.txn.txn.vnodes().collect()),
+            vnodes: Arc::new(Mutex::new(self.txn.txn.vnodes().collect())),
             function: self.parts.request(),
             has_written: AtomicBool::new(false),
             is_killed: AtomicBool::new(false),
         });
         requests.scripting.busy_scripts.enter(&busy);
         requests.parked.add_busy_script();
+        // Last, so that a request that gives up at a lock finds the script to wait for.
+        requests.engine.store.add_busy_script(&busy.vnodes);
         self.busy = Some(busy.clone());
         busy
     }
@@ -424,8 +426,8 @@ impl ScriptHost<'_, '_, '_> {
                 if let Err(why) = self.txn.lock_undeclared_keys(spec, args) {
                     return CallOutcome::Refused(ScriptCallError::Other(why.into()));
                 }
-                self.publish_locked_vnodes();
                 self.run_locked(&ResolvedCommand { spec, args, slot: None }, reply);
+                self.publish_locked_vnodes();
             }
             ExecKind::FanOut(whole) => {
                 let strictest = self.txn.executor.cluster.strictest();
@@ -503,6 +505,7 @@ impl Drop for ScriptHost<'_, '_, '_> {
     fn drop(&mut self) {
         if let Some(busy) = &self.busy {
             let requests = self.txn.executor;
+            requests.engine.store.remove_busy_script(&busy.vnodes);
             requests.scripting.busy_scripts.leave(busy);
             requests.parked.remove_busy_script();
         }
