@@ -18,7 +18,7 @@ use crate::runtime::host::print_line;
 use crate::runtime::thread;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use comfy_table::presets::UTF8_BORDERS_ONLY;
-use comfy_table::{CellAlignment, ContentArrangement, Table};
+use comfy_table::{CellAlignment, ColumnConstraint, ContentArrangement, Table};
 use serde_json::Value;
 
 use super::client::{Client, fail, node_address, node_args};
@@ -59,6 +59,10 @@ const TWO_REGIONS: &str = "\nOne of two regions has the majority of the voters. 
 
 /// The width of the tables without `--wide`; longer cells are wrapped.
 const WIDTH_MAX: u16 = 100;
+
+/// The part of that width for a member's state. A longer one widens the table, because a search
+/// would miss it if it were wrapped.
+const STATE_WIDTH: usize = 16;
 
 /// Each column of the members' table, and whether only `--wide` shows it.
 const COLUMNS: [(&str, bool); 14] = [
@@ -261,9 +265,14 @@ fn table(members: &[MemberFields], is_wide: bool) -> String {
         cells.filter(move |(_, (_, is_extra))| is_wide || !is_extra).map(|(cell, _)| cell)
     };
     let mut table = new_table(is_wide);
+    let excess = members.iter().map(|member| state(member).len().saturating_sub(STATE_WIDTH));
+    table.set_width(WIDTH_MAX.saturating_add(excess.max().unwrap_or(0) as u16));
     table.set_header(shown(COLUMNS.map(|(name, _)| name.to_owned())));
     for (at, column) in table.column_iter_mut().enumerate() {
         column.set_padding((u16::from(at == 0), 1));
+        if at == 2 {
+            column.set_constraint(ColumnConstraint::ContentWidth);
+        }
         if at >= 3 {
             column.set_cell_alignment(CellAlignment::Right);
         }

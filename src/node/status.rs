@@ -21,7 +21,8 @@ pub struct MemberStatus {
     pub node: NodeId,
     /// Whether it is this node.
     pub is_me: bool,
-    /// Its reachability in the routing table.
+    /// Its reachability in the routing table. A node that has stepped down has closed its data
+    /// links itself, so it goes by the heartbeats.
     pub reachability: Reachability,
     /// Its gossip state; always alive for this node.
     pub state: MemberState,
@@ -132,10 +133,17 @@ impl Node {
             suspected_by,
             ..
         } = view.unwrap_or_else(own_view);
+        let is_only_heard =
+            !is_me && state == MemberState::Alive && self.cluster.disk.status().has_stepped_down();
+        let reachability = match report.filter(|_| is_only_heard) {
+            Some(report) if report.counting => Reachability::Up,
+            Some(report) if !report.is_disk_stalled => Reachability::Recovering,
+            _ => self.cluster.reachability(node),
+        };
         MemberStatus {
             node,
             is_me,
-            reachability: self.cluster.reachability(node),
+            reachability,
             state,
             phi,
             silence_ms,

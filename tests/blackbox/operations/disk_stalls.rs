@@ -2,7 +2,7 @@
 
 use crate::support::client::Value;
 use crate::support::cluster::{Cluster, Options};
-use crate::support::disk_delay::{ALL_CALLS, DiskDelay};
+use crate::support::disk_delay::{ALL_CALLS, DiskDelay, SYNCS};
 use crate::support::hosts::free_ports;
 use crate::support::http;
 use crate::support::poll::until;
@@ -40,4 +40,26 @@ fn node_whose_threads_hang_in_writes_answers_probes_and_loses_no_request() {
         assert_eq!(cluster.client(1).run("GET count").unwrap(), Value::bulk("9"));
         assert!(cluster.log_text(1).contains("disk has stalled"));
     }
+}
+
+#[test]
+fn status_at_a_node_that_has_stepped_down_shows_its_peers_as_they_are() {
+    let mut cluster =
+        Cluster::with(Options::new(3, 3, 1, 2).on_machines().args("--disk-stall-timeout 2"));
+    cluster.machine(1).set_disk_delay(DiskDelay::hang(SYNCS));
+    cluster.client(2).run("SET key 1").unwrap();
+    let await_states = |cluster: &Cluster, states: [&str; 3]| {
+        until("the states are shown", WITHIN, || {
+            let (status, output) = cluster.tool(1, &["status"]);
+            let has_row = |(node, state)| {
+                let address = cluster.address(node).to_string();
+                output.lines().any(|row| row.contains(&address) && row.contains(state))
+            };
+            let is_shown = output.contains("stepped down") && (1..).zip(states).all(has_row);
+            if is_shown && !status.success() { Ok(()) } else { Err(output) }
+        });
+    };
+    await_states(&cluster, ["(disk stalled)", " up ", " up "]);
+    cluster.kill(3);
+    await_states(&cluster, ["(disk stalled)", " up ", " down "]);
 }
