@@ -25,6 +25,7 @@ use std::sync::Arc;
 use tracing::info;
 
 use crate::config::settings::Settings;
+use crate::node::cluster::disk_state::SharedDiskState;
 use crate::runtime::lock::RwLock;
 use crate::runtime::task::TaskThread;
 use crate::server::Server;
@@ -34,11 +35,10 @@ use crate::server::tls_acceptor::TlsAcceptor;
 use host_check::AllowedHosts;
 
 /// Where a node is between the start and the end of its process.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 enum NodePhase {
     /// It has no cluster yet, or has not opened its data directory.
-    #[default]
-    Starting,
+    Starting(Arc<SharedDiskState>),
     Running(Arc<Server>),
     Stopping,
 }
@@ -57,11 +57,12 @@ impl AdminPort {
     pub(crate) fn open(
         settings: &Settings,
         tls: &Option<Arc<TlsAcceptor>>,
+        disk: &Arc<SharedDiskState>,
     ) -> io::Result<Arc<AdminPort>> {
         let hosts = AllowedHosts::of(settings);
         let thread = (settings.admin_port != 0).then(|| TaskThread::start("admin")).transpose()?;
-        let admin =
-            Arc::new(AdminPort { phase: RwLock::default(), hosts, tls: tls.clone(), thread });
+        let phase = RwLock::new(NodePhase::Starting(disk.clone()));
+        let admin = Arc::new(AdminPort { phase, hosts, tls: tls.clone(), thread });
         if let Some(thread) = &admin.thread {
             let scheme = if tls.is_some() { "https" } else { "http" };
             let (port, backlog) = (settings.admin_port, settings.tcp_backlog);

@@ -46,7 +46,9 @@ async fn route(admin: &AdminPort, api: &CommandApi, request: Request<Incoming>) 
         let unavailable = |why| with_line(StatusCode::SERVICE_UNAVAILABLE, why);
         return match admin.phase() {
             _ if request.method() != Method::POST => method_not_allowed("POST"),
-            NodePhase::Starting => unavailable("the node is starting, or waits to join a cluster"),
+            NodePhase::Starting(_) => {
+                unavailable("the node is starting, or waits to join a cluster")
+            }
             NodePhase::Running(server) => api.respond(&server, request).await,
             NodePhase::Stopping => unavailable("the node is shutting down"),
         };
@@ -89,7 +91,7 @@ async fn report_on<T: Send + 'static>(server: &Arc<Server>, report: fn(&Server) 
 /// As KV.READY does, it withholds the details from a client that has not logged in.
 async fn readiness(phase: NodePhase) -> HttpResponse {
     let why = match &phase {
-        NodePhase::Starting => Some("starting, or waiting to join a cluster"),
+        NodePhase::Starting(_) => Some("starting, or waiting to join a cluster"),
         NodePhase::Running(server) => match report_on(server, Readiness::of).await {
             Some(Readiness::Ready) => None,
             Some(Readiness::Loading) => Some("loading its data"),
@@ -110,11 +112,13 @@ async fn metrics(phase: NodePhase) -> HttpResponse {
         set.to_string()
     };
     let mut set = MetricSet::default();
-    if let NodePhase::Running(server) = phase {
-        match report_on(&server, collect_all).await {
+    match phase {
+        NodePhase::Starting(disk) => info_metrics::add_disk(disk.status(), &mut set),
+        NodePhase::Running(server) => match report_on(&server, collect_all).await {
             Some(text) => return with_body(StatusCode::OK, MEDIA_TYPE, text),
-            None => info_metrics::add_disk(&server, &mut set),
-        }
+            None => info_metrics::add_disk(server.node.cluster.disk.status(), &mut set),
+        },
+        NodePhase::Stopping => {}
     }
     info_metrics::add_readiness(Readiness::NotReady, &mut set);
     with_body(StatusCode::OK, MEDIA_TYPE, set.to_string())

@@ -9,6 +9,9 @@
 //!  anything else ────► -CLUSTERDOWN
 //! ```
 //!
+//! It also answers, with `-LOADING`, while a stalled disk keeps the node from opening its data
+//! directory. Such a node may have a cluster, so it takes no part in the above.
+//!
 //! Invariant: of nodes that name each other in `--join`, no two create a cluster. Each enters
 //! `Founding` before it queries the others, so of two concurrent attempts at least one sees the
 //! other.
@@ -25,18 +28,19 @@ use crate::config::members::member_text;
 use crate::config::settings::Settings;
 use crate::net::stream::Stream;
 use crate::node::access::user_table::UserTable;
+use crate::node::cluster::disk_state::SharedDiskState;
 use crate::resp::reply::Reply;
 use crate::resp::scanner::{RequestLimits, RequestScanner};
 use crate::ring::member::Member;
 use crate::runtime::lock::{Condvar, Mutex};
-use crate::runtime::task::{TaskSet, spawn_blocking};
+use crate::runtime::task::{TaskSet, spawn, spawn_blocking};
 use crate::runtime::time::{Instant, sleep, timeout};
 use crate::server::origin::{ConnectionOrigin, DENIED_ERROR, ListenerRole};
 use crate::server::sockets::ClientListeners;
 use crate::server::tls_acceptor::TlsAcceptor;
 use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 
 use super::client::Client;
 
@@ -53,11 +57,14 @@ const CLUSTERDOWN_ERROR: &str =
     "CLUSTERDOWN this node is waiting to join a cluster (kvorum cluster init creates one)";
 const WAITING_ERROR: &str =
     "WAITING that node is waiting too; kvorum cluster init creates a cluster";
+const STALLED_ERROR: &str = "NOTREADY this node waits for its disk, which has stalled";
 const FOUNDING_ERROR: &str = "FOUNDING that node is initializing a cluster";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum PreJoinStage {
+    /// Reading the data directory.
     #[default]
+    Opening,
     Waiting,
     /// Checking that no other node has a cluster.
     Founding,
@@ -76,6 +83,7 @@ pub(crate) struct PreJoinState {
 impl PreJoinState {
     /// Signals that the node has started waiting.
     pub(crate) fn begin(&self) {
+        self.transition(PreJoinStage::Opening, PreJoinStage::Waiting);
         self.begun.notify_one();
     }
 
@@ -116,8 +124,13 @@ pub(crate) async fn serve(
     tls: &Option<Arc<TlsAcceptor>>,
     users: &Arc<UserTable>,
     waiting: &Arc<PreJoinState>,
+    disk: &SharedDiskState,
 ) -> Infallible {
-    waiting.begun.notified().await;
+    tokio::select! {
+        biased;
+        () = waiting.begun.notified() => {}
+        () = disk.wait_for(|status| status.verdict.is_stalled) => {}
+    }
     let own = member_text(&own_member(settings));
     let node = Arc::new(PreJoinServer {
         waiting: waiting.clone(),
@@ -139,6 +152,30 @@ pub(crate) async fn serve(
         }
         connections.wait_for_at_most(CONNECTIONS_MAX - 1).await;
     }
+}
+
+/// Awaits `open`, which may block its thread, and serves clients if the disk stalls meanwhile.
+pub(crate) async fn serve_while_opening<T>(
+    mut clients: ClientListeners,
+    settings: &Settings,
+    tls: &Option<Arc<TlsAcceptor>>,
+    users: Arc<UserTable>,
+    disk: Arc<SharedDiskState>,
+    open: impl Future<Output = io::Result<T>>,
+) -> io::Result<(ClientListeners, T)> {
+    let (settings, tls, opening) = (settings.clone(), tls.clone(), Arc::default());
+    let (stop, stopped) = oneshot::channel::<()>();
+    let serving = spawn(async move {
+        tokio::select! {
+            biased;
+            _ = stopped => {}
+            never = serve(&mut clients, &settings, &tls, &users, &opening, &disk) => match never {},
+        }
+        clients
+    });
+    let opened = open.await;
+    drop(stop);
+    Ok((serving.await?, opened?))
 }
 
 /// Serves one connection until it closes, times out or sends an invalid request.
@@ -188,9 +225,10 @@ async fn serve_connection(
 impl PreJoinServer {
     /// Handles one request. Returns whether the node is to create a cluster.
     async fn run(&self, args: &[&[u8]], user: &mut Option<Arc<User>>, out: &mut Reply) -> bool {
+        let is_opening = *self.waiting.stage.lock() == PreJoinStage::Opening;
         match args {
             [] => {}
-            [name, member, ..] if is_keyword(name, "kv.join") => {
+            [name, member, ..] if is_keyword(name, "kv.join") && !is_opening => {
                 // The node's own query, sent to another of its names, is not a conflict.
                 let is_own = *member == self.own.as_bytes();
                 let is_founding = *self.waiting.stage.lock() != PreJoinStage::Waiting && !is_own;
@@ -214,6 +252,8 @@ impl PreJoinServer {
             [name] if is_keyword(name, "kv.ready") && user.is_none() => {
                 out.error("NOTREADY authenticate to see the reason")
             }
+            [name] if is_keyword(name, "kv.ready") && is_opening => out.error(STALLED_ERROR),
+            _ if is_opening => out.error("LOADING Redis is loading the dataset in memory"),
             _ if user.is_none() => out.error("NOAUTH Authentication required."),
             [name, what] if is_keyword(name, "kv.cluster") && is_keyword(what, "init") => {
                 if let (Some(user), Ok(spec)) = (user, resolve(args))

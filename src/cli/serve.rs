@@ -17,8 +17,9 @@ use crate::meta::persistent_state::PersistentState;
 use crate::net::listener::Listener;
 use crate::node::Node;
 use crate::node::cluster::config_fingerprint::flags_of;
+use crate::node::cluster::disk_state::SharedDiskState;
 use crate::node::common::options::Options;
-use crate::node::disk_watchdog::DiskWatchdog;
+use crate::node::disk_watchdog::{DiskWatchdog, watch_startup};
 use crate::node::linear::files::GroupFiles;
 use crate::peer::encryption::LinkEncryption;
 use crate::peer::keyring::Keyring;
@@ -28,7 +29,7 @@ use crate::ring::layout;
 use crate::ring::topology::Topology;
 use crate::ring::topology::groups::GroupId;
 use crate::runtime::host::StopSignals;
-use crate::runtime::task::{TaskThread, spawn, spawn_blocking};
+use crate::runtime::task::{TaskSet, TaskThread, spawn, spawn_blocking};
 use crate::runtime::thread;
 use crate::script::engine::STACK_SIZE;
 use crate::server::sockets::{ClientListeners, listen_tcp};
@@ -163,7 +164,10 @@ pub(crate) async fn serve(settings: &Settings) -> io::Result<ExitAction> {
     let users = Arc::new(user_source::table_before_join(settings, file_users.as_ref()));
     let mut clients = ClientListeners::open(settings).await?;
     let addresses = clients.describe();
-    let admin = AdminPort::open(settings, &tls)?;
+    let (disk, mut disk_watch) = (Arc::<SharedDiskState>::default(), TaskSet::default());
+    disk.set_timeout(settings.disk_stall_timeout);
+    disk_watch.spawn(watch_startup(disk.clone()));
+    let admin = AdminPort::open(settings, &tls, &disk)?;
     let secrets = accepted_secrets(settings)?;
     let keyring = keyring(settings, secrets.clone());
     let waiting = Arc::<PreJoinState>::default();
@@ -175,17 +179,24 @@ pub(crate) async fn serve(settings: &Settings) -> io::Result<ExitAction> {
             return Ok(ExitAction::Stop);
         }
         joined = spawn_blocking(move || join::join(&joining, &to_prove, &waits)) => joined??,
-        never = pre_join::serve(&mut clients, settings, &tls, &users, &waiting) => match never {},
+        never = pre_join::serve(&mut clients, settings, &tls, &users, &waiting, &disk) => match never {},
     }
     let peers = if is_private(settings) { None } else { Some(listen_for_peers(settings)?) };
-    let import = StartupImport::find(settings, clients.plain_address())?;
-    let (node, node_state) = open_node(settings, secrets, keyring, tls.clone())?;
+    let plain_address = clients.plain_address();
+    let open = async {
+        let import = StartupImport::find(settings, plain_address)?;
+        let (node, node_state) = open_node(settings, secrets, keyring, tls.clone())?;
+        user_source::start_access_control(&node, settings, file_users).await?;
+        Ok((import, node, node_state))
+    };
+    let (clients, (import, node, node_state)) =
+        pre_join::serve_while_opening(clients, settings, &tls, users, disk, open).await?;
+    drop(disk_watch);
     let has_peers = node.cluster.topology().members().len() > 1 || settings.join.is_some();
     let peers = match peers {
         None if has_peers => listen_for_peers(settings)?,
         peers => peers.unwrap_or_default(),
     };
-    user_source::start_access_control(&node, settings, file_users).await?;
     let server = Server::new(node.clone(), settings.clone(), tls);
     let import = import.map(|import| import.run(&server));
     admin.attach(&server);

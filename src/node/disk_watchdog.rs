@@ -21,13 +21,15 @@ use std::time::Duration;
 use tracing::{error, info, warn};
 
 use crate::base::fsync::FsyncPolicy;
-use crate::membership::disk_stall::{DiskVerdict, StallDetector};
+use crate::membership::disk_stall::{DiskVerdict, PeerCover, StallDetector};
 use crate::peer::state::DownReason;
 use crate::runtime::thread::{self, Thread};
+use crate::runtime::time::sleep;
 use crate::storage::log::disk::{FileMode, local_disk};
 use crate::storage::log::timed_disk::DiskCalls;
 
 use super::Node;
+use super::cluster::disk_state::SharedDiskState;
 
 const TICK_MS: u64 = 100;
 
@@ -86,6 +88,29 @@ impl DiskWatchdog {
         if self.probe.as_ref().is_none_or(Thread::is_finished) {
             let path = dir.join(PROBE_FILE);
             self.probe = thread::spawn("disk-probe", move || probe(&path)).ok();
+        }
+    }
+}
+
+/// Watches the disk while the data directory is opened, when there is no node yet that could step
+/// down. Drop the future before the watchdog starts: both advance the clock of the disk calls.
+pub(crate) async fn watch_startup(disk: Arc<SharedDiskState>) {
+    let (mut detector, mut now_ms) = (StallDetector::default(), 0);
+    loop {
+        sleep(Duration::from_millis(TICK_MS)).await;
+        now_ms += TICK_MS;
+        let sample = DiskCalls::of_process().sample(TICK_MS);
+        let verdict =
+            detector.on_sample(now_ms, disk.timeout_ms(), sample, true, &|_| PeerCover::None);
+        let has_stalled = verdict.is_stalled && !disk.status().verdict.is_stalled;
+        disk.update(|status| {
+            status.verdict = verdict;
+            status.stalls += u64::from(has_stalled);
+        });
+        if has_stalled {
+            let wait_ms = verdict.wait_ms;
+            let report = move || error!(wait_ms, "disk has stalled; the start waits for it");
+            let _ = thread::spawn("disk-report", report);
         }
     }
 }

@@ -11,6 +11,7 @@ use crate::metrics::commands::CommandTotals;
 use crate::metrics::counters::MetricKind::{Counter, Gauge};
 use crate::metrics::exposition::MetricSet;
 use crate::node::Node;
+use crate::node::cluster::disk_state::DiskStatus;
 use crate::node::common::clock;
 use crate::node::linear::view::GroupView;
 use crate::node::status::MemberStatus;
@@ -74,7 +75,7 @@ pub(super) fn collect_own(server: &Server, set: &mut MetricSet) {
     add_readiness(Readiness::of(server), set);
     add_process(server, set);
     add_storage(server, set);
-    add_disk(server, set);
+    add_disk(server.node.cluster.disk.status(), set);
     add_replication(server, set);
     add_topology(&server.node, set);
     info::update_peer_gauges(server);
@@ -148,8 +149,7 @@ fn add_storage(server: &Server, set: &mut MetricSet) {
 }
 
 /// Adds the metrics of disk stalls. It never waits for the disk.
-pub(crate) fn add_disk(server: &Server, set: &mut MetricSet) {
-    let disk = server.node.cluster.disk.status();
+pub(crate) fn add_disk(disk: DiskStatus, set: &mut MetricSet) {
     set.gauge("disk_stalled", "1 while the disk does not answer in time.", disk.verdict.is_stalled);
     let help = "1 while the node leaves its work to others because of its disk.";
     set.gauge("disk_stepped_down", help, disk.has_stepped_down());

@@ -5,7 +5,7 @@
 //! a snapshot of the whole file system has the same.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
@@ -14,6 +14,7 @@ use rustix::fs::{FlockOperation, flock};
 
 use crate::runtime::thread;
 use crate::runtime::time::Instant;
+use crate::storage::log::disk::{FileMode, local_disk};
 
 use super::with_path;
 
@@ -65,10 +66,18 @@ pub(super) fn lock(dir: &Path) -> io::Result<DirLock> {
     }
     let previous_stamp = stamp_of(&file)?;
     // The process id is only for error messages, so a failure is harmless.
-    let _ = file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id()));
+    let _ = write_process_id(&path);
     // A stamp that is lost only makes the directory look like a copy.
     let _ = file.sync_all();
     Ok(DirLock { previous_stamp, stamp: stamp_of(&file)?, _file: Some(file) })
+}
+
+/// These are the first write and sync of a start, so the disk watchdog must see them.
+fn write_process_id(path: &Path) -> io::Result<()> {
+    let file = local_disk().open_or_create(path, FileMode::Normal)?;
+    file.set_len(0)?;
+    file.write_at(0, format!("{}\n", std::process::id()).as_bytes())?;
+    file.sync()
 }
 
 /// Whether a process currently has the directory locked.

@@ -63,3 +63,33 @@ fn status_at_a_node_that_has_stepped_down_shows_its_peers_as_they_are() {
     cluster.kill(3);
     await_states(&cluster, ["(disk stalled)", " up ", " down "]);
 }
+
+#[test]
+fn node_that_starts_on_a_hung_disk_answers_probes() {
+    let admin = free_ports(1)[0];
+    let args = format!("--threads 1 --disk-stall-timeout 1 --admin-port {admin}");
+    let mut cluster = Cluster::with(Options::new(1, 1, 1, 1).on_machines().args(&args));
+    assert_eq!(cluster.client(1).run("SET key 1").unwrap(), Value::ok());
+    cluster.kill(1);
+    cluster.machine(1).set_disk_delay(DiskDelay::hang(ALL_CALLS));
+    cluster.launch(1);
+    until("the metrics show the stall", WITHIN, || {
+        let response = http::get(admin, "/metrics").map_err(|why| why.to_string())?;
+        if response.metric("kvorum_disk_stalled") == Some(1.0) {
+            Ok(())
+        } else {
+            Err(response.body)
+        }
+    });
+    assert!(cluster.tool(1, &["health"]).0.success());
+    let (status, output) = cluster.tool(1, &["health", "--ready"]);
+    assert!(!status.success() && output.contains("stalled"), "{output}");
+    for words in ["GET key", "KV.CLUSTER INIT", "KV.JOIN other"] {
+        assert_eq!(cluster.client(1).run(words).unwrap().error_code(), Some("LOADING"), "{words}");
+    }
+
+    cluster.machine(1).set_disk_delay(DiskDelay::default());
+    cluster.await_node(1);
+    assert_eq!(cluster.client(1).run("GET key").unwrap(), Value::bulk("1"));
+    assert!(cluster.log_text(1).contains("disk has stalled"));
+}
