@@ -43,14 +43,14 @@ use crate::node::request::txn::is_single_read;
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::Reply;
 use crate::runtime::lock::Mutex;
-use crate::runtime::task::{spawn, spawn_blocking};
-use crate::runtime::time::sleep;
+use crate::runtime::task::{TaskSet, spawn, spawn_blocking};
+use crate::runtime::time::{Instant, sleep};
 use crate::storage::store::vnode_write::VnodeWrite;
 use crate::value::mutation::Mutation;
 
 use super::admission::reply_refused;
 use super::router::Router;
-use super::txn::busy_script::BusyStatus;
+use super::txn::busy_script::{BusyStatus, POLL_INTERVAL, is_script};
 use super::{Executor, run_detached};
 
 /// The pause before a request that has found a slot locked is run again.
@@ -73,6 +73,8 @@ struct ParkedRequest {
     busy_error: Mutex<Option<&'static str>>,
     /// Its wait for a locked slot counts from here, or each request in a queue would wait in turn.
     parked_at: MonotonicMs,
+    /// The same moment. The monotonic clocks of a node and of its groups have different origins.
+    queued_at: Instant,
     pub(in crate::node) reply_to: Mutex<Option<ReplyTo>>,
 }
 
@@ -83,11 +85,19 @@ fn queue_keys<'a>(request: &Request<'a>) -> impl Iterator<Item = &'a [u8]> {
     keys_of(request).filter(|_| !holds_locks(request))
 }
 
+type ParkedQueues = HashMap<Vec<u8>, ParkedQueue>;
+
+/// Whether a request is first for all of its keys. From then on, a task is in charge of it.
+fn is_first(queues: &ParkedQueues, parked: &Arc<ParkedRequest>) -> bool {
+    let first = |key| queues.get(key).and_then(VecDeque::front);
+    parked.keys.iter().all(|key| first(key).is_some_and(|head| Arc::ptr_eq(head, parked)))
+}
+
 /// The per-key queues of parked requests.
 #[derive(Debug, Default)]
 pub(in crate::node) struct ColdRequests {
     parked: AtomicUsize,
-    queues: Mutex<HashMap<Vec<u8>, ParkedQueue>>,
+    queues: Mutex<ParkedQueues>,
 }
 
 impl ColdRequests {
@@ -130,13 +140,31 @@ impl ColdRequests {
 
     /// Removes a finished request, and returns those that can run now.
     fn dequeue(&self, done: &ParkedRequest) -> Vec<Arc<ParkedRequest>> {
+        self.remove(&mut self.queues.lock(), done)
+    }
+
+    /// The same for a request that still waits for its turn; `None` for any other.
+    fn withdraw(&self, parked: &Arc<ParkedRequest>) -> Option<Vec<Arc<ParkedRequest>>> {
         let mut queues = self.queues.lock();
+        let is_queued = queues.get(parked.keys.first()?)?.iter().any(|it| Arc::ptr_eq(it, parked));
+        (is_queued && !is_first(&queues, parked)).then(|| self.remove(&mut queues, parked))
+    }
+
+    /// The requests that are behind `first` in one of its queues.
+    fn queued_behind(&self, first: &ParkedRequest) -> Vec<Arc<ParkedRequest>> {
+        let queues = self.queues.lock();
+        let own = first.keys.iter().filter_map(|key| queues.get(key));
+        own.flat_map(|queue| queue.iter().skip(1).cloned()).collect()
+    }
+
+    fn remove(&self, queues: &mut ParkedQueues, done: &ParkedRequest) -> Vec<Arc<ParkedRequest>> {
         let mut heads: Vec<Arc<ParkedRequest>> = Vec::new();
         for key in &done.keys {
             let Some(queue) = queues.get_mut(key) else { continue };
-            queue.pop_front();
+            let Some(at) = queue.iter().position(|it| std::ptr::eq(&**it, done)) else { continue };
+            queue.remove(at);
             match queue.front() {
-                Some(next) if heads.iter().any(|head| Arc::ptr_eq(head, next)) => {}
+                Some(next) if at > 0 || heads.iter().any(|head| Arc::ptr_eq(head, next)) => {}
                 Some(next) => heads.push(next.clone()),
                 None => {
                     queues.remove(key);
@@ -144,11 +172,7 @@ impl ColdRequests {
             }
         }
         self.parked.fetch_sub(1, Ordering::Relaxed);
-        let is_first = |parked: &Arc<ParkedRequest>| {
-            let first = |key| queues.get(key).and_then(VecDeque::front);
-            parked.keys.iter().all(|key| first(key).is_some_and(|head| Arc::ptr_eq(head, parked)))
-        };
-        heads.retain(is_first);
+        heads.retain(|head| is_first(queues, head));
         heads
     }
 }
@@ -226,6 +250,7 @@ impl Router {
             routing_ms: self.local.routing_deadline(batch, request.size()).since(batch.monotonic),
             busy_error: Mutex::new(None),
             parked_at: batch.monotonic,
+            queued_at: Instant::now(),
             reply_to: Mutex::new(Some(reply_to)),
         });
         if self.local.parked.enqueue(&parked) {
@@ -393,6 +418,32 @@ impl LocalExecutor {
 }
 
 impl Executor {
+    /// Answers BUSY to the requests that are queued behind a parked script, until it is aborted.
+    /// Their turn would not come while the script runs.
+    async fn refuse_behind_script(self: Arc<Self>, script: Arc<ParkedRequest>) {
+        loop {
+            sleep(POLL_INTERVAL).await;
+            let mut batch = self.batch();
+            self.begin(&mut batch);
+            for parked in self.local.parked.queued_behind(&script) {
+                let is_forwarded =
+                    parked.reply_to.lock().as_ref().and_then(ReplyTo::peer).is_some();
+                let waited = parked.queued_at.elapsed();
+                if let Some(blocker) = self.local.busy_script_for_parked(&parked)
+                    && self.local.scripting.must_refuse(blocker, is_forwarded, waited)
+                    && let Some(next) = self.local.parked.withdraw(&parked)
+                {
+                    *parked.busy_error.lock() = Some(blocker.error);
+                    self.router.run_parked(&mut batch, &parked);
+                    next.into_iter().for_each(|next| self.router.spawn_resume(next));
+                }
+            }
+            // In a task of its own, so that an abort loses no reply.
+            let node = self.clone();
+            spawn(async move { node.commit_batch(&mut batch).await.is_ok() });
+        }
+    }
+
     /// Runs a parked request, then those queued behind it on its keys.
     fn run_parked_queue(&self, first: Arc<ParkedRequest>) {
         let mut ready = VecDeque::from([first]);
@@ -402,9 +453,16 @@ impl Executor {
             let requester = parked.reply_to.lock().as_ref().and_then(ReplyTo::peer);
             self.replication.count_deferred(requester, true);
             let deadline = MonotonicMs(batch.monotonic.0 + parked.routing_ms);
+            let mut refusing = TaskSet::default();
+            if parked.request.with(is_script)
+                && let Some(node) = self.router.executor.upgrade()
+            {
+                refusing.spawn(node.refuse_behind_script(parked.clone()));
+            }
             batch.with_routing_deadline(deadline, |batch| {
                 self.router.run_parked_in_scope(batch, &parked)
             });
+            drop(refusing);
             self.replication.count_deferred(requester, false);
             // The next request runs even if this one fails to commit.
             let _ = self.commit_batch_blocking(&mut batch);

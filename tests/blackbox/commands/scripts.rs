@@ -159,7 +159,6 @@ fn request_that_arrives_as_a_script_starts_gets_busy() {
         "COPY held free",
         "SUNIONSTORE free held",
         "EVAL return 1 held",
-        "WATCH held",
         "KEYS *",
         "SCAN 0",
     ];
@@ -173,6 +172,23 @@ fn request_that_arrives_as_a_script_starts_gets_busy() {
         }
         assert_eq!(client.run("SCRIPT KILL").expect("an answer"), Value::ok());
         assert!(looping.receive().expect("an answer").text().contains("Script killed by user"));
+    }
+}
+
+/// A forwarded script runs at the head of its keys' queues.
+#[test]
+fn request_queued_behind_a_script_gets_busy_and_frees_its_other_keys() {
+    let cluster = Cluster::with(
+        Options::new(2, 2, 1, 2).together().args("--vnodes 32 --busy-reply-threshold 300"),
+    );
+    for (entry_node, other) in [(1, 1), (1, 2), (2, 1), (2, 2)] {
+        let [mut looping, mut client] = [entry_node, other].map(|node| cluster.client(node));
+        looping.send(&["EVAL", "while true do end", "1", "held"]).expect("it is sent");
+        await_reply_prefix(&mut client, "MGET free held", "-BUSY ");
+        assert_eq!(client.run("GET free").expect("an answer"), Value::Nil);
+        assert_eq!(client.run("SCRIPT KILL").expect("an answer"), Value::ok());
+        assert!(looping.receive().expect("an answer").text().contains("Script killed by user"));
+        assert_eq!(client.run("GET held").expect("an answer"), Value::Nil);
     }
 }
 

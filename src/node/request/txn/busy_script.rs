@@ -31,7 +31,7 @@ use super::script::Scripting;
 use crate::node::request::run_detached;
 
 /// Interval between checks whether a script has released the requested vnodes.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+pub(in crate::node::request) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The error when no script is running for long.
 pub const NOT_BUSY_ERROR: &str = "NOTBUSY No scripts in execution right now.";
@@ -255,17 +255,27 @@ impl Scripting {
         }
     }
 
+    /// Whether a request that has `waited` for a script gets BUSY now. A forwarded one gets it
+    /// before its peer would time out.
+    pub(in crate::node::request) fn must_refuse(
+        &self,
+        blocker: BusyStatus,
+        is_forwarded: bool,
+        waited: Duration,
+    ) -> bool {
+        let wait_max = Duration::from_millis(u64::from(self.request_timeout_ms / 2));
+        blocker.is_past_threshold || is_forwarded && waited >= wait_max
+    }
+
     /// Waits until no script blocks the request, or returns the BUSY error if that takes too long.
-    /// With `is_forwarded`, returns it before the forwarding peer would time out.
     pub(in crate::node::request) async fn wait_for_busy_scripts(
         &self,
         blocker: impl Fn() -> Option<BusyStatus>,
         is_forwarded: bool,
     ) -> Option<&'static str> {
-        let max_wait = Duration::from_millis(u64::from(self.request_timeout_ms / 2));
         let begun = Instant::now();
         while let Some(blocker) = blocker() {
-            if blocker.is_past_threshold || is_forwarded && begun.elapsed() >= max_wait {
+            if self.must_refuse(blocker, is_forwarded, begun.elapsed()) {
                 return Some(blocker.error);
             }
             sleep(POLL_INTERVAL).await;
