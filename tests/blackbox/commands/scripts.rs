@@ -192,6 +192,25 @@ fn request_queued_behind_a_script_gets_busy_and_frees_its_other_keys() {
     }
 }
 
+/// Each CONFIG SET hands the runtime's tasks over, and the script's thread may pick them up.
+#[test]
+fn endless_script_leaves_the_only_thread_while_other_requests_block() {
+    let cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--threads 1"));
+    let [mut looping, mut client] = [(); 2].map(|()| cluster.client(1));
+    let mut others = [(); 8].map(|()| cluster.client(1));
+    for _ in 0..100 {
+        looping.send(&["EVAL", "while true do end", "1", "held"]).expect("it is sent");
+        for other in &mut others {
+            other.send_raw(&b"CONFIG SET timeout 0\r\n".repeat(20)).expect("it is sent");
+        }
+        for other in &mut others {
+            (0..20).for_each(|_| assert_eq!(other.receive().expect("an answer"), Value::ok()));
+        }
+        await_reply_prefix(&mut client, "SCRIPT KILL", "+OK");
+        assert!(looping.receive().expect("an answer").text().contains("Script killed by user"));
+    }
+}
+
 #[test]
 fn endless_script_over_many_keys_leaves_a_thread_for_script_kill() {
     let cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--busy-reply-threshold 300"));
