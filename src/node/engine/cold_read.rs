@@ -1,8 +1,6 @@
 //! Loads cold values from disk on demand, and makes a batch wait until what it has read is in the
 //! WAL.
 
-use std::time::Duration;
-
 use bytes::BytesMut;
 use tracing::error;
 
@@ -12,17 +10,14 @@ use crate::command::spec::flags::Flag;
 use crate::node::common::batch::Batch;
 use crate::node::common::{ColdKeys, Request, keys_of};
 use crate::runtime::task::block_in_place;
-use crate::runtime::thread;
 use crate::storage::store::cold_read::{LoadOutcome, ReadMode, Tier};
+use crate::storage::store::lock_wait::pause_for_locks;
 
 use super::Engine;
 
 /// Attempts to run a command before waiting for the disk: one value may be spilled again while
 /// another of the same command is loaded.
 const RUNS_MAX: usize = 4;
-
-/// Pause of work that cannot be parked, and has found its keys locked for long.
-const LOCKED_PAUSE: Duration = Duration::from_millis(5);
 
 impl Engine {
     /// Records that everything written or read in `vnode` so far must be committed to the WAL
@@ -112,26 +107,39 @@ impl Engine {
         mut act: impl FnMut(&mut Batch) -> Result<T, ColdKeys>,
     ) -> std::io::Result<T> {
         loop {
-            let cold = match self.run_loading_cached(batch, &mut act) {
-                Ok(done) => return Ok(done),
-                Err(cold) => cold,
-            };
-            // Move the runtime's other tasks to another thread meanwhile.
-            match cold.is_empty() {
-                true => block_in_place(|| thread::sleep(LOCKED_PAUSE)),
-                false => block_in_place(|| self.load_blocking(batch, &cold))?,
+            match self.run_loading_unless_locked(batch, &mut act)? {
+                Some(done) => return Ok(done),
+                None => pause_for_locks(),
             }
         }
     }
 
-    /// The given keys whose values are on disk only.
+    /// The same, but returns `None` if `act` finds its keys locked for long.
+    #[inline]
+    pub(in crate::node) fn run_loading_unless_locked<T>(
+        &self,
+        batch: &mut Batch,
+        mut act: impl FnMut(&mut Batch) -> Result<T, ColdKeys>,
+    ) -> std::io::Result<Option<T>> {
+        loop {
+            let cold = match self.run_loading_cached(batch, &mut act) {
+                Ok(done) => return Ok(Some(done)),
+                Err(cold) if cold.is_empty() => return Ok(None),
+                Err(cold) => cold,
+            };
+            // Move the runtime's other tasks to another thread meanwhile.
+            block_in_place(|| self.load_blocking(batch, &cold))?;
+        }
+    }
+
+    /// The given keys whose values are on disk only, except those that a busy script holds.
     pub(in crate::node) fn cold_among<'k>(
         &self,
         homes: impl Iterator<Item = (VnodeId, &'k [u8])>,
         now: UnixMs,
     ) -> ColdKeys {
         let is_cold = |&(vnode, key): &(VnodeId, &[u8])| {
-            self.store.read(vnode, now, |keys| keys.tier(key) == Tier::Cold)
+            self.store.read_unless_busy(vnode, now, || false, |keys| keys.tier(key) == Tier::Cold)
         };
         homes.filter(is_cold).map(|(_, key)| key.to_vec()).collect()
     }

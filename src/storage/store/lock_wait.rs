@@ -235,6 +235,12 @@ impl Store {
     }
 }
 
+/// Pauses work that has given up at a lock and cannot be parked, before it tries again.
+#[cold]
+pub fn pause_for_locks() {
+    block_in_place(|| thread::sleep(RECHECK_INTERVAL));
+}
+
 /// Repeats the non-blocking `attempt` for a moment, and then calls the blocking `wait` while
 /// another thread runs this one's tasks.
 #[cold]

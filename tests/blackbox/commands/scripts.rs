@@ -113,7 +113,8 @@ fn await_reply_prefix(client: &mut Client, words: &str, prefix: &str) {
 
 #[test]
 fn endless_script_blocks_only_requests_for_its_keys() {
-    let cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--busy-reply-threshold 300"));
+    let cluster =
+        Cluster::with(Options::new(1, 1, 1, 1).args("--lanes 1 --busy-reply-threshold 300"));
     let mut client = cluster.client(1);
     assert_eq!(client.call(&["SET", "held", "1"]).expect("an answer"), Value::ok());
     let mut looping = cluster.client(1);
@@ -147,8 +148,9 @@ fn endless_script_blocks_only_requests_for_its_keys() {
 
 #[test]
 fn request_that_arrives_as_a_script_starts_gets_busy() {
-    let cluster =
-        Cluster::with(Options::new(1, 1, 1, 1).args("--threads 4 --busy-reply-threshold 50"));
+    let cluster = Cluster::with(
+        Options::new(1, 1, 1, 1).args("--threads 4 --lanes 1 --busy-reply-threshold 50"),
+    );
     let [mut looping, mut client] = [(); 2].map(|()| cluster.client(1));
     let requests = [
         "SET held 1",
@@ -178,17 +180,19 @@ fn request_that_arrives_as_a_script_starts_gets_busy() {
 /// A forwarded script runs at the head of its keys' queues.
 #[test]
 fn request_queued_behind_a_script_gets_busy_and_frees_its_other_keys() {
-    let cluster = Cluster::with(
-        Options::new(2, 2, 1, 2).together().args("--vnodes 32 --busy-reply-threshold 300"),
-    );
-    for (entry_node, other) in [(1, 1), (1, 2), (2, 1), (2, 2)] {
-        let [mut looping, mut client] = [entry_node, other].map(|node| cluster.client(node));
-        looping.send(&["EVAL", "while true do end", "1", "held"]).expect("it is sent");
-        await_reply_prefix(&mut client, "MGET free held", "-BUSY ");
-        assert_eq!(client.run("GET free").expect("an answer"), Value::Nil);
-        assert_eq!(client.run("SCRIPT KILL").expect("an answer"), Value::ok());
-        assert!(looping.receive().expect("an answer").text().contains("Script killed by user"));
-        assert_eq!(client.run("GET held").expect("an answer"), Value::Nil);
+    for r in [1, 2] {
+        let cluster = Cluster::with(
+            Options::new(3, 3, r, 2).together().args("--vnodes 32 --busy-reply-threshold 300"),
+        );
+        for (entry_node, other) in [(1, 1), (1, 2), (2, 1), (2, 2)] {
+            let [mut looping, mut client] = [entry_node, other].map(|node| cluster.client(node));
+            looping.send(&["EVAL", "while true do end", "1", "held"]).expect("it is sent");
+            await_reply_prefix(&mut client, "MGET free held", "-BUSY ");
+            assert_eq!(client.run("GET free").expect("an answer"), Value::Nil);
+            assert_eq!(client.run("SCRIPT KILL").expect("an answer"), Value::ok());
+            assert!(looping.receive().expect("an answer").text().contains("Script killed by user"));
+            assert_eq!(client.run("GET held").expect("an answer"), Value::Nil);
+        }
     }
 }
 
@@ -213,7 +217,8 @@ fn endless_script_leaves_the_only_thread_while_other_requests_block() {
 
 #[test]
 fn endless_script_over_many_keys_leaves_a_thread_for_script_kill() {
-    let cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--busy-reply-threshold 300"));
+    let cluster =
+        Cluster::with(Options::new(1, 1, 1, 1).args("--lanes 1 --busy-reply-threshold 300"));
     let mut looping = cluster.client(1);
     let text = "local i = 0 while true do i = i + 1 redis.call('get', 'key' .. i % 5000) end";
     looping.send(&["EVAL", text, "0"]).expect("it is sent");
@@ -269,7 +274,7 @@ fn endless_script_without_keys_holds_up_only_transactions() {
             Options::new(3, 3, r, 2).together().args("--vnodes 32 --busy-reply-threshold 100"),
         );
         cluster.await_settled();
-        for node in [1, 2] {
+        for node in [1, 2].repeat(5) {
             let [mut looping, mut waiting, mut other] = [(); 3].map(|()| cluster.client(node));
             looping.send(&["EVAL", "while true do end", "0"]).expect("it is sent");
             // One of these arrives before the script counts as long-running.

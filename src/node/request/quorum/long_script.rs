@@ -4,15 +4,21 @@
 //! peer's link. That task must neither run an endless script nor wait for one, or SCRIPT KILL
 //! would never be read. So such a script gets its own thread, and while a script holds an
 //! operation or its keys, responses to it are discarded and requested again. To the state machine
-//! that is a slow peer.
+//! that is a slow peer. An operation that has changed nothing gets BUSY before it would time out.
 
 use std::time::Duration;
 
 use crate::coordinator::operation::Effect;
-use crate::node::common::VnodeRequest;
+use crate::node::common::batch::{Batch, ReplyTo};
 use crate::node::common::slab::SlabKey;
+use crate::node::common::{OwnedRequest, Request, VnodeRequest};
+use crate::node::request::admission::reply_refused;
+use crate::node::request::run_detached;
+use crate::resp::reply::Reply;
 use crate::runtime::lock::{Mutex, MutexGuard};
 use crate::runtime::task::spawn_blocking;
+use crate::runtime::time::Instant;
+use crate::storage::store::lock_wait::pause_for_locks;
 
 use super::{QuorumCoordinator, QuorumTask};
 
@@ -34,13 +40,89 @@ pub(in crate::node::request) enum RunThread {
     Own,
 }
 
+/// Answers a request with the BUSY `error`.
+#[cold]
+pub(super) fn refuse(batch: &mut Batch, request: &OwnedRequest, reply_to: ReplyTo, error: &str) {
+    run_detached(batch, request.protocol, reply_to, |_, out, _| {
+        reply_refused(out, request.spec, error)
+    });
+}
+
 impl QuorumCoordinator {
-    /// Passes the run of a script that may take long to a blocking thread. Returns `false` if the
-    /// caller must run the command.
-    pub(super) fn offload_run(&self, slab_key: SlabKey, operation: &mut QuorumTask) -> bool {
-        let is_wanted = operation.thread == RunThread::Current
-            && operation.work.is_txn()
+    /// Pauses a request that a script has overtaken just before its round, too late to park it.
+    /// Returns the BUSY error once it has waited long enough.
+    #[cold]
+    pub(super) fn pause_for_script(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        since: &mut Option<Instant>,
+    ) -> Option<&'static str> {
+        let since = since.get_or_insert_with(Instant::now);
+        pause_for_locks();
+        self.local.refresh_clocks(batch);
+        let blocker = self.local.busy_script_for(request)?;
+        self.local.scripting.must_refuse(blocker, true, since.elapsed()).then_some(blocker.error)
+    }
+
+    /// Runs an operation's command. `None` if it was refused, or passed to a blocking thread because
+    /// it is a script that may take long or must wait for one.
+    pub(super) fn run_around_scripts(
+        &self,
+        batch: &mut Batch,
+        slab_key: SlabKey,
+        operation: &mut QuorumTask,
+    ) -> Option<Reply> {
+        let may_take_long = operation.work.is_txn()
             && operation.work.request.with(|request| self.local.scripting.may_take_long(request));
+        if may_take_long && self.offload_run(slab_key, operation) {
+            return None;
+        }
+        loop {
+            if let Some(reply) = self.try_run(batch, operation) {
+                return Some(reply);
+            }
+            if self.offload_run(slab_key, operation)
+                || self.refuse_if_overdue(batch, slab_key, operation)
+            {
+                return None;
+            }
+            pause_for_locks();
+            self.local.refresh_clocks(batch);
+        }
+    }
+
+    /// Ends an operation with BUSY, if it has waited long enough for a script and is not a write
+    /// that has run. Returns whether it did.
+    #[cold]
+    pub(super) fn refuse_if_overdue(
+        &self,
+        batch: &mut Batch,
+        slab_key: SlabKey,
+        operation: &mut QuorumTask,
+    ) -> bool {
+        let QuorumTask { machine, work, reply, reply_to, deadline, .. } = &mut *operation;
+        let timeout_ms = u64::from(self.local.request_timeout_ms);
+        let waited =
+            Duration::from_millis(timeout_ms.saturating_sub(deadline.since(batch.monotonic)));
+        let has_run = work.writes() && !reply.is_empty();
+        let blocker = work.request.with(|request| self.local.busy_script_for(request));
+        let overdue =
+            blocker.filter(|&it| !has_run && self.local.scripting.must_refuse(it, true, waited));
+        let Some((blocker, reply_to)) = overdue.and_then(|it| Some((it, reply_to.take()?))) else {
+            return false;
+        };
+        refuse(batch, &work.request, reply_to, blocker.error);
+        // This ends the state machine, whose own error is not needed.
+        machine.on_deadline(&mut Vec::new());
+        self.key_queues.finish_turn(batch, slab_key, operation);
+        true
+    }
+
+    /// Passes the run to a blocking thread. Returns `false` if the caller must run the command.
+    #[cold]
+    fn offload_run(&self, slab_key: SlabKey, operation: &mut QuorumTask) -> bool {
+        let is_wanted = operation.thread == RunThread::Current;
         let Some(node) = is_wanted.then(|| self.executor.upgrade()).flatten() else {
             return false;
         };

@@ -34,7 +34,9 @@ use crate::node::common::batch::{AckWaiter, Batch, ReplyTo};
 use crate::node::common::blocked_clients::BlockedAt;
 use crate::node::common::reply_queue::ReplyBytes;
 use crate::node::common::slab::{Slab, SlabKey};
-use crate::node::common::{OwnedRequest, Request, RequestOutcome, VnodeRequest};
+use crate::node::common::{
+    ColdKeys, OwnedRequest, Request, RequestOutcome, VnodeRequest, locked_out,
+};
 use crate::node::engine::Engine;
 use crate::node::pubsub::monitor::RequestOrigin;
 use crate::node::replication::Replication;
@@ -43,6 +45,7 @@ use crate::peer::message::FwdStatus;
 use crate::resp::reply::{Protocol, Reply};
 use crate::runtime::lock::Mutex;
 use crate::storage::store::eviction::Victim;
+use crate::storage::store::lock_wait::pause_for_locks;
 use crate::storage::store::vnode_read::VnodeRead;
 
 use super::Executor;
@@ -56,7 +59,7 @@ use super::replica::ReplicaReceiver;
 use digest_read::DigestRead;
 use group_precheck::GroupPrecheck;
 use key_order::QueuePosition;
-use long_script::RunThread;
+use long_script::{RunThread, refuse};
 
 /// The key that replicas are asked about for a script or transaction that declares none. Such a
 /// request is routed to vnode 0, which contains this key. Asking proves that a quorum is reachable,
@@ -223,7 +226,16 @@ impl QuorumCoordinator {
         let work =
             OperationRequest { request: owned_request, keys, vnode, vnodes, w: plan.contract_w };
         let (mut reply, mut absent) = (ReplyBytes::new(), AbsentKeys::new());
-        let seen = self.read_keys(batch, &work, &mut reply, &mut absent);
+        let mut waiting_since = None;
+        let seen = loop {
+            if let Ok(seen) = self.read_keys(batch, &work, &mut reply, &mut absent) {
+                break seen;
+            }
+            if let Some(error) = self.pause_for_script(batch, request, &mut waiting_since) {
+                refuse(batch, &work.request, reply_to, error);
+                return RequestOutcome::Pending;
+            }
+        };
         let seen = seen.unwrap_or_else(|| {
             SmallVec::from_elem(ObservedEntry::default(), work.each_key().len())
         });
@@ -309,16 +321,16 @@ impl QuorumCoordinator {
     }
 
     /// Reads the keys' current states, and for a read also its reply and missing keys. `None` if a
-    /// cold value cannot be read.
+    /// cold value cannot be read, and `Err` if a long-running script holds a key.
     fn read_keys(
         &self,
         batch: &mut Batch,
         work: &OperationRequest,
         reply: &mut ReplyBytes,
         absent: &mut AbsentKeys,
-    ) -> Option<KeySnapshots> {
+    ) -> Result<Option<KeySnapshots>, ColdKeys> {
         if work.writes() {
-            return Some(self.key_states(batch.now, work));
+            return self.try_key_states(batch.now, work).map(Some);
         }
         let mut out = Reply::new(work.request.protocol);
         let result = work.request.with(|request| {
@@ -333,24 +345,43 @@ impl QuorumCoordinator {
                 }),
                 false => self.local.read_and_observe(batch, task, &mut out, observe),
             };
-            self.engine.run_loading_blocking(batch, &mut read)
+            self.engine.run_loading_unless_locked(batch, &mut read)
         });
+        let Some(result) = result.transpose() else { return locked_out() };
         if let Err(why) = &result {
             write_read_error(&mut out, why);
         }
         *reply = ReplyBytes::from_slice(&out.bytes);
-        let (missed, seen) = result.ok()?;
+        let Ok((missed, seen)) = result else { return Ok(None) };
         *absent = missed;
-        Some(seen)
+        Ok(Some(seen))
     }
 
+    /// The keys' current states, after any script that holds them.
     pub(super) fn key_states(&self, now: UnixMs, work: &OperationRequest) -> KeySnapshots {
+        loop {
+            match self.try_key_states(now, work) {
+                Ok(states) => return states,
+                Err(_) => pause_for_locks(),
+            }
+        }
+    }
+
+    fn try_key_states(
+        &self,
+        now: UnixMs,
+        work: &OperationRequest,
+    ) -> Result<KeySnapshots, ColdKeys> {
         let store = &self.engine.store;
         if work.vnodes.is_empty() {
-            return store.read(work.vnode, now, |keys| work.summaries(keys));
+            return store
+                .read_unless_busy(work.vnode, now, locked_out, |keys| Ok(work.summaries(keys)));
         }
         let each = work.each_key().zip(&work.vnodes);
-        each.map(|(key, &vnode)| store.read(vnode, now, |keys| keys.read_summary(key))).collect()
+        each.map(|(key, &vnode)| {
+            store.read_unless_busy(vnode, now, locked_out, |keys| Ok(keys.read_summary(key)))
+        })
+        .collect()
     }
 
     fn apply_effects(
@@ -371,13 +402,16 @@ impl QuorumCoordinator {
                 Effect::Reread => {
                     operation.position.has_reread = true;
                     let QuorumTask { machine, work, reply, absent, .. } = &mut *operation;
-                    let seen = self.read_keys(batch, work, reply, absent);
+                    let read = |batch: &mut Batch| self.read_keys(batch, work, reply, absent);
+                    let seen = self.engine.run_loading_blocking(batch, read).ok().flatten();
                     let seen = seen.unwrap_or_else(|| machine.snapshots().clone());
                     machine.on_reread(seen, &mut effects);
                 }
-                Effect::Run if self.offload_run(slab_key, operation) => {}
                 Effect::Run => {
-                    let unchanged = self.run_operation(batch, slab_key, operation);
+                    let Some(reply) = self.run_around_scripts(batch, slab_key, operation) else {
+                        continue;
+                    };
+                    let unchanged = self.finish_run(batch, slab_key, operation, &reply);
                     operation.machine.on_executed(unchanged, &mut effects);
                     self.key_queues.finish_turn(batch, slab_key, operation);
                 }
@@ -421,13 +455,8 @@ impl QuorumCoordinator {
         }
     }
 
-    /// Runs the operation's command. If it changed nothing, returns the keys' states afterwards.
-    fn run_operation(
-        &self,
-        batch: &mut Batch,
-        slab_key: SlabKey,
-        operation: &mut QuorumTask,
-    ) -> Option<KeySnapshots> {
+    /// Runs the operation's command. `None` if a long-running script holds its locks.
+    fn try_run(&self, batch: &mut Batch, operation: &QuorumTask) -> Option<Reply> {
         let work = &operation.work;
         let mut out = Reply::new(work.request.protocol);
         let origin = operation.reply_to.as_ref().and_then(RequestOrigin::of);
@@ -436,13 +465,25 @@ impl QuorumCoordinator {
                 let task = VnodeRequest { request, vnode: work.vnode };
                 batch.with_loads_under_locks(|batch| self.local.run_locally(batch, task, &mut out))
             };
-            let run = |batch: &mut Batch| self.engine.run_loading_blocking(batch, &mut once);
+            let run = |batch: &mut Batch| self.engine.run_loading_unless_locked(batch, &mut once);
             self.local.run_timed(batch, origin.as_ref(), request, run)
         });
-        if let Err(why) = ran {
+        if let Err(why) = ran.transpose()? {
             batch.records.clear();
             write_read_error(&mut out, &why);
         }
+        Some(out)
+    }
+
+    /// Replicates what the command has changed. If nothing, returns the keys' states afterwards.
+    fn finish_run(
+        &self,
+        batch: &mut Batch,
+        slab_key: SlabKey,
+        operation: &mut QuorumTask,
+        out: &Reply,
+    ) -> Option<KeySnapshots> {
+        let work = &operation.work;
         operation.reply = ReplyBytes::from_slice(&out.bytes);
         operation.reply_to =
             operation.reply_to.take().map(|reply_to| self.local.attach_publishes(batch, reply_to));
@@ -452,8 +493,8 @@ impl QuorumCoordinator {
             // States only grow, so if this equals the confirmed state, the command ran on that.
             return Some(self.key_states(batch.now, work));
         }
-        if let (Some(ReplyTo::Blocked { id, .. }), Some(RequestOrigin::Session(replies))) =
-            (&operation.reply_to, &origin)
+        if let Some(reply_to @ ReplyTo::Blocked { id, .. }) = &operation.reply_to
+            && let Some(RequestOrigin::Session(replies)) = RequestOrigin::of(reply_to)
         {
             replies.mark_served(BlockedAt::Local(*id));
         }

@@ -241,7 +241,16 @@ impl QuorumCoordinator {
         let locked = match rpc.revision {
             // A write-back follows the run.
             Some(_) => Some(self.lock_operation(&operation)),
-            None => self.lock_unless_running(&operation).filter(|one| !self.is_behind_script(one)),
+            None => match self.lock_unless_running(&operation) {
+                Some(mut one) if self.is_behind_script(&one) => {
+                    if self.refuse_if_overdue(batch, slab_key, &mut one) {
+                        // Removes it, and starts its successor.
+                        return self.update_operation(batch, slab_key, &mut one, |_, _| {});
+                    }
+                    None
+                }
+                locked => locked,
+            },
         };
         let Some(mut operation) = locked else {
             let again = self.register_rpc(batch, slab_key, rpc);

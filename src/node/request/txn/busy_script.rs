@@ -255,16 +255,16 @@ impl Scripting {
         }
     }
 
-    /// Whether a request that has `waited` for a script gets BUSY now. A forwarded one gets it
-    /// before its peer would time out.
+    /// Whether a request that has `waited` for a script gets BUSY now. One that `can_time_out`, at
+    /// its peer or in a quorum round, gets it before that.
     pub(in crate::node::request) fn must_refuse(
         &self,
         blocker: BusyStatus,
-        is_forwarded: bool,
+        can_time_out: bool,
         waited: Duration,
     ) -> bool {
         let wait_max = Duration::from_millis(u64::from(self.request_timeout_ms / 2));
-        blocker.is_past_threshold || is_forwarded && waited >= wait_max
+        blocker.is_past_threshold || can_time_out && waited >= wait_max
     }
 
     /// Waits until no script blocks the request, or returns the BUSY error if that takes too long.
@@ -286,7 +286,7 @@ impl Scripting {
 
 impl LocalExecutor {
     /// Whether a long-running script holds the locks of a request; it waits for one that has just
-    /// started. For the steps of a quorum round, which cannot give up at the locks themselves.
+    /// started. For the steps of a quorum round, which cannot be parked.
     #[cold]
     pub(in crate::node::request) fn is_behind_script(&self, task: VnodeRequest<'_, '_>) -> bool {
         let (VnodeRequest { request, vnode }, store) = (task, &self.engine.store);
