@@ -31,7 +31,6 @@ const EXEMPTIONS: &[(&str, &str, &str)] = &[
     ("cli/serve.rs", "tokio::runtime", "it builds the runtime, outside of `serve`"),
     ("node/access/audit_log.rs", "std::fs", "the file is off by default"),
     ("node/access/audit_log.rs", "SystemTime", "the file is off by default"),
-    ("node/request/txn/script.rs", "std::sync::mpsc", "a script takes no simulated time"),
     ("server/fd_limit.rs", "std::fs", "simulated sockets need no descriptors"),
     ("storage/compaction/mod.rs", "std::thread", "it only asks whether the thread panics"),
     ("storage/load/inspect.rs", "std::fs", "only `kvorum log` runs it"),
