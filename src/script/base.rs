@@ -9,6 +9,7 @@ use super::args::{LuaArgs, lua_function, type_name};
 use super::error::{ScriptError, error_outside_prelude};
 use super::error_report;
 use super::run::RunContext;
+use super::stack::load_with_polls;
 
 /// Calls script functions from Rust, propagating whatever they throw unchanged.
 #[derive(Clone, Debug)]
@@ -90,10 +91,11 @@ pub(in crate::script) fn compile(
     // Lua 5.1's parser uses strings that are not anchored for the garbage collector
     // (CVE-2025-49844).
     lua.gc_stop();
-    let chunk = lua.load(source).set_name(name).set_mode(mlua::chunk::ChunkMode::Text);
-    let compiled = chunk.set_environment(globals.clone()).into_function();
+    let compiled = load_with_polls(lua, source, name);
     lua.gc_restart();
-    compiled
+    let function = compiled?;
+    function.set_environment(globals.clone())?;
+    Ok(function)
 }
 
 /// Lua's own message for an error, such as a chunk that failed to parse.
@@ -114,6 +116,7 @@ fn load_result(
     let previous_limit = args.lua.set_memory_limit(run.memory_max)?;
     let compiled = compile(args.lua, source, &name, globals);
     args.lua.set_memory_limit(previous_limit)?;
+    run.poll_interrupt()?;
     match compiled {
         Ok(function) => function.into_lua_multi(args.lua),
         Err(error) => (Value::Nil, error_message(&error)).into_lua_multi(args.lua),

@@ -46,6 +46,7 @@ pub(in crate::script) struct RunContext {
     pub(in crate::script) panic: RefCell<Option<Box<dyn Any + Send>>>,
     /// Steps until the next interrupt poll.
     steps: Cell<u32>,
+    samples: Cell<u8>,
     /// The state of `math.random`.
     pub(in crate::script) rng: Cell<u64>,
     /// Limit in bytes on Lua's memory, and on what Rust functions may buffer outside it.
@@ -77,6 +78,7 @@ impl RunContext {
             tracebacks: Cell::new(0),
             panic: RefCell::new(None),
             steps: Cell::new(STEPS_PER_POLL),
+            samples: Cell::new(0),
             rng: Cell::new(0),
             memory_max,
         }
@@ -107,6 +109,11 @@ impl RunContext {
             self.abort_reason.set(Some(reason));
         }
         ScriptError::Aborted.into()
+    }
+
+    /// True at one call in 256, for a check that is too slow for each.
+    pub(in crate::script) fn is_sample_due(&self) -> bool {
+        self.samples.replace(self.samples.get().wrapping_add(1)) == 0
     }
 
     /// Asks the host whether the script may continue.

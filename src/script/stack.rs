@@ -8,16 +8,20 @@
 //! must not unwind through Lua's frames either.
 #![allow(unsafe_code)]
 
-use std::ffi::{c_char, c_int};
-use std::slice;
+use std::ffi::{CString, c_char, c_int, c_void};
+use std::slice::{self, Chunks};
 
-use mlua::Lua;
 use mlua::ffi::{self, lua_State};
+use mlua::{Function, Lua, Value};
 
 use super::run::{AbortReason, current_run};
 
-/// Number of Lua instructions between two interrupt polls: some tens of microseconds.
-const INSTRUCTIONS_PER_POLL: c_int = 20_000;
+/// Number of Lua instructions between two interrupt polls. They are few, because each may run a
+/// slow command or work on a long string.
+const INSTRUCTIONS_PER_POLL: c_int = 200;
+
+/// Bytes of source between two interrupt polls. Some expressions compile in quadratic time.
+const SOURCE_BYTES_PER_POLL: usize = 1024;
 
 /// Number of items of a table between two interrupt polls.
 const ITEMS_PER_POLL: usize = 4096;
@@ -30,8 +34,9 @@ const LEVELS_MAX: c_int = if cfg!(test) { 1 << 21 } else { 1 << 29 };
 pub(in crate::script) fn install_poll_hook(lua: &Lua) -> mlua::Result<()> {
     unsafe extern "C-unwind" fn hook(state: *mut lua_State, frame: *mut ffi::lua_Debug) {
         unsafe {
-            if ffi::lua_getstack(state, LEVELS_MAX, frame) != 0
-                && let Some(run) = current_run()
+            if let Some(run) = current_run()
+                && (*run).is_sample_due()
+                && ffi::lua_getstack(state, LEVELS_MAX, frame) != 0
             {
                 (*run).abort(AbortReason::OutOfMemory);
             }
@@ -43,6 +48,41 @@ pub(in crate::script) fn install_poll_hook(lua: &Lua) -> mlua::Result<()> {
         lua.exec_raw((), |state| {
             ffi::lua_sethook(state, Some(hook), ffi::LUA_MASKCOUNT, INSTRUCTIONS_PER_POLL);
         })
+    }
+}
+
+/// Compiles `source`, which must not be bytecode. If the run is aborted, the source ends early.
+pub(in crate::script) fn load_with_polls(
+    lua: &Lua,
+    source: &[u8],
+    name: &str,
+) -> mlua::Result<Function> {
+    unsafe extern "C-unwind" fn read(
+        _: *mut lua_State,
+        pieces: *mut c_void,
+        size: *mut usize,
+    ) -> *const c_char {
+        unsafe {
+            let piece = (*pieces.cast::<Chunks<'_, u8>>()).next().unwrap_or_default();
+            let is_aborted = current_run().is_some_and(|run| (*run).poll_interrupt().is_err());
+            *size = if is_aborted { 0 } else { piece.len() };
+            piece.as_ptr().cast()
+        }
+    }
+    assert_ne!(source.first(), Some(&b'\x1b'), "Lua would load it as bytecode");
+    let name = CString::new(name).map_err(mlua::Error::runtime)?;
+    let mut pieces = source.chunks(SOURCE_BYTES_PER_POLL);
+    // SAFETY: `pieces` and `name` outlive the call, which does not throw and pushes one value.
+    let loaded: Value = unsafe {
+        lua.exec_raw((), |state| {
+            ffi::lua_load(state, read, (&raw mut pieces).cast(), name.as_ptr());
+        })
+    }?;
+    match loaded {
+        Value::Function(function) => Ok(function),
+        why => Err(mlua::Error::runtime(
+            why.as_string().map(|text| text.to_string_lossy()).unwrap_or_default(),
+        )),
     }
 }
 

@@ -13,6 +13,7 @@ use mlua::ffi::{self, lua_State};
 use mlua::{Function, Lua, Table, Value};
 
 use super::number::to_c_integer;
+use super::run::current_run;
 use super::stack::{poll_at, poll_or_throw, pop, push_string};
 
 /// Longest range to shift or sort. So many values fill 256 MB, so a longer range has holes.
@@ -21,6 +22,11 @@ const RANGE_MAX: i64 = 1 << 24;
 /// Storing nil under an absent key may rehash the table. A shift up to this length does it anyway,
 /// so that `pairs` then has the same order as in Redis.
 const SHORT_SHIFT: i64 = 64;
+
+/// Lua's quicksort can take quadratic time. It runs without polls on so many values, if none is a
+/// longer string than this.
+const SHORT_SORT: c_int = 4096;
+const SHORT_STRING_SIZE: usize = 1024;
 
 /// Replaces the functions in `globals`. The keys of `proxies` are the read-only tables.
 pub(in crate::script) fn install(lua: &Lua, globals: &Table, proxies: Value) -> mlua::Result<()> {
@@ -140,10 +146,14 @@ unsafe extern "C-unwind" fn remove(state: *mut lua_State) -> c_int {
 /// Its upvalue is Lua's `sort`, which runs in this frame so that its errors name the script's line.
 unsafe extern "C-unwind" fn sort(state: *mut lua_State) -> c_int {
     unsafe {
-        check_range(state, table_len(state).into());
+        let len = table_len(state);
+        check_range(state, len.into());
         if ffi::lua_iscfunction(state, 2) != 0 {
             ffi::lua_settop(state, 2);
             ffi::lua_pushcclosure(state, compare_with_poll, 1);
+        } else if ffi::lua_isnoneornil(state, 2) != 0 && may_sort_for_long(state, len) {
+            ffi::lua_settop(state, 1);
+            ffi::lua_pushcclosure(state, is_less_with_poll, 0);
         }
         ffi::lua_tocfunction(state, ffi::lua_upvalueindex(1)).map_or(0, |sort| sort(state))
     }
@@ -156,6 +166,28 @@ unsafe extern "C-unwind" fn compare_with_poll(state: *mut lua_State) -> c_int {
         ffi::lua_pushvalue(state, ffi::lua_upvalueindex(1));
         ffi::lua_insert(state, 1);
         ffi::lua_call(state, 2, 1);
+        1
+    }
+}
+
+/// Whether the first argument, a table of this length, has many values or a long string.
+unsafe fn may_sort_for_long(state: *mut lua_State, len: c_int) -> bool {
+    let is_long_string = |index: c_int| unsafe {
+        let is_long = ffi::lua_rawgeti(state, 1, index.into()) == ffi::LUA_TSTRING
+            && ffi::lua_objlen(state, -1) > SHORT_STRING_SIZE;
+        pop(state);
+        is_long
+    };
+    len > SHORT_SORT || (1..=len).any(is_long_string)
+}
+
+/// The default order of `sort`.
+unsafe extern "C-unwind" fn is_less_with_poll(state: *mut lua_State) -> c_int {
+    unsafe {
+        if current_run().is_some_and(|run| (*run).is_sample_due()) {
+            poll_or_throw(state);
+        }
+        ffi::lua_pushboolean(state, ffi::lua_lessthan(state, 1, 2));
         1
     }
 }

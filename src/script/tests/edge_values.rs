@@ -32,8 +32,9 @@ const OTHERS: &str = "nil; true; false; cjson.null; error; rawequal; coroutine.y
     collectgarbage; function() return true end; function(...) return ... end; \
     coroutine.create(function(...) coroutine.yield(...) end); unpack(long(7990))";
 
-/// The functions that [`TABLES`] uses.
+/// The functions that [`TABLES`] uses, and one after which a long call is killed.
 const BUILDERS: &str = "
+    local function countdown(...) redis.call('countdown') return ... end
     local function long(len) local t = {} for i = 1, len do t[i] = 'x' end return t end
     local function deep() local t = {} for i = 1, 1100 do t = {t} end return t end
     local function cyclic() local t = {} t[1], t[2] = t, t return t end
@@ -86,7 +87,7 @@ fn random_script(rng: &mut Rng, function: &str) -> String {
     }));
     // Filling the memory is slow.
     let context = if rng.u8(..50) == 0 { CONTEXTS[5] } else { CONTEXTS[rng.usize(..5)] };
-    context.replace('@', &format!("{function}({})", args.join(", ")))
+    context.replace('@', &format!("{function}(countdown({}))", args.join(", ")))
 }
 
 fn assert_survives(engine: &mut ScriptEngine, text: &str, seed: u64, random: u64) {
@@ -97,7 +98,7 @@ fn assert_survives(engine: &mut ScriptEngine, text: &str, seed: u64, random: u64
     assert_eq!(engine.check(&script), Ok(()), "seed {seed}: {text}");
     let request = ScriptRequest { keys: &[], args: &[], now: RunConditions::default(), random };
     let mut reply = Reply::new(Protocol::Resp2);
-    engine.eval(&script, &request, &mut MockHost::killing_after(8), &mut reply);
+    engine.eval(&script, &request, &mut MockHost::default(), &mut reply);
     assert!(is_one_reply(&reply.bytes), "seed {seed}: {text}");
     assert!(engine.used_memory() <= MEMORY_MAX / 2, "seed {seed}: {text}");
 }

@@ -35,6 +35,11 @@ impl LuaHost for MockHost {
         match args[0] {
             b"stop" => return CallOutcome::Stop,
             b"panic" => panic!("injected panic"),
+            b"countdown" => {
+                self.kill_after_polls = self.polls.get() + 16;
+                reply.integer(0);
+                return CallOutcome::Replied;
+            }
             b"many" => {
                 reply.array(100_000);
                 (0..100_000).for_each(|number| reply.integer(number));
@@ -265,7 +270,7 @@ fn deep_recursion_ends_in_an_error() {
             "return cmsgpack.unpack(('\\145'):rep(1000000))",
             "return cmsgpack.unpack(('\\129\\1'):rep(1000000))",
         ] {
-            let mut host = MockHost { kill_after_polls: 5000, ..MockHost::default() };
+            let mut host = MockHost { kill_after_polls: 500_000, ..MockHost::default() };
             let (outcome, reply) = run(&mut engine, &mut host, text);
             assert_eq!(outcome, ScriptOutcome::Replied, "{text}");
             assert!(reply.starts_with("-ERR"), "{text}: {:.200}", reply);

@@ -49,6 +49,10 @@ fn long_work_outside_lua_code_can_be_killed() {
         "table.remove(t, 1)",
         "table.foreachi(t, getmetatable)",
         "table.sort({('x'):rep(99):byte(1, -1)}, rawequal)",
+        "table.sort({('x'):rep(5000):byte(1, -1)})",
+        "table.sort(cjson.decode('[' .. ('\"x\",'):rep(999) .. cjson.encode(('x'):rep(2000)) .. ']'))",
+        "loadstring('return ' .. ('a and '):rep(5000) .. 'a')",
+        "local s = ('x'):rep(1000) for i = 1, 1000 do s:upper() end",
         "redis.call('many')",
         "for i = 1, 20 do collectgarbage() end",
         "load(('x'):rep(20):gmatch('.'))",
@@ -60,6 +64,20 @@ fn long_work_outside_lua_code_can_be_killed() {
         let (_, reply) = run(&mut engine(), host, format!("{sparse} {text}"));
         assert!(reply.starts_with("-ERR Script killed by user"), "{text}: {reply:.200}");
     }
+}
+
+#[test]
+fn long_sort_has_the_order_and_the_errors_of_a_short_one() {
+    let sort = |len: usize, last: &str| {
+        let text = format!(
+            "local t = {{}} for i = 1, {len} do t[i] = i * 7 % 10 end t[#t] = {last}
+             table.sort(t) for i = 2, #t do assert(t[i - 1] <= t[i]) end return t[1]"
+        );
+        let (_, reply) = run(&mut engine(), &mut MockHost::default(), text);
+        reply.split(" script: ").next().unwrap().to_owned()
+    };
+    assert_eq!(sort(5_000, "-1"), ":-1\r\n");
+    assert_eq!(sort(5_000, "{}"), sort(50, "{}"));
 }
 
 #[test]

@@ -205,8 +205,8 @@ struct ScriptHost<'h, 'r, 'u> {
     busy: Option<Arc<BusyScript>>,
     /// Set once it is long-running, with the time of the next check.
     probe: Option<(StarvationProbe, Instant)>,
-    /// When other tasks were last allowed to count the locked keys.
-    last_yield: Instant,
+    /// When other tasks may next count the locked keys, once it is long-running.
+    yield_at: Option<Instant>,
     /// Bytes of the messages that wait for the end of the script.
     published_size: usize,
 }
@@ -332,7 +332,7 @@ impl TxnExecutor<'_, '_> {
             parts,
             busy: None,
             probe: None,
-            last_yield: begun,
+            yield_at: None,
             published_size: 0,
         };
         let request = ScriptRequest { keys: &keys, args: parts.args, now, random };
@@ -345,21 +345,20 @@ impl TxnExecutor<'_, '_> {
 
 impl ScriptHost<'_, '_, '_> {
     /// Registers the script as long-running.
-    fn mark_busy(&mut self) -> Arc<BusyScript> {
+    fn mark_busy(&mut self) {
         let requests = self.txn.executor;
         let busy = Arc::new(BusyScript {
             since: self.begun,
             vnodes: Arc::new(Mutex::new(self.txn.txn.vnodes().collect())),
             function: self.parts.request(),
-            has_written: AtomicBool::new(false),
+            has_written: AtomicBool::new(self.txn.has_written()),
             is_killed: AtomicBool::new(false),
         });
         requests.scripting.busy_scripts.enter(&busy);
         requests.parked.add_busy_script();
         // Last, so that a request that gives up at a lock finds the script to wait for.
         requests.engine.store.add_busy_script(&busy.vnodes);
-        self.busy = Some(busy.clone());
-        busy
+        self.busy = Some(busy);
     }
 
     /// Has another thread run the runtime's other tasks.
@@ -527,10 +526,6 @@ impl LuaHost for ScriptHost<'_, '_, '_> {
         {
             return CallOutcome::Refused(ScriptCallError::Other(line));
         }
-        if self.busy.is_some() && self.last_yield.elapsed() > YIELD_INTERVAL {
-            self.txn.txn.release_metadata();
-            self.last_yield = Instant::now();
-        }
         let publishes = matches!(
             spec.run,
             ExecKind::Session(SessionCommand::Pubsub(Pubsub::Publish | Pubsub::SPublish))
@@ -552,15 +547,18 @@ impl LuaHost for ScriptHost<'_, '_, '_> {
     }
 
     fn pulse(&mut self) -> Interrupt {
-        let busy = match &self.busy {
-            Some(busy) => busy.clone(),
-            None if self.begun.elapsed() < BUSY_AFTER => return Interrupt::Continue,
-            None => self.mark_busy(),
-        };
-        self.txn.txn.release_metadata();
+        let now = Instant::now();
+        if now >= self.yield_at.unwrap_or_else(|| self.begun + BUSY_AFTER) {
+            if self.busy.is_none() {
+                self.mark_busy();
+            }
+            self.txn.txn.release_metadata();
+            self.relieve_runtime();
+            self.yield_at = Some(now + YIELD_INTERVAL);
+        }
+        let Some(busy) = &self.busy else { return Interrupt::Continue };
         let has_written = self.txn.has_written();
         busy.has_written.store(has_written, Ordering::Release);
-        self.relieve_runtime();
         match busy.is_killed.load(Ordering::Acquire) && !has_written {
             true => Interrupt::Kill,
             false => Interrupt::Continue,
