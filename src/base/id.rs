@@ -44,7 +44,7 @@ impl Actor {
     }
 
     /// The actor that `node` draws with these random bits.
-    pub(crate) const fn drawn(node: NodeId, random: u32) -> Self {
+    pub(crate) fn drawn(node: NodeId, random: u32) -> Self {
         let (id, shift, form) = match node.0 as u32 {
             id @ ..16 => (id, Self::SHORT_ID_SHIFT, 0),
             id => (id % Self::ID_MODULUS, Self::LONG_ID_SHIFT, Self::LONG_ID),

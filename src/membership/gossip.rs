@@ -83,6 +83,10 @@ impl Default for Options {
 /// are not compared, and any suspicion of this node is attributed to the pause.
 const AFTER_PAUSE_MS: u64 = 1_000;
 
+/// How long after its data link the heartbeats of a member in another region may begin. Their own
+/// connection takes a backoff and four round trips.
+const FIRST_HEARTBEAT_WAIT_MS: u64 = 10_000;
+
 /// One more witness is required per this many members.
 const MEMBERS_PER_EXTRA_WITNESS: usize = 75;
 
@@ -176,6 +180,8 @@ struct GossipMember {
     heartbeats: u8,
     /// Its address refused a connection, and there was no heartbeat or connection since.
     refused: bool,
+    /// When it was linked, if it is in another region and its heartbeats have yet to follow.
+    linked_at: Option<MonotonicMs>,
     report: Option<GossipReport>,
     clock_skewed: bool,
     suspects: Vec<Suspect>,
@@ -219,6 +225,7 @@ impl GossipMember {
             silent: false,
             heartbeats: 0,
             refused: false,
+            linked_at: None,
             report: None,
             clock_skewed: false,
             suspects: Vec::new(),
@@ -393,10 +400,12 @@ impl Gossip {
         }
     }
 
-    /// The address of `node` accepts connections again.
+    /// A data link to `node` has come up.
     pub(crate) fn on_reached(&mut self, node: NodeId) {
         if let Some(at) = self.index_of(node) {
-            self.members[at].refused = false;
+            let member = &mut self.members[at];
+            member.refused = false;
+            member.linked_at = (member.region != 0).then_some(self.last_call);
         }
     }
 
@@ -467,7 +476,7 @@ impl Gossip {
             member.newest = message.version;
             member.any_source.heartbeat(now);
         }
-        member.refused = false;
+        (member.refused, member.linked_at) = (false, None);
         member.report = Some(message.own);
         member.suspects.clone_from(&message.suspects);
         if member.clock_skewed != message.clock_skewed {
@@ -528,6 +537,7 @@ impl Gossip {
             member.silent = refused
                 || member.direct.is_silent(now)
                 || uses_rumours && member.any_source.is_silent(now);
+            member.linked_at.take_if(|at| now.since(*at) >= FIRST_HEARTBEAT_WAIT_MS);
             if member.silent {
                 member.heartbeats = 0;
             }
@@ -554,6 +564,7 @@ impl Gossip {
             }
             (_, false) => MemberState::Alive,
             (_, true) if member.refused => MemberState::Confirmed,
+            (_, true) if member.linked_at.is_some() => MemberState::Suspect,
             (_, true) if self.is_alive_in_own_region(member) => MemberState::Suspect,
             (_, true) => {
                 let others_alive = self.live_members().count();

@@ -335,12 +335,7 @@ async fn connect(
         }
         let attempt = |me| connect_at(shared, me, peer, &at, nth == 0);
         let wrong_secret = rejected(RejectReason::WrongSecret);
-        let handshake_result =
-            shared.identity.connect_with_each_key(peer.node, wrong_secret, attempt);
-        match timeout(shared.options.handshake_timeout, handshake_result)
-            .await
-            .unwrap_or(Err(DownReason::Handshake(HandshakeError::Timeout)))
-        {
+        match shared.identity.connect_with_each_key(peer.node, wrong_secret, attempt).await {
             Ok(connected) => return Ok(connected),
             // The process is gone only if every address refuses the connection.
             Err(why) if failed.as_ref().is_none_or(is_refused) => failed = Some(why),
@@ -369,7 +364,9 @@ async fn connect_at(
     let ours = shared.inbox.gossip_hello(peer.node, Some(at).filter(|_| !is_primary));
     let connected =
         handshake::initiate(&mut socket, &me, peer.node, LinkChannel::Gossip, nonce, &ours);
-    let (remote, theirs) = connected.await.map_err(DownReason::Handshake)?;
+    let connected = timeout(shared.options.proof_timeout(), connected).await;
+    let (remote, theirs) =
+        connected.unwrap_or(Err(HandshakeError::Timeout)).map_err(DownReason::Handshake)?;
     let moved = shared.addresses.record_found(peer.node, at, remote.run_id);
     let introduction = shared.inbox.on_gossip_hello(&remote, None, &theirs);
     introduction.hints.into_iter().for_each(|hint| shared.addresses.add_hint(hint));

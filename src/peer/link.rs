@@ -371,7 +371,7 @@ async fn connect_at(
     slot: &Arc<LinkSlot>,
     at: &str,
 ) -> Result<(ActiveLink, PeerSocket), DownReason> {
-    let limit = shared.options.handshake_timeout;
+    let limit = shared.options.proof_timeout();
     let mut socket = negotiation::connect(&shared.identity, slot.node, at, &shared.options).await?;
     let outcome = timeout(limit, initiate_handshake(shared, me, slot, at, &mut socket)).await;
     match outcome.unwrap_or(Err(HandshakeError::Timeout)) {
@@ -435,11 +435,20 @@ async fn accept(
     permit: OwnedSemaphorePermit,
 ) {
     let mut claimed_node = None;
-    let answered = accept_handshake(&shared, &mut socket, from, &mut claimed_node);
+    let answered = async {
+        // This waits for the first byte, and leaves it unread.
+        if let Err(why) =
+            timeout(shared.options.handshake_timeout, socket.stream.starts_with_tls()).await?
+        {
+            return Ok(Err(why.into()));
+        }
+        let handshake = accept_handshake(&shared, &mut socket, from, &mut claimed_node);
+        timeout(shared.options.proof_timeout(), handshake).await
+    };
     let outcome = tokio::select! {
         biased;
         () = shared.stopped() => return,
-        outcome = timeout(shared.options.handshake_timeout, answered) => outcome,
+        outcome = answered => outcome,
     };
     match outcome.unwrap_or(Err(HandshakeError::Timeout)) {
         Ok(AcceptedLink::Data(link)) => {

@@ -40,7 +40,7 @@ pub struct Options {
     pub members: BTreeMap<NodeId, String>,
     /// Resolves those addresses.
     pub resolver: Arc<Resolver>,
-    /// Timeout for each step of connecting, and for the whole of an acceptor's handshakes.
+    /// Timeout for each round trip of connecting.
     pub handshake_timeout: Duration,
     /// Initial reconnect backoff. It doubles up to `reconnect_max`, minus random jitter.
     pub reconnect_min: Duration,
@@ -89,5 +89,11 @@ impl Options {
             gossip_ack_timeout: Duration::from_secs(2),
             pending_handshakes_max: 64,
         }
+    }
+
+    /// Timeout for the initiator's hello and proof, and for an acceptor from the first byte on.
+    /// Each takes two round trips.
+    pub(super) fn proof_timeout(&self) -> Duration {
+        2 * self.handshake_timeout
     }
 }
