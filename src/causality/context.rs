@@ -181,13 +181,7 @@ impl CausalContext {
     /// Whether `watermark` covers any dot in the vector or cloud.
     pub fn has_dots_below(&self, watermark: &Watermark) -> bool {
         self.vector.iter().any(|mark| watermark.covers(mark.dot))
-            || self.cloud_below(watermark).next().is_some()
-    }
-
-    fn cloud_below(&self, watermark: &Watermark) -> impl Iterator<Item = CountedDot> {
-        let top = watermark.hlc_max();
-        let early = self.cloud.iter().copied().take_while(move |mark| mark.dot.hlc <= top);
-        early.filter(|mark| watermark.covers(mark.dot))
+            || covered_by(&self.cloud, watermark).next().is_some()
     }
 
     /// The oldest dot in the vector or cloud that `watermark` does not cover.
@@ -205,7 +199,7 @@ impl CausalContext {
                 self.raise(CountedDot { dot: Dot::new(hlc, dot.actor), n });
             }
         }
-        other.cloud_below(watermark).for_each(|mark| self.insert(mark.dot, mark.n));
+        covered_by(&other.cloud, watermark).for_each(|mark| self.insert(mark.dot, mark.n));
         self.drop_covered();
     }
 
@@ -215,20 +209,26 @@ impl CausalContext {
     }
 
     /// Moves single dots at or below `watermark` into the vector, since all writes there are known.
-    /// Returns whether there were any.
-    pub fn compact_cloud_below(&mut self, watermark: &Watermark) -> bool {
-        let covered: Vec<CountedDot> = self.cloud_below(watermark).collect();
+    /// Returns whether anything changed.
+    ///
+    /// Dots up to `forked_at` stay: their predecessors may be on a replaced disk. If that returns
+    /// the watermark is withdrawn, but a vector would still call them removed.
+    pub fn compact_cloud_below(&mut self, watermark: &Watermark, forked_at: Hlc) -> bool {
+        let later = &self.cloud[self.cloud.partition_point(|mark| mark.dot.hlc <= forked_at)..];
+        let covered: Vec<CountedDot> = covered_by(later, watermark).collect();
+        let runs = self.out_of_order.len();
+        self.out_of_order.retain(|run| !watermark.covers(run.last.dot));
         if !covered.is_empty() {
             covered.iter().for_each(|&mark| self.raise(mark));
             self.drop_covered();
         }
-        !covered.is_empty()
+        !covered.is_empty() || self.out_of_order.len() < runs
     }
 
     /// Drops history at or below `watermark` that has no live data. Given a dot, `last_live`
     /// returns the same author's latest live write up to it.
     pub fn collect_below(&mut self, watermark: &Watermark, last_live: impl Fn(Dot) -> Option<Dot>) {
-        self.compact_cloud_below(watermark);
+        self.compact_cloud_below(watermark, Hlc::ZERO);
         self.out_of_order.clear();
         self.vector.retain(|mark| {
             if !watermark.covers(mark.dot) {
@@ -459,6 +459,13 @@ impl CausalContext {
         }
         Ok(context)
     }
+}
+
+/// Those of the sorted dots that `watermark` covers.
+fn covered_by(cloud: &[CountedDot], watermark: &Watermark) -> impl Iterator<Item = CountedDot> {
+    let top = watermark.hlc_max();
+    let early = cloud.iter().copied().take_while(move |mark| mark.dot.hlc <= top);
+    early.filter(|mark| watermark.covers(mark.dot))
 }
 
 /// Appends `count` cloud dots.

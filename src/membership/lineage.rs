@@ -81,9 +81,11 @@ impl Lineage {
         self.continuity = self.continuity.max(Continuity::Replaced);
     }
 
-    /// The watermarks may cover writes that were never removed.
+    /// The watermarks may cover writes that were never removed. The next ones get a new fork, or a
+    /// directory that has missed this reset could take it for its own.
     pub fn reset(&mut self) {
         self.resets = self.resets.saturating_add(1);
+        self.continuity = Continuity::ReplacedWithOthers;
     }
 
     /// Whether both know the same fork, apart from minor ones.
@@ -185,6 +187,9 @@ mod tests {
             returning.on_handshake(&cluster, || Replicated);
             assert!(returning.resets > cluster.resets);
             cluster.on_handshake(&returning, || Replicated);
+            returning.on_all_linked(true, 0);
+            assert!(!returning.shares_fork_with(&cluster));
+            cluster.on_fork(returning.fork);
             assert_eq!(returning, cluster);
             assert_eq!(cluster.resets, resets);
         }

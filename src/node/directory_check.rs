@@ -11,6 +11,7 @@ use std::time::Duration;
 use tracing::{debug, error, warn};
 
 use crate::base::id::{Actor, MemberIndex};
+use crate::base::time::Hlc;
 use crate::membership::incarnation::Incarnation;
 use crate::membership::lineage::{DirectoryContents, Lineage};
 use crate::peer::message::Message;
@@ -21,6 +22,7 @@ use crate::runtime::time::sleep;
 use super::cluster::Cluster;
 use super::cluster::capabilities::Capability;
 use super::cluster::handshake::HandshakeInfo;
+use super::common::clock;
 use super::engine::Engine;
 use super::engine::data_loss::DataLoss;
 use super::linear::LinearService;
@@ -217,7 +219,18 @@ impl DirectoryCheck {
         if lineage.fork != state.lineage().fork {
             self.cluster.peers().for_each(|peer| self.send_fork(peer, lineage.fork, true));
         }
-        state.record_lineage(lineage)
+        self.persist(lineage)
+    }
+
+    fn persist(&self, lineage: Lineage) -> io::Result<()> {
+        let (state, store) = (&self.engine.node_state, &self.engine.store);
+        let mut forked_at = state.forked_at();
+        if lineage.fork != state.lineage().fork {
+            let clocks = self.engine.vnodes().map(|vnode| store.hlc(vnode));
+            forked_at = clocks.fold(forked_at.max(Hlc::at(clock::now())), Hlc::max);
+        }
+        store.set_forked_at(forked_at);
+        state.record_lineage(lineage, forked_at)
     }
 
     /// Changes, persists and returns the lineage.
@@ -235,7 +248,7 @@ impl DirectoryCheck {
             }
         }
         if after != before {
-            self.engine.node_state.record_lineage(after)?;
+            self.persist(after)?;
         }
         Ok(after)
     }

@@ -26,13 +26,14 @@ impl Entry {
     ///
     /// If some history lies above the watermark, it may be what removed the rest, so only single
     /// dots are folded into the version vector. The same applies to collections, where a few vector
-    /// entries are negligible next to the elements.
-    pub fn collect_below(&mut self, watermark: &Watermark) -> bool {
+    /// entries are negligible next to the elements. For `forked_at`, see
+    /// [`CausalContext::compact_cloud_below`].
+    pub fn collect_below(&mut self, watermark: &Watermark, forked_at: Hlc) -> bool {
         if !self.context.has_dots_below(watermark) {
             return false;
         }
         if !self.collections.is_empty() || self.context.first_above(watermark).is_some() {
-            return self.context.compact_cloud_below(watermark);
+            return self.context.compact_cloud_below(watermark, forked_at);
         }
         let before = self.context.clone();
         if self.has_no_value() {
@@ -144,6 +145,7 @@ impl Record<'_> {
         entry: &mut Entry,
         watermark: &Watermark,
         sender_watermark: &Watermark,
+        forked_at: Hlc,
     ) -> RecordCoverage {
         let coverage = |is_full_state| {
             if is_full_state { RecordCoverage::FullState } else { RecordCoverage::Delta }
@@ -180,7 +182,7 @@ impl Record<'_> {
             _ => is_full_state = self.merge_into(entry),
         }
         entry.context.set_gc_watermark(&Watermark::NONE);
-        is_full_state &= !entry.collect_below(watermark);
+        is_full_state &= !entry.collect_below(watermark, forked_at);
         if is_insufficient || !sender_watermark.is_none() && !is_full_state {
             RecordCoverage::Insufficient
         } else {

@@ -1,5 +1,6 @@
 //! Merges two states that may be larger than memory, one range of elements at a time.
 
+use crate::base::time::Hlc;
 use crate::causality::context::CausalContext;
 use crate::causality::watermark::Watermark;
 
@@ -19,12 +20,13 @@ impl Entry {
         mut self,
         mut theirs: Entry,
         (watermark, sender_watermark): (&Watermark, &Watermark),
+        forked_at: Hlc,
         mut after_step: impl FnMut(&mut Entry),
     ) -> Entry {
         self.context.set_gc_watermark(watermark);
         if self.context.is_blank() {
             theirs.prune_losers();
-            theirs.collect_below(watermark);
+            theirs.collect_below(watermark, forked_at);
             return theirs;
         }
         theirs.context.set_gc_watermark(sender_watermark);
@@ -47,7 +49,7 @@ impl Entry {
         target.drop_empty();
         target.context = context;
         target.prune_losers();
-        target.collect_below(watermark);
+        target.collect_below(watermark, forked_at);
         target
     }
 }

@@ -230,7 +230,7 @@ impl Simulation {
                 self.heal();
                 let watermark = self.replicas[0].entry.hlc_max();
                 for replica in &mut self.replicas {
-                    replica.entry.collect_below(&watermark.into());
+                    replica.entry.collect_below(&watermark.into(), Hlc::ZERO);
                     replica.clock = watermark;
                 }
             }
@@ -319,8 +319,12 @@ fn merge_of_streams_is_associative_commutative_and_idempotent() {
         assert_eq!(all, merged(&a, &merged(&b, &c)), "seed {seed}");
         assert_eq!(merged(&a, &b), merged(&b, &a), "seed {seed}");
         assert_eq!(all, merged(&all, &b), "seed {seed}");
-        let mut stepwise =
-            a.clone().merged_stepwise(b.clone(), (&Watermark::NONE, &Watermark::NONE), |_| {});
+        let mut stepwise = a.clone().merged_stepwise(
+            b.clone(),
+            (&Watermark::NONE, &Watermark::NONE),
+            Hlc::ZERO,
+            |_| {},
+        );
         let mut at_once = merged(&a, &b);
         at_once.prune_losers();
         stepwise.prune_losers();

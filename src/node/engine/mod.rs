@@ -177,6 +177,7 @@ impl Engine {
         metrics: &Arc<Metrics>,
     ) -> Engine {
         store.set_actor(actor);
+        store.set_forked_at(node_state.forked_at());
         Engine {
             damaged: DamagedVnodes::new(store.vnode_count()),
             loading: AtomicBool::new(log.is_some()),

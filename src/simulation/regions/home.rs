@@ -31,14 +31,15 @@ fn home_that_restarts_far_away_hands_out_no_number_twice() {
             let served = [1, 5].into_iter().cycle().take(1_000).filter(|&at| is_served(at));
             assert_eq!(served.take(goal).count(), goal, "n{node} does not serve");
         };
-        for round_trip_ms in [200..250, 250..300, 300..500, 500..1_000, 1_000..1_600] {
+        // At a third of a second, the links come just before the silent peers are suspected.
+        for round_trip_ms in [330..350, 330..350, 330..350, 100..1_000, 1_000..1_600] {
             // A region that fails loses its lag.
             thread::sleep(Duration::from_secs(5));
             EU.into_iter().for_each(|node| cluster.kill(node));
             network::set_wan(Duration::from_millis(fastrand::u64(round_trip_ms)), None);
             count_at(cluster, 5, 20);
             EU.into_iter().for_each(|node| cluster.launch(node));
-            count_at(cluster, 1, 40);
+            count_at(cluster, 1, 25);
         }
     });
 }

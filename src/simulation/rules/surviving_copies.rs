@@ -210,6 +210,28 @@ fn change_of_keyspaces_decides_between_topologies_of_the_same_epoch() {
     });
 }
 
+/// Only a hint outlasts the replicas. It follows a write of the same actor that they have lost.
+#[test]
+fn hint_on_empty_replicas_does_not_erase_the_write_before_it() {
+    simulate(|| {
+        let cluster = &mut start(5, EVENTUAL, "");
+        run(cluster, 1, "KV.QUORUM W 3 SADD cart first");
+        let disk = shut_down_and_back_up(cluster, 3);
+        settle();
+        run(cluster, 1, "KV.QUORUM W 3 SADD cart hinted");
+        [1, 2].into_iter().for_each(|node| cluster.kill_and_wipe(node));
+        cluster.wipe(3);
+        (1..=3).for_each(|node| cluster.launch(node));
+        settle();
+        raise_watermarks(cluster);
+        cluster.rolling_restart();
+        run(cluster, 1, "SADD cart later");
+        restart_on(cluster, 3, &disk);
+        assert_key_count(cluster, 1);
+        assert_eq!(run(cluster, 1, "SCARD cart"), Value::Integer(3));
+    });
+}
+
 #[test]
 fn write_at_w_1_survives_a_start_without_its_disk() {
     simulate(|| {

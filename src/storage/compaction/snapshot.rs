@@ -198,6 +198,7 @@ fn restored_state(state: &NodeStateFile) -> NodeStateFile {
         layout: state.layout,
         stamp: state.stamp.clone(),
         lineage: state.lineage,
+        forked_at: state.forked_at,
         has_sole_copies: state.has_sole_copies,
         rotated_identity: state.rotated_identity.clone(),
     }

@@ -33,6 +33,7 @@ use std::path::{Path, PathBuf};
 
 use crate::base::hash::HashSeed;
 use crate::base::id::{Actor, Boot, NodeId, VnodeId};
+use crate::base::time::Hlc;
 use crate::membership::incarnation::{Incarnation, IncarnationTable, StartHistory};
 use crate::membership::lineage::Lineage;
 use crate::meta::persistent_state::PersistentState;
@@ -168,6 +169,7 @@ impl NodeState {
             rotated_identity,
             stamp: Some(lock.stamp.clone()),
             lineage,
+            forked_at: before.as_ref().map_or(Hlc::ZERO, |old| old.forked_at),
             has_sole_copies: before.as_ref().is_some_and(|old| old.has_sole_copies),
         };
         if let Err(error) = write(dir, &state) {
@@ -219,12 +221,17 @@ impl NodeState {
         self.with_state(|state| state.lineage)
     }
 
+    /// When the directory learned of its last fork.
+    pub(crate) fn forked_at(&self) -> Hlc {
+        self.with_state(|state| state.forked_at)
+    }
+
     /// Persists the directory's lineage.
     ///
     /// # Errors
     /// The directory cannot be written. Nothing was changed.
-    pub(crate) fn record_lineage(&self, lineage: Lineage) -> io::Result<()> {
-        self.update(|state| state.lineage = lineage)
+    pub(crate) fn record_lineage(&self, lineage: Lineage, forked_at: Hlc) -> io::Result<()> {
+        self.update(|state| (state.lineage, state.forked_at) = (lineage, forked_at))
     }
 
     /// Whether the directory may have the only copy of an acknowledged write.

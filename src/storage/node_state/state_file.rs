@@ -17,6 +17,7 @@
 //! marks 9fd3… 10b2…     nonces of the latest starts ([`crate::membership::incarnation`])
 //! stamp 1835021-17…     differs in a copy of the directory ([`super::dir_lock`])
 //! lineage 1c0ffee00c0 0 0   fork, resets and continuity ([`crate::membership::lineage`])
+//! forked 1a2b3c4d5e60000    the timestamp at which the node learned of that fork
 //! seed 5eed5eed5eed5eed these two only after a secret rotation ([`super::cluster_identity`])
 //! clusters 00c0ffee00c0ffee 0badcafe0badcafe
 //! ```
@@ -31,6 +32,7 @@ use std::collections::BTreeSet;
 
 use crate::base::hash::HashSeed;
 use crate::base::id::{Boot, VnodeId};
+use crate::base::time::Hlc;
 use crate::membership::incarnation::StartHistory;
 use crate::membership::lineage::{Continuity, Lineage};
 use crate::storage::log::LogLayout;
@@ -71,6 +73,8 @@ pub struct NodeStateFile {
     pub stamp: Option<String>,
     /// The directory's lineage.
     pub lineage: Lineage,
+    /// When it learned of its last fork.
+    pub forked_at: Hlc,
     /// Whether it has acknowledged a write alone, although the contract asks for more copies.
     pub has_sole_copies: bool,
 }
@@ -100,6 +104,7 @@ pub(super) fn format(state: &NodeStateFile) -> String {
         uses_author_watermarks,
         stamp,
         lineage,
+        forked_at,
         has_sole_copies,
     } = state;
     let yes = |flag: &bool| if *flag { "yes" } else { "no" };
@@ -131,6 +136,9 @@ pub(super) fn format(state: &NodeStateFile) -> String {
         let Lineage { fork, resets, continuity } = *lineage;
         text += &format!("lineage {fork:x} {resets:x} {}\n", continuity as u8);
     }
+    if *forked_at > Hlc::ZERO {
+        text += &format!("forked {:x}\n", forked_at.0);
+    }
     if let Some(RotatedIdentity { seed, clusters }) = rotated_identity {
         let clusters: String = clusters.iter().map(|cluster| format!(" {cluster:016x}")).collect();
         text += &format!("seed {:016x}\nclusters{clusters}\n", seed.0);
@@ -160,6 +168,7 @@ pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
             uses_author_watermarks: false,
             stamp: None,
             lineage: Lineage::default(),
+            forked_at: Hlc::ZERO,
             has_sole_copies: false,
         });
     }
@@ -207,6 +216,7 @@ pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
         rotated_identity,
         stamp: value("stamp").map(str::to_owned),
         lineage: value("lineage").map_or(Some(Lineage::default()), parse_lineage)?,
+        forked_at: Hlc(u64::from_str_radix(value("forked").unwrap_or("0"), 16).ok()?),
         has_sole_copies: flag("sole") == Some(true),
     })
 }
@@ -241,6 +251,7 @@ mod tests {
             uses_author_watermarks: false,
             stamp: None,
             lineage: Lineage::default(),
+            forked_at: Hlc::ZERO,
             has_sole_copies: false,
             boot: Boot(7),
             starts: StartHistory::with_nonces(11, [0x9FD3, 0xC0FF_EE00_C0FF_EE00]),
@@ -265,7 +276,7 @@ mod tests {
         assert_eq!(parse(&format!("{text}seed 1\n")), None);
         let sole = text.replace("marks", "sole yes\nmarks");
         assert_eq!(parse(&sole).map(|it| (it.has_sole_copies, format(&it))), Some((true, sole)));
-        let stamped = format!("{text}stamp 1-2.3\nlineage 1c0ffee00c0 b 2\n");
+        let stamped = format!("{text}stamp 1-2.3\nlineage 1c0ffee00c0 b 2\nforked 1a\n");
         let continuity = Continuity::ReplacedWithOthers;
         let lineage = Lineage { fork: 0x1C0_FFEE_00C0, resets: 11, continuity };
         assert_eq!(parse(&stamped).map(|it| (it.lineage, format(&it))), Some((lineage, stamped)));

@@ -410,7 +410,8 @@ impl VnodeWrite<'_> {
         let base = self.find(hash, key).map(|block| block.position().unwrap_or_default());
         let mut entry = self.take_entry(hash, key);
         let changes = entry.drop_expired(watermark.common())
-            | (!entry.has_large_collection() && entry.collect_below(&watermark));
+            | (!entry.has_large_collection()
+                && entry.collect_below(&watermark, self.store.forked_at()));
         if !changes {
             self.put_back(hash, key, entry);
             return false;
@@ -508,6 +509,15 @@ impl Store {
     /// Resets the watermark of a vnode that may have lost data.
     pub fn reset_watermark(&self, vnode: VnodeId) {
         self.write(vnode, UnixMs(0), |keys| keys.lower_watermark(Watermark::NONE));
+    }
+
+    /// Records that writes up to this time may be on a [replaced](crate::membership::lineage) disk.
+    pub fn set_forked_at(&self, forked_at: Hlc) {
+        self.forked_at.store(forked_at.0, Ordering::Release);
+    }
+
+    pub(super) fn forked_at(&self) -> Hlc {
+        Hlc(self.forked_at.load(Ordering::Acquire))
     }
 
     /// Leaves a vnode only its author watermarks.

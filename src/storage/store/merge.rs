@@ -122,6 +122,7 @@ impl VnodeWrite<'_> {
         }
         let (watermark, mut merged) = (self.vnode.gc.watermark.clone(), MergeOutcome::Done);
         let (mut named, mut hlc_max) = (None, self.vnode.hlc);
+        let forked_at = self.store.forked_at();
         self.change_entry(hash, key, |entry, _| {
             // A new write changes at least the context.
             let is_new = |dot| !watermark.covers(dot) && !entry.context().contains(dot);
@@ -137,7 +138,8 @@ impl VnodeWrite<'_> {
             }
             let (record, bytes) =
                 named.as_deref().map_or((record, bytes), |(named, at)| (named, at));
-            let mut coverage = record.merge_with_watermarks(entry, &watermark, sender_watermark);
+            let mut coverage =
+                record.merge_with_watermarks(entry, &watermark, sender_watermark, forked_at);
             if record.is_missing_from(entry) {
                 merged = MergeOutcome::LacksBase;
                 return None;

@@ -172,6 +172,8 @@ pub struct Store {
     peer_formats: AtomicU8,
     /// The author of this node's writes.
     actor: AtomicU32,
+    /// The timestamp of the last fork.
+    forked_at: AtomicU64,
     /// Whether the log is being replayed, so that nothing can be appended yet.
     replaying: AtomicBool,
 
@@ -505,6 +507,7 @@ impl Store {
             compressed_pages: Arc::default(),
             parts: PartStates::default(),
             actor: AtomicU32::new(0),
+            forked_at: AtomicU64::new(0),
             peer_formats: AtomicU8::new(dependent_write::PeerFormats::All as u8),
             log,
             replaying: AtomicBool::new(false),

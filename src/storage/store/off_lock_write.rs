@@ -37,6 +37,7 @@ use super::vnode_write::{LoggableRecord, VnodeWrite};
 pub struct KeySnapshot {
     keys: SmallVec<[SnapshotEntry; 3]>,
     seed: HashSeed,
+    forked_at: Hlc,
     token_signer: TokenSigner,
     allows_siblings: bool,
     has_outdated_peer: bool,
@@ -121,7 +122,8 @@ impl KeySnapshot {
         }
         let mut entry = self.find(key).cloned().unwrap_or_default();
         entry.set_seed(self.seed);
-        let coverage = record.merge_with_watermarks(&mut entry, &watermark, &Watermark::NONE);
+        let coverage =
+            record.merge_with_watermarks(&mut entry, &watermark, &Watermark::NONE, self.forked_at);
         if entry.is_large() && !entry.has_cached_digest() {
             entry.cache_digest(self.seed, self.seed.hash_key(key));
         }
@@ -185,6 +187,7 @@ impl Store {
         Some(KeySnapshot {
             keys: vnode_keys.map(capture).collect::<Option<_>>()?,
             seed: self.seed(),
+            forked_at: self.forked_at(),
             token_signer: *self.token_signer(),
             allows_siblings: self.allows_siblings(),
             has_outdated_peer: self.has_outdated_peer(),

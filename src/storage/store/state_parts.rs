@@ -267,7 +267,8 @@ impl Store {
         ours.set_seed(seed);
         theirs.set_seed(seed);
         let mut is_current = true;
-        let mut merged = ours.merged_stepwise(theirs, (&watermark, sender_watermark), |entry| {
+        let watermarks = (&watermark, sender_watermark);
+        let mut merged = ours.merged_stepwise(theirs, watermarks, self.forked_at(), |entry| {
             rewrite.cap.enforce(entry);
             is_current &= rewrite.queue_changes().is_ok();
         });

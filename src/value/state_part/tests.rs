@@ -99,9 +99,15 @@ fn assert_merges_alike(ours: &Entry, theirs: &Entry, watermarks: (&Watermark, &W
     expected.set_seed(SEED);
     theirs.set_seed(SEED);
     let mut cap = MemoryCap::new(memory_pages(), 32 << 10);
-    let merged =
-        expected.clone().merged_stepwise(theirs.clone(), watermarks, |all| cap.enforce(all));
-    Record::FullState(theirs).merge_with_watermarks(&mut expected, watermarks.0, watermarks.1);
+    let merged = expected
+        .clone()
+        .merged_stepwise(theirs.clone(), watermarks, Hlc::ZERO, |all| cap.enforce(all));
+    Record::FullState(theirs).merge_with_watermarks(
+        &mut expected,
+        watermarks.0,
+        watermarks.1,
+        Hlc::ZERO,
+    );
     assert!(merged == expected, "{watermarks:?}: {} and {}", len_of(&merged), len_of(&expected));
 }
 
