@@ -57,7 +57,7 @@ impl KeyspaceSummary {
     ) -> Option<String> {
         let remedy = match topology.epoch().cmp(&epoch) {
             Ordering::Equal if self.digest != theirs.digest => {
-                "create any keyspace on the side whose keyspaces shall prevail".to_owned()
+                "let the side with most nodes prevail, by creating any keyspace there".to_owned()
             }
             Ordering::Greater if theirs.linear.keys().any(|&one| theirs.would_lose(one, self)) => {
                 format!("give up the linear keyspace that the log of {peer} names")
@@ -82,7 +82,8 @@ impl KeyspaceSummary {
         };
         Some(format!(
             "{} and {} have unrelated keyspaces, because nodes ran on empty or older data \
-             directories; start all nodes on their original directories, or {remedy}",
+             directories; start all nodes on their original directories; or give up the data of \
+             one side, by starting its nodes empty; or {remedy}",
             me.min(peer),
             me.max(peer)
         ))
