@@ -40,6 +40,7 @@ fn home_that_restarts_far_away_hands_out_no_number_twice() {
             count_at(cluster, 5, 20);
             EU.into_iter().for_each(|node| cluster.launch(node));
             count_at(cluster, 1, 25);
+            assert!(!cluster.log_text(1).contains("was declared dead"), "n1 closes a new link");
         }
     });
 }

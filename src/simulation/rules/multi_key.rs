@@ -66,6 +66,8 @@ fn mget_at_a_lagging_replica_sees_no_part_of_an_mset() {
             });
             let seen = [(); 20].map(|()| common_value(run(cluster, 3, &on_keys("MGET", ""))));
             assert_ne!(seen.first(), seen.last());
+            let forwarded = cluster.client(3).info("quorum", "forwarded").expect("INFO");
+            assert!(forwarded.parse::<usize>().unwrap() >= seen.len(), "n3 reads by itself");
         });
     });
 }
