@@ -40,6 +40,9 @@ run() {
   mkdir -p "$reports"
   # A node goes on after a report and keeps its exit status, so that one run collects them all.
   local options="log_path='$reports/node' exitcode=0 allow_addr2line=1"
+  # The sanitizer defers a signal until its thread makes a call that it intercepts. The main thread
+  # sleeps in futex(2), so a node would never see the SIGTERM of a restart.
+  export FAULT_SKIP=restart${FAULT_SKIP:+,$FAULT_SKIP}
   TSAN_OPTIONS="$options suppressions='$PWD/scripts/tsan-suppressions.txt' ${TSAN_OPTIONS-}" \
     KVORUM_BIN=$dir/kvorum FAULT_THREADS=${FAULT_THREADS:-4} FAULT_CLUSTERS=${FAULT_CLUSTERS:-1} \
     scripts/faults.sh "$@" || status=$?
