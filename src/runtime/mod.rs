@@ -17,6 +17,7 @@ macro_rules! if_simulated {
     };
 }
 
+pub mod cpu_timer;
 pub mod host;
 pub mod lock;
 #[cfg(test)]

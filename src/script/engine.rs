@@ -231,8 +231,8 @@ impl ScriptEngine {
         }
         self.state.run.begin(ready.flags.access(request.now), request.random);
         let start = reply.bytes.len();
-        let result = with_run(&self.state.run, calls, || self.execute(ready, request, reply));
-        let run = &self.state.run;
+        let LuaSandbox { run, poll_hook, .. } = &self.state;
+        let result = with_run(run, poll_hook, calls, || self.execute(ready, request, reply));
         let failure = run.failure.take();
         if run.abort_reason() == Some(AbortReason::Stopped) {
             reply.bytes.truncate(start);

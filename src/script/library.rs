@@ -280,7 +280,7 @@ pub(in crate::script) fn load(
     let functions = lua.create_table().map_err(failed)?;
     let registered = RegisteredFunctions { infos: Vec::new(), by_name: functions.clone(), size: 0 };
     state.registry.replace(Some(registered));
-    let result = with_run(&state.run, &mut LoadHost(is_timed_out), || {
+    let result = with_run(&state.run, &state.poll_hook, &mut LoadHost(is_timed_out), || {
         state.with_load_globals(|| {
             CallbackInvoker::new(lua, &state.run)?.call(lua, &chunk, (), 0).map(|_| ())
         })

@@ -29,6 +29,7 @@ mod math_random;
 mod msgpack;
 mod number;
 mod pattern;
+pub(crate) mod poll_hook;
 mod redis_call;
 mod run;
 pub mod source;

@@ -12,6 +12,7 @@ use scoped_tls_hkt::scoped_thread_local;
 
 use super::error::{ScriptError, ScriptFailure};
 use super::host::{Interrupt, LuaHost, ScriptAccess};
+use super::poll_hook::{PollHook, clear_poll_request, is_poll_requested};
 use crate::resp::reply::{Protocol, Reply};
 
 scoped_thread_local!(static mut CALLS: for<'a> &'a mut (dyn LuaHost + 'a));
@@ -118,6 +119,7 @@ impl RunContext {
 
     /// Asks the host whether the script may continue.
     pub(in crate::script) fn poll_interrupt(&self) -> mlua::Result<()> {
+        clear_poll_request();
         if self.abort_reason.get().is_some() {
             return Err(ScriptError::Aborted.into());
         }
@@ -135,11 +137,11 @@ impl RunContext {
         }
     }
 
-    /// Counts a step of long-running work, and periodically polls for an interrupt.
+    /// Counts a step of long-running work, and polls for an interrupt periodically or on request.
     #[inline]
     pub(in crate::script) fn step(&self) -> mlua::Result<()> {
         let left = self.steps.get() - 1;
-        if left > 0 {
+        if left > 0 && !is_poll_requested() {
             self.steps.set(left);
             return Ok(());
         }
@@ -215,13 +217,14 @@ impl Drop for UnlimitedMemoryGuard<'_> {
     }
 }
 
-/// Makes `host` and `run` current on this thread while `work` runs.
+/// Makes `host`, `run` and `hook` current on this thread while `work` runs.
 pub(in crate::script) fn with_run<T>(
     run: &RunContext,
+    hook: &PollHook,
     host: &mut dyn LuaHost,
     work: impl FnOnce() -> T,
 ) -> T {
-    let result = CALLS.set(host, || RUN.set(run, work));
+    let result = CALLS.set(host, || RUN.set(run, || hook.accept_requests(work)));
     if let Some(panic) = run.panic.take() {
         resume_unwind(panic);
     }

@@ -14,42 +14,14 @@ use std::slice::{self, Chunks};
 use mlua::ffi::{self, lua_State};
 use mlua::{Function, Lua, Value};
 
-use super::run::{AbortReason, current_run};
-
-/// Number of Lua instructions between two interrupt polls. They are few, because each may run a
-/// slow command or work on a long string.
-const INSTRUCTIONS_PER_POLL: c_int = 200;
+use super::poll_hook::is_poll_requested;
+use super::run::current_run;
 
 /// Bytes of source between two interrupt polls. Some expressions compile in quadratic time.
 const SOURCE_BYTES_PER_POLL: usize = 1024;
 
 /// Number of items of a table between two interrupt polls.
 const ITEMS_PER_POLL: usize = 4096;
-
-/// Maximum call depth, counting tail calls. At 2^30, `mlua` never finishes a traceback.
-const LEVELS_MAX: c_int = if cfg!(test) { 1 << 21 } else { 1 << 29 };
-
-/// Makes Lua code poll for an interrupt, also in coroutines. A hook of `mlua` would overwrite the
-/// locals of the function that it interrupts, which the closures of a library may still refer to.
-pub(in crate::script) fn install_poll_hook(lua: &Lua) -> mlua::Result<()> {
-    unsafe extern "C-unwind" fn hook(state: *mut lua_State, frame: *mut ffi::lua_Debug) {
-        unsafe {
-            if let Some(run) = current_run()
-                && (*run).is_sample_due()
-                && ffi::lua_getstack(state, LEVELS_MAX, frame) != 0
-            {
-                (*run).abort(AbortReason::OutOfMemory);
-            }
-            poll_or_throw(state);
-        }
-    }
-    // SAFETY: Lua gives a hook room on the stack, and lets it throw.
-    unsafe {
-        lua.exec_raw((), |state| {
-            ffi::lua_sethook(state, Some(hook), ffi::LUA_MASKCOUNT, INSTRUCTIONS_PER_POLL);
-        })
-    }
-}
 
 /// Compiles `source`, which must not be bytecode. If the run is aborted, the source ends early.
 pub(in crate::script) fn load_with_polls(
@@ -102,14 +74,14 @@ pub(in crate::script) unsafe fn poll_or_throw(state: *mut lua_State) {
     }
 }
 
-/// Polls periodically in a loop that has handled `count` items.
+/// Polls periodically, and on request, in a loop that has handled `count` items.
 ///
 /// # Safety
 ///
 /// As for [`poll_or_throw`].
 #[inline]
 pub(in crate::script) unsafe fn poll_at(state: *mut lua_State, count: usize) {
-    if count.is_multiple_of(ITEMS_PER_POLL) {
+    if count.is_multiple_of(ITEMS_PER_POLL) || is_poll_requested() {
         unsafe { poll_or_throw(state) }
     }
 }

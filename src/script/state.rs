@@ -19,14 +19,16 @@ use super::base::{compile, install, natives};
 use super::error::{PRELUDE, lua_error};
 use super::error_report::until_nul;
 use super::library::{FunctionRegistry, register_function};
+use super::poll_hook::PollHook;
 use super::run::{RunContext, with_host};
-use super::{bits, json, math_random, msgpack, stack, strings, structs, tables};
+use super::{bits, json, math_random, msgpack, strings, structs, tables};
 
 /// A Lua state with everything that scripts need.
 #[derive(Debug)]
 pub(in crate::script) struct LuaSandbox {
     pub(in crate::script) lua: Lua,
     pub(in crate::script) run: Rc<RunContext>,
+    pub(in crate::script) poll_hook: PollHook,
     /// The read-only proxy of the globals of EVAL scripts.
     pub(in crate::script) eval: Table,
     /// The real table behind that proxy. KEYS and ARGV are set here.
@@ -135,6 +137,7 @@ impl LuaSandbox {
         let libraries = StdLib::STRING | StdLib::TABLE | StdLib::MATH;
         let lua = Lua::new_with(libraries, LuaOptions::new())?;
         let run = Rc::new(RunContext::new(memory_max));
+        let poll_hook = PollHook::install(&lua)?;
         let globals = lua.globals();
         math_random::install(&lua, &run, &globals.raw_get("math")?)?;
         let prelude = compile(&lua, include_bytes!("prelude.lua"), PRELUDE, &globals)?;
@@ -151,13 +154,13 @@ impl LuaSandbox {
         let (loading_real, _) = builder.globals(SandboxKind::Loading)?;
         let functions_metatable = functions.metatable().expect("a proxy has a metatable");
         let SandboxBuilder { lua, run, prelude_exports, registry, .. } = builder;
-        stack::install_poll_hook(&lua)?;
         let error_handler = prelude_exports.raw_get("note")?;
         lua.gc_collect()?;
         lua.set_memory_limit(memory_max)?;
         Ok(LuaSandbox {
             lua,
             run,
+            poll_hook,
             eval,
             eval_real,
             functions,

@@ -13,6 +13,7 @@ use mlua::ffi::{self, lua_State};
 use mlua::{Function, Lua, Table, Value};
 
 use super::number::to_c_integer;
+use super::poll_hook::is_poll_requested;
 use super::run::current_run;
 use super::stack::{poll_at, poll_or_throw, pop, push_string};
 
@@ -184,7 +185,7 @@ unsafe fn may_sort_for_long(state: *mut lua_State, len: c_int) -> bool {
 /// The default order of `sort`.
 unsafe extern "C-unwind" fn is_less_with_poll(state: *mut lua_State) -> c_int {
     unsafe {
-        if current_run().is_some_and(|run| (*run).is_sample_due()) {
+        if is_poll_requested() || current_run().is_some_and(|run| (*run).is_sample_due()) {
             poll_or_throw(state);
         }
         ffi::lua_pushboolean(state, ffi::lua_lessthan(state, 1, 2));

@@ -8,19 +8,20 @@ use std::thread;
 use crate::resp::reply::{Protocol, Reply};
 use crate::script::engine::{Options, STACK_SIZE, ScriptEngine, ScriptOutcome, ScriptRequest};
 use crate::script::flags::RunConditions;
-use crate::script::host::{CallOutcome, Interrupt, LuaHost, ScriptAccess, ScriptLogLevel};
+use crate::script::host::{CallOutcome, Interrupt, LuaHost, ScriptAccess, ScriptCallError, ScriptLogLevel};
+use crate::script::poll_hook::request_poll;
 use crate::script::source::ScriptSource;
 
 pub(super) const MEMORY_MAX: usize = 16 << 20;
 
 /// Replies to `many` with a long array and to other commands with a status, aborts the run at
-/// `stop`, and kills it after some polls.
+/// `stop`, and kills it after some polls. `request` requests a poll, and `tick` one that kills.
 #[derive(Default)]
 pub(in crate::script) struct MockHost {
     /// Number of polls until the script is killed; 0 means never.
     kill_after_polls: u32,
     pub(in crate::script) calls: u32,
-    polls: Cell<u32>,
+    pub(super) polls: Cell<u32>,
 }
 
 impl MockHost {
@@ -39,6 +40,15 @@ impl LuaHost for MockHost {
                 self.kill_after_polls = self.polls.get() + 16;
                 reply.integer(0);
                 return CallOutcome::Replied;
+            }
+            b"request" => request_poll(),
+            b"kill_at_third_poll" => self.kill_after_polls = self.polls.get() + 3,
+            b"tick" => {
+                self.kill_after_polls = self.polls.get() + 1;
+                request_poll();
+                if args.len() > 1 {
+                    return CallOutcome::Refused(ScriptCallError::Arity);
+                }
             }
             b"many" => {
                 reply.array(100_000);

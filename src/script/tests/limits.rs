@@ -136,7 +136,7 @@ fn weak_table_that_shrinks_is_one_reply() {
 /// A coroutine that is resumed at the limit of the C stack overflows it while no memory is left.
 #[test]
 fn stack_overflow_at_the_memory_limit_is_an_error() {
-    let cases = (195..199).flat_map(|outer| (19..24).map(move |inner| (outer, inner)));
+    let cases = (194..199).flat_map(|outer| (19..24).map(move |inner| (outer, inner)));
     let cases = cases.map(|(outer, inner)| {
         let text = format!(
             "local function nest(depth, last)

@@ -146,6 +146,19 @@ fn endless_script_blocks_only_requests_for_its_keys() {
     assert_eq!(client.run("SET held 2").expect("an answer"), Value::ok());
 }
 
+/// The script has too few instructions for a poll by count. Until it polls, it keeps the only thread.
+#[cfg(all(target_os = "linux", not(feature = "portable")))]
+#[test]
+fn script_of_few_slow_operations_can_be_killed() {
+    let cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--threads 1"));
+    let [mut looping, mut client] = [(); 2].map(|()| cluster.client(1));
+    let text = "local s = ('x'):rep(5e7) for i = 1, 40 do s:upper() end return 'finished'";
+    looping.send(&["EVAL", text, "0"]).expect("it is sent");
+    await_reply_prefix(&mut client, "SCRIPT KILL", "+OK");
+    let killed = looping.receive().expect("an answer").text();
+    assert!(killed.contains("Script killed by user"), "{killed}");
+}
+
 #[test]
 fn request_that_arrives_as_a_script_starts_gets_busy() {
     let cluster = Cluster::with(

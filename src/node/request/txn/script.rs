@@ -7,7 +7,7 @@
 //!                                   and SCRIPT KILL may end it
 //! ```
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -38,6 +38,7 @@ use crate::node::engine::Engine;
 use crate::node::request::forward::Forwarder;
 use crate::resp::reply::Reply;
 use crate::ring::database::{Database, name_of};
+use crate::runtime::cpu_timer::CpuTimer;
 use crate::runtime::host;
 use crate::runtime::lock::Mutex;
 use crate::runtime::task::StarvationProbe;
@@ -48,6 +49,7 @@ use crate::script::host::{
     CallOutcome, Interrupt, LuaHost, ScriptAccess, ScriptCallError, ScriptLogLevel,
 };
 use crate::script::libraries::FunctionLibraries;
+use crate::script::poll_hook::request_poll;
 use crate::script::source::{ScriptSha, ScriptSource};
 use crate::value::number::parse_strict_integer;
 
@@ -71,8 +73,25 @@ const YIELD_INTERVAL: Duration = Duration::from_millis(1);
 /// How often a long-running script checks that it does not hold up the runtime's other tasks.
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 
+/// The CPU time after which a script polls, however few instructions it has run.
+const POLL_TIMER_INTERVAL: Duration = Duration::from_millis(10);
+
 thread_local! {
     static ENGINE: RefCell<Option<ScriptEngine>> = const { RefCell::new(None) };
+    /// Runs from the thread's first script on, because a system call per script would cost more.
+    static POLL_TIMER: OnceCell<Option<CpuTimer>> = const { OnceCell::new() };
+}
+
+/// Makes this thread's scripts poll by time too.
+#[cold]
+#[allow(unsafe_code)]
+fn start_poll_timer() -> Option<CpuTimer> {
+    // SAFETY: `request_poll` is async-signal-safe, and makes no system call.
+    let started = unsafe { CpuTimer::start(POLL_TIMER_INTERVAL, request_poll) };
+    let warn = |why: &_| {
+        tracing::warn!(%why, "cannot start a timer; slow scripts may be late to notice SCRIPT KILL");
+    };
+    started.inspect_err(warn).ok()
 }
 
 /// Produces the text of INFO for the requested sections.
@@ -142,6 +161,7 @@ impl Scripting {
         let memory_max = self.engine.script_memory_limit(MEMORY_MAX);
         ENGINE.with_borrow_mut(|engine| {
             if engine.as_ref().is_none_or(|engine| engine.memory_max() != memory_max) {
+                POLL_TIMER.with(|timer| _ = timer.get_or_init(start_poll_timer));
                 *engine = Some(ScriptEngine::new(Options {
                     memory_max,
                     version: REDIS_VERSION.to_owned(),
