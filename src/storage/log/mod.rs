@@ -410,7 +410,10 @@ impl Log {
         let PinnedFrame { vnode, position, size, ref file } = *frame;
         if let Err(why) = self.write_before_read(vnode, position) {
             match self.lane_of(vnode).unwritten_frame(position) {
-                Some(frame) => return checked_payload(vnode, position, frame),
+                Some(frame) => {
+                    let header = frame_header(position, &frame)?;
+                    return checked_payload(vnode, position, header, frame);
+                }
                 None if self.is_written(vnode, position) => {}
                 None => return Err(why),
             }
@@ -764,8 +767,7 @@ fn read_frame(
     let offset = u64::from(position.offset);
     let mut frame = vec![0; size.max(HEADER_SIZE)];
     let Some(len) = read(offset, &mut frame)? else { return Ok(None) };
-    let header =
-        WalFrameHeader::read(&frame[..len]).ok_or_else(|| corrupt_frame_error(position))?;
+    let header = frame_header(position, &frame[..len])?;
     let frame_size = header.frame_size();
     if frame_size > len {
         // Do not allocate on the basis of a corrupt length.
@@ -776,18 +778,23 @@ fn read_frame(
         let Some(more) = read(offset + len as u64, &mut frame[len..])? else { return Ok(None) };
         frame.truncate(len + more);
     }
-    checked_payload(vnode, position, frame).map(Some)
+    checked_payload(vnode, position, header, frame).map(Some)
 }
 
-/// The payload of the frame of `vnode` that `frame` starts with.
+fn frame_header(position: LogPosition, frame: &[u8]) -> io::Result<WalFrameHeader> {
+    WalFrameHeader::read(frame).ok_or_else(|| corrupt_frame_error(position))
+}
+
+/// The payload of the frame of `vnode` that `frame` starts with, and whose header is `header`.
 fn checked_payload(
     vnode: VnodeId,
     position: LogPosition,
+    header: WalFrameHeader,
     mut frame: Vec<u8>,
 ) -> io::Result<Vec<u8>> {
-    let header = WalFrameHeader::read(&frame)
-        .filter(|header| header.vnode == vnode && header.payload(&frame).is_some())
-        .ok_or_else(|| corrupt_frame_error(position))?;
+    if header.vnode != vnode || header.payload(&frame).is_none() {
+        return Err(corrupt_frame_error(position));
+    }
     frame.truncate(header.frame_size());
     frame.drain(..HEADER_SIZE);
     Ok(frame)
