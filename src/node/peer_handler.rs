@@ -119,7 +119,7 @@ impl PeerHandler for NodePeerHandler {
         let node = &self.node;
         let index = node.cluster.routes.index(peer).ok_or("not a member")?;
         let handshake = HandshakeInfo::decode(handshake).map_err(|error| error.to_string())?;
-        let keyspaces = node.linear.keyspace_summary();
+        let keyspaces = || node.linear.keyspace_summary();
         node.cluster.check_peer_config(&node.engine.node_state, index, &handshake, &keyspaces)?;
         let supports_users = handshake.capabilities.has(Capability::Users);
         node.check_peer_users(supports_users)?;

@@ -170,7 +170,8 @@ impl Cluster {
         )
     }
 
-    /// Checks the settings in the handshake of `peer` against this node's.
+    /// Checks the settings in the handshake of `peer` against this node's. `keyspaces` is called
+    /// only for a peer of another fork.
     ///
     /// # Errors
     /// They differ; the error says how.
@@ -179,7 +180,7 @@ impl Cluster {
         node_state: &NodeState,
         peer: MemberIndex,
         handshake: &HandshakeInfo,
-        keyspaces: &KeyspaceSummary,
+        keyspaces: &dyn Fn() -> KeyspaceSummary,
     ) -> Result<(), LinkRejection> {
         let (me, node) = (self.id, self.routes.node(peer));
         let fingerprint = self.config_fingerprint();
@@ -211,7 +212,7 @@ impl Cluster {
         };
         let other_fork = handshake.lineage.filter(|it| !it.shares_fork_with(&node_state.lineage()));
         let conflict = other_fork.and_then(|_| {
-            keyspaces.conflict((me, &topology), (node, handshake.epoch, &handshake.keyspaces))
+            keyspaces().conflict((me, &topology), (node, handshake.epoch, &handshake.keyspaces))
         });
         let difference = conflict.or(difference).or_else(|| match seeds {
             Some((SeedOwner::Neither, _)) => Some(format!(
