@@ -18,6 +18,8 @@ pub(crate) struct GroupView {
     /// `leader`, `follower`, `candidate` (a voter that knows no leader), `learner`, `loading`, or
     /// `none` without a replica.
     pub(crate) role: &'static str,
+    /// Whether the replica is still reading its WAL, and so cannot tell what it has.
+    pub(crate) is_loading: bool,
     pub(crate) leader: Option<NodeId>,
     pub(crate) term: Term,
     /// The last entry and the commit index of this replica.
@@ -52,6 +54,7 @@ impl GroupView {
         GroupView {
             spec,
             role: "loading",
+            is_loading: true,
             leader: None,
             term: Term(0),
             last: LogIndex(0),
@@ -72,7 +75,7 @@ impl GroupView {
     }
 
     pub(super) fn may_have_log(&self) -> bool {
-        self.role == "loading" || self.last > LogIndex(0)
+        self.is_loading || self.last > LogIndex(0)
     }
 
     pub(super) fn update<T>(
@@ -84,6 +87,7 @@ impl GroupView {
         let (own, of_leader) = (replica.status(), replica.leader_status());
         let newest = of_leader.as_ref().unwrap_or(&own);
         (self.leader, self.term) = (replica.leader(), own.term.max(newest.term));
+        self.is_loading = own.phase == MemberPhase::Loading;
         self.role = match own.phase {
             MemberPhase::Loading => "loading",
             _ if own.is_leader() => "leader",

@@ -101,7 +101,7 @@ impl Node {
                 // A replica that is loading cannot tell.
                 Some((None, id)) => {
                     let views = self.linear.views();
-                    return views.iter().any(|view| view.spec.id == id && view.role == "loading");
+                    return views.iter().any(|view| view.spec.id == id && view.is_loading);
                 }
             };
             let mut is_any = !outlasts_locks(&executor);
