@@ -102,11 +102,8 @@ pub(crate) async fn watch_startup(disk: Arc<SharedDiskState>) {
         let sample = DiskCalls::of_process().sample(TICK_MS);
         let verdict =
             detector.on_sample(now_ms, disk.timeout_ms(), sample, true, &|_| PeerCover::None);
-        let has_stalled = verdict.is_stalled && !disk.status().verdict.is_stalled;
-        disk.update(|status| {
-            status.verdict = verdict;
-            status.stalls += u64::from(has_stalled);
-        });
+        let mut has_stalled = false;
+        disk.update(|status| has_stalled = status.record(verdict));
         if has_stalled {
             let wait_ms = verdict.wait_ms;
             let report = move || error!(wait_ms, "disk has stalled; the start waits for it");
@@ -118,8 +115,7 @@ pub(crate) async fn watch_startup(disk: Arc<SharedDiskState>) {
 fn publish(node: &Node, verdict: DiskVerdict) {
     let before = node.cluster.disk.status().verdict;
     node.cluster.disk.update(|status| {
-        status.verdict = verdict;
-        status.stalls += u64::from(verdict.is_stalled && !before.is_stalled);
+        status.record(verdict);
         if verdict.must_step_down != before.must_step_down {
             status.relinking_since = before.must_step_down.then(|| node.cluster.monotonic_now());
             node.update_client_gate(status);

@@ -27,6 +27,14 @@ pub(crate) struct DiskStatus {
 }
 
 impl DiskStatus {
+    /// Takes the detector's verdict. Returns whether a stall begins with it.
+    pub(in crate::node) fn record(&mut self, verdict: DiskVerdict) -> bool {
+        let has_stalled = verdict.is_stalled && !self.verdict.is_stalled;
+        self.verdict = verdict;
+        self.stalls += u64::from(has_stalled);
+        has_stalled
+    }
+
     /// Whether the node serves no data, and is not quorum-eligible.
     pub(crate) fn has_stepped_down(&self) -> bool {
         self.verdict.must_step_down || self.relinking_since.is_some()
