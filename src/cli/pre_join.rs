@@ -36,6 +36,7 @@ use crate::runtime::lock::{Condvar, Mutex};
 use crate::runtime::task::{TaskSet, spawn, spawn_blocking};
 use crate::runtime::time::{Instant, sleep, timeout};
 use crate::server::origin::{ConnectionOrigin, DENIED_ERROR, ListenerRole};
+use crate::server::session::admission::LOADING_ERROR;
 use crate::server::sockets::ClientListeners;
 use crate::server::tls_acceptor::TlsAcceptor;
 use bytes::{Buf, BytesMut};
@@ -253,7 +254,7 @@ impl PreJoinServer {
                 out.error("NOTREADY authenticate to see the reason")
             }
             [name] if is_keyword(name, "kv.ready") && is_opening => out.error(STALLED_ERROR),
-            _ if is_opening => out.error("LOADING Redis is loading the dataset in memory"),
+            _ if is_opening => out.error(LOADING_ERROR),
             _ if user.is_none() => out.error("NOAUTH Authentication required."),
             [name, what] if is_keyword(name, "kv.cluster") && is_keyword(what, "init") => {
                 if let (Some(user), Ok(spec)) = (user, resolve(args))

@@ -14,7 +14,7 @@ pub(crate) mod linger;
 mod listener;
 pub(crate) mod origin;
 pub(crate) mod output_limit;
-mod session;
+pub(crate) mod session;
 mod slot_map_cache;
 pub(crate) mod sockets;
 pub(crate) mod stats;

@@ -11,7 +11,7 @@ use crate::server::origin::ListenerRole;
 
 use super::Session;
 
-pub(in crate::server) const LOADING_ERROR: &str = "LOADING Redis is loading the dataset in memory";
+pub(crate) const LOADING_ERROR: &str = "LOADING Redis is loading the dataset in memory";
 
 const STEPPED_DOWN_ERROR: &str =
     "CLUSTERDOWN this node has stepped down because its disk has stalled, nothing was done";

@@ -14,7 +14,7 @@
 //! Invariants: a later reply is never written before an earlier one. The session waits in one
 //! place, for every event that can come next.
 
-pub(super) mod admission;
+pub(crate) mod admission;
 mod audit;
 pub(super) mod command_stats;
 pub(super) mod dispatch;
