@@ -65,19 +65,19 @@ pub(super) fn lock(dir: &Path) -> io::Result<DirLock> {
         thread::sleep(Duration::from_millis(20));
     }
     let previous_stamp = stamp_of(&file)?;
-    // The process id is only for error messages, so a failure is harmless.
+    // A failure is harmless: the process id is only for error messages, and a stamp that is lost
+    // only makes the directory look like a copy.
     let _ = write_process_id(&path);
-    // A stamp that is lost only makes the directory look like a copy.
-    let _ = file.sync_all();
     Ok(DirLock { previous_stamp, stamp: stamp_of(&file)?, _file: Some(file) })
 }
 
-/// These are the first write and sync of a start, so the disk watchdog must see them.
+/// These are the first write and sync of a start, so the disk watchdog must see them. The
+/// file's length changes, so the sync writes its inode, and with it the stamp.
 fn write_process_id(path: &Path) -> io::Result<()> {
     let file = local_disk().open_or_create(path, FileMode::Normal)?;
     file.set_len(0)?;
-    file.write_at(0, format!("{}\n", std::process::id()).as_bytes())?;
-    file.sync()
+    let written = file.write_at(0, format!("{}\n", std::process::id()).as_bytes());
+    file.sync().and(written)
 }
 
 /// Whether a process currently has the directory locked.
