@@ -67,6 +67,11 @@ impl Actor {
         }
     }
 
+    /// How logs and KV.EXPLAIN name this actor of `node`, such as `n2.7`.
+    pub(crate) fn label(self, node: NodeId) -> String {
+        format!("{node}.{}", self.0 as u16)
+    }
+
     /// The boot number of a numbered actor.
     pub(crate) fn boot(self) -> Option<Boot> {
         (self.0 & Self::DRAWN == 0).then_some(Boot(self.0 as u16))
@@ -75,7 +80,7 @@ impl Actor {
 
 impl fmt::Debug for Actor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.node(|| None), self.0 as u16)
+        f.write_str(&self.label(self.node(|| None)))
     }
 }
 

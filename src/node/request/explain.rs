@@ -100,7 +100,7 @@ impl Executor {
         };
         LocalKeyState {
             dot: entry.siblings().map(|(dot, _)| dot).max().map(|Dot { hlc, actor }| {
-                format!("{}@{}.{}", hlc.0, engine.store.node_of(actor), actor.0 as u16)
+                format!("{}@{}", hlc.0, actor.label(engine.store.node_of(actor)))
             }),
             context: entry.context().to_text(&|actor| engine.store.node_of(actor)),
             siblings: entry.siblings().count(),
