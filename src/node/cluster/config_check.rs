@@ -34,7 +34,25 @@ enum PeerConfig {
     Unknown,
     /// Its settings match. An earlier release sends no fingerprint.
     Agrees(Option<ConfigFingerprint>),
-    Differs,
+    Differs(PeerMismatch),
+}
+
+/// Why this node does not link with a peer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::node) enum PeerMismatch {
+    Settings,
+    /// See [`KeyspaceSummary::conflict`].
+    Keyspaces,
+}
+
+impl PeerMismatch {
+    /// The cause, phrased to stand between "this node" and the peers.
+    pub(in crate::node) fn phrase(self) -> &'static str {
+        match self {
+            PeerMismatch::Settings => "was started with other settings than",
+            PeerMismatch::Keyspaces => "has keyspaces that are unrelated to those of",
+        }
+    }
 }
 
 /// Results of the configuration checks, and whether this node is still a member.
@@ -214,6 +232,8 @@ impl Cluster {
         let conflict = other_fork.and_then(|_| {
             keyspaces().conflict((me, &topology), (node, handshake.epoch, &handshake.keyspaces))
         });
+        let mismatch =
+            if conflict.is_some() { PeerMismatch::Keyspaces } else { PeerMismatch::Settings };
         let difference = conflict.or(difference).or_else(|| match seeds {
             Some((SeedOwner::Neither, _)) => Some(format!(
                 "the data of {} and of {} were begun with different secrets; one of them must \
@@ -224,7 +244,7 @@ impl Cluster {
             _ => None,
         });
         if let Some(difference_text) = difference {
-            *config.lock() = PeerConfig::Differs;
+            *config.lock() = PeerConfig::Differs(mismatch);
             self.config_check.any_differs.store(true, Ordering::Release);
             // No status will come from this peer, so startup must not wait for it.
             self.mark_contacted(peer);
@@ -311,7 +331,7 @@ impl Cluster {
             match *check.peers[usize::from(peer)].lock() {
                 PeerConfig::Unknown => {}
                 PeerConfig::Agrees(_) => matching += 1,
-                PeerConfig::Differs => differing.push(self.routes.node(peer)),
+                PeerConfig::Differs(_) => differing.push(self.routes.node(peer)),
             }
         }
         check.any_differs.store(!differing.is_empty(), Ordering::Release);
@@ -331,10 +351,8 @@ impl Cluster {
             false if !is_compatible => {
                 let peers: Vec<String> = differing.iter().map(NodeId::to_string).collect();
                 let peers = peers.join(", ");
-                error!(
-                    "started with other settings than {peers}; this node does not count toward \
-                     quorums"
-                );
+                let cause = self.peer_mismatch().phrase();
+                error!("this node {cause} {peers}; it does not count toward quorums");
             }
             _ => {}
         }
@@ -346,7 +364,15 @@ impl Cluster {
 
     /// Peers whose settings conflict with this node's.
     pub fn differing_peers(&self) -> Vec<NodeId> {
-        self.peers_matching(|config| matches!(config, PeerConfig::Differs))
+        self.peers_matching(|config| matches!(config, PeerConfig::Differs(_)))
+    }
+
+    /// What separates this node from its [`differing_peers`](Self::differing_peers).
+    pub(in crate::node) fn peer_mismatch(&self) -> PeerMismatch {
+        let unrelated = self.peers_matching(|config| {
+            matches!(config, PeerConfig::Differs(PeerMismatch::Keyspaces))
+        });
+        if unrelated.is_empty() { PeerMismatch::Settings } else { PeerMismatch::Keyspaces }
     }
 
     /// Whether this node accepts a second secret.
@@ -397,7 +423,7 @@ impl Cluster {
 fn fingerprint_of(config: &PeerConfig) -> Option<&ConfigFingerprint> {
     match config {
         PeerConfig::Agrees(fingerprint) => fingerprint.as_ref(),
-        PeerConfig::Unknown | PeerConfig::Differs => None,
+        PeerConfig::Unknown | PeerConfig::Differs(_) => None,
     }
 }
 

@@ -140,11 +140,11 @@ impl QuorumCoordinator {
                 if !self.cluster.config_check.is_compatible()
                     && !self.cluster.differing_peers().is_empty() =>
             {
-                return self.cluster_down(
-                    out,
-                    "CLUSTERDOWN this node was started with other settings than its peers (see its \
-                     log), nothing was done",
+                let cause = self.cluster.peer_mismatch().phrase();
+                let text = format!(
+                    "CLUSTERDOWN this node {cause} its peers (see its log), nothing was done"
                 );
+                return self.cluster_down(out, &text);
             }
             AdmissionError::NoReplica | AdmissionError::HomeUnreachable => {
                 self.metrics.clusterdown.bump()

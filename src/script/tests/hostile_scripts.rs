@@ -8,7 +8,9 @@ use std::thread;
 use crate::resp::reply::{Protocol, Reply};
 use crate::script::engine::{Options, STACK_SIZE, ScriptEngine, ScriptOutcome, ScriptRequest};
 use crate::script::flags::RunConditions;
-use crate::script::host::{CallOutcome, Interrupt, LuaHost, ScriptAccess, ScriptCallError, ScriptLogLevel};
+use crate::script::host::{
+    CallOutcome, Interrupt, LuaHost, ScriptAccess, ScriptCallError, ScriptLogLevel,
+};
 use crate::script::poll_hook::request_poll;
 use crate::script::source::ScriptSource;
 

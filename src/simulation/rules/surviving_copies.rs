@@ -164,6 +164,11 @@ fn create_unrelated_keyspaces(
     settle();
     assert!((1..=3).all(|node| cluster.log_text(node).contains("have unrelated keyspaces")));
     assert!(try_run(cluster, 3, "GET bank:1").is_rejection());
+    let refusal = try_run(cluster, 3, "GET filler:0").text();
+    assert!(
+        refusal.starts_with("-CLUSTERDOWN this node has keyspaces that are unrelated"),
+        "{refusal}"
+    );
     disks
 }
 
