@@ -47,6 +47,8 @@ pub(crate) mod replication;
 pub mod request;
 pub(crate) mod snapshot;
 pub(crate) mod status;
+#[cfg(test)]
+mod tests;
 pub(crate) mod topology;
 
 use std::sync::Arc;

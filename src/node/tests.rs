@@ -1,0 +1,101 @@
+//! Tests that hand one node a peer's messages, in batches that a network would form only by luck.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::BytesMut;
+
+use crate::base::hash::HashSeed;
+use crate::base::id::{Actor, Boot, NodeId};
+use crate::base::time::{Dot, Hlc};
+use crate::peer::encryption::LinkEncryption;
+use crate::peer::frame::MessageBatch;
+use crate::peer::inbox::PeerHandler;
+use crate::peer::keyring::Keyring;
+use crate::peer::message::Message;
+use crate::peer::options::ClusterSecret;
+use crate::peer::outbox::Outbox;
+use crate::ring::contract::Contract;
+use crate::ring::member::Member;
+use crate::ring::topology::Topology;
+use crate::storage::log::LogLayout;
+use crate::storage::node_state::NodeState;
+use crate::storage::node_state::cluster_identity::ClusterIdentity;
+use crate::value::compressed::PackedBytes;
+use crate::value::plain_string::PlainString;
+use crate::value::record::encode_plain;
+
+use super::Node;
+use super::cluster::handshake::HandshakeInfo;
+use super::common::options::Options;
+use super::peer_handler::NodePeerHandler;
+
+const NODES: [NodeId; 2] = [NodeId(1), NodeId(2)];
+
+/// A member of a cluster of two, without a WAL, sockets or background tasks.
+fn create_node(node: NodeId, dir: &Path) -> Arc<Node> {
+    let layout = LogLayout { vnodes: 4, lanes: 1, cluster: 1 };
+    let identity = ClusterIdentity { cluster: layout.cluster, seed: HashSeed(1) };
+    let node_state = NodeState::open(&dir.join(node.to_string()), layout, &[identity]).unwrap();
+    let members = NODES.map(|node| Member::new(node, "host", node.0)).into();
+    let (contract, secrets) = (Contract::default(), vec![ClusterSecret(Vec::new())]);
+    let options = Options {
+        node,
+        topology: Topology::from_members("test", members, layout.vnodes, contract).unwrap(),
+        contract,
+        layout: Default::default(),
+        keyring: Arc::new(Keyring::new(secrets.clone(), None, false)),
+        secrets,
+        encryption: Arc::new(LinkEncryption::new(Default::default(), Box::new(|| None))),
+        transition_contract: None,
+        request_timeout_ms: 1000,
+        accept_damage: false,
+        stream_backlog: Default::default(),
+        segment_size: 1 << 20,
+        exchange_interval_ms: 1000,
+        exchange_rate: 1 << 20,
+        hints_max: 1 << 20,
+        client_address: None,
+        moved_members: Default::default(),
+        zone: None,
+        region: None,
+        remove_lost_after_ms: 0,
+    };
+    Node::new(options, None, Arc::new(node_state))
+}
+
+fn encode_write(node: &Node, key: &[u8], out: &mut BytesMut) {
+    let dot = Dot { hlc: Hlc(1), actor: Actor::new(NODES[1], Boot(1)) };
+    let plain = PlainString { dot, n: 1, expire_at: None, value: PackedBytes::raw(b"1") };
+    let mut record = Vec::new();
+    encode_plain(&mut record, key, &plain);
+    Message::Rep { vnode: node.cluster.vnode_of(key), record: &record }.encode(out);
+}
+
+/// A fork that this directory has missed voids the peer's watermarks. One that the peer has just
+/// started includes the directory.
+#[tokio::test]
+async fn messages_after_a_missed_fork_are_neither_applied_nor_acknowledged() {
+    for (is_new, key_count, acknowledged) in [(true, 2, 2), (false, 1, 0)] {
+        let dir = tempfile::tempdir().unwrap();
+        let [node, peer] = NODES.map(|node| create_node(node, dir.path()));
+        let handler = NodePeerHandler::new(node.clone());
+        let position =
+            || HandshakeInfo::decode(&handler.handshake_payload(NODES[1])).unwrap().stream_position;
+        assert_eq!(position(), 0);
+        let handshake = NodePeerHandler::new(peer).handshake_payload(NODES[0]);
+        let link = Arc::new(Outbox::new(1 << 20, 1 << 20));
+        handler.on_link_up(NODES[1], Boot(1), &handshake, &link).unwrap();
+
+        let mut frames = BytesMut::new();
+        encode_write(&node, b"before", &mut frames);
+        Message::Fork { fork: 1 << 60, is_new }.encode(&mut frames);
+        encode_write(&node, b"after", &mut frames);
+        let commit = handler.on_messages(NODES[1], &mut MessageBatch::from_frames(&frames, 0));
+        assert!(commit.is_none(), "there is no WAL to wait for");
+
+        let counts = node.engine.vnodes().map(|vnode| node.engine.store.counts(vnode).key_count);
+        let found = (counts.reduce(|sum, count| sum + count), position(), link.is_closed());
+        assert_eq!(found, (Some(key_count), acknowledged, !is_new));
+    }
+}
