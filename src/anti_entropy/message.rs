@@ -182,6 +182,13 @@ impl Message {
         }
     }
 
+    /// Whether it removes keys whose deletes may still be on their way to the receiver. Those below
+    /// the common watermark have arrived everywhere.
+    pub fn may_overtake_deletes(&self) -> bool {
+        matches!(&self.body, ExchangeBody::Collected(watermark, hashes)
+            if watermark.has_authors() && !hashes.is_empty())
+    }
+
     /// For a key list, its scope and span.
     pub fn listed_span(&self) -> Option<(ExchangeScope, KeySpan)> {
         match &self.body {

@@ -795,6 +795,16 @@ impl PendingSync {
             .any(|&vnode| self.is_unsettled(vnode) || self.waits_for_other_regions(vnode))
     }
 
+    /// Whether an exchange with `peer` is pending.
+    pub fn has_pending_with(&self, peer: NodeId) -> bool {
+        self.peers.get(&peer).is_some_and(|state| !state.pending.is_empty())
+    }
+
+    /// Whether exchanges may be bringing writes that the streams have left out, key by key.
+    pub fn is_under_repair(&self) -> bool {
+        self.peers.values().any(|state| state.is_linked() && !state.pending.is_empty())
+    }
+
     /// Whether recovery is over, and every peer has caught up and has no pending exchange.
     pub fn is_fully_synced(&self) -> bool {
         let is_equal =

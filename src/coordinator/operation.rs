@@ -32,6 +32,10 @@ use super::sloppy_quorum::QuorumPlan;
 use super::state_machine::{OperationEvent, OperationMachine};
 use super::write::{QuorumWrite, RunOutcome};
 
+/// A peer responds key by key, and may merge a transaction in between. So several keys are checked
+/// again until it has nothing new, at most this often.
+const RECHECKS_MAX: u8 = 3;
+
 /// The snapshot of each key of an operation. Most operations have one key.
 pub type KeySnapshots = SmallVec<[ObservedEntry; 2]>;
 
@@ -81,6 +85,8 @@ pub enum ReplicaResponse {
     Merged {
         /// The digest of the peer's entry.
         theirs: Digest,
+        /// Whether it has changed the key here.
+        is_new: bool,
     },
 }
 
@@ -120,6 +126,9 @@ struct PeerResponses {
     is_behind: bool,
     /// Whether an entry was merged that the snapshot may lack.
     needs_reread: bool,
+    /// Whether one has changed its key, and how often the keys were checked again for that reason.
+    has_news: bool,
+    rechecks: u8,
 }
 
 /// An event that is delivered after the keys have been reread.
@@ -265,8 +274,9 @@ impl QuorumOperation {
             {
                 self.record_response(request, out)
             }
-            ReplicaResponse::Merged { theirs } => {
-                self.responses(request.to).needs_reread = true;
+            ReplicaResponse::Merged { theirs, is_new } => {
+                let responses = self.responses(request.to);
+                (responses.needs_reread, responses.has_news) = (true, responses.has_news || is_new);
                 self.dispatch_deferred(DeferredEvent::Entry(request, theirs), out)
             }
             ReplicaResponse::Entry { theirs, current } => {
@@ -454,8 +464,13 @@ impl QuorumOperation {
         if responses.outstanding > 0 {
             return;
         }
-        let (from, PeerResponses { differs, is_behind, .. }) =
+        let (from, PeerResponses { differs, is_behind, has_news, rechecks, .. }) =
             (request.to, std::mem::take(responses));
+        if has_news && rechecks < RECHECKS_MAX && self.machine.can_grow() {
+            self.send_requests(from, None, out);
+            self.responses(from).rechecks = rechecks + 1;
+            return;
+        }
         let event = match request.revision {
             Some(revision) => OperationEvent::Stored(from, revision),
             None if differs => OperationEvent::Entry { from, behind: is_behind },

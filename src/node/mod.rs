@@ -240,6 +240,7 @@ impl Node {
         });
         self.repair.begin_recovery(losses);
         self.repair.recover_if_new()?;
+        self.repair.resend_after_crash();
         self.directory_check.review();
         spawn(self.directory_check.clone().review_loop());
         let topology = self.cluster.topology();

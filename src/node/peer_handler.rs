@@ -477,6 +477,8 @@ impl Node {
             Message::Fork { fork, is_new } => {
                 reader.is_void = !self.directory_check.on_fork(peer, fork, is_new);
             }
+            Message::Barrier { id, target } => self.repair.on_barrier(peer, id, target),
+            Message::BarrierPassed { id } => self.repair.on_barrier_passed(peer, id),
             Message::GcWatermarks { body } => self.repair.on_gc_watermarks(peer, body),
             Message::PutAck { id, ok } => match self.replication.take_put_rpc(peer, id) {
                 Some(PendingRpc::Hint(sent)) => self.repair.on_hint_ack(&sent, ok),

@@ -14,7 +14,7 @@
 use bytes::BytesMut;
 
 use crate::base::hash::Digest;
-use crate::base::id::VnodeId;
+use crate::base::id::{NodeId, VnodeId};
 use crate::base::wire::{Cursor, WireError, WireWrite};
 
 /// Bytes before the kind: the frame's size.
@@ -76,6 +76,8 @@ mod kind {
     pub(super) const FALLEN_BEHIND: u8 = 34;
     pub(super) const FORK: u8 = 35;
     pub(super) const REGION: u8 = 36;
+    pub(super) const BARRIER: u8 = 38;
+    pub(super) const BARRIER_PASSED: u8 = 39;
 }
 
 /// How the receiver of a forwarded request routes it.
@@ -346,6 +348,19 @@ pub enum Message<'a> {
         fork: u64,
         /// Whether the sender has started it just now.
         is_new: bool,
+    },
+    /// Asks for a reply once a third node has the receiver's stream so far. Sent only to peers that
+    /// run multi-key commands whole.
+    Barrier {
+        /// The id for `BarrierPassed`.
+        id: u64,
+        /// The third node.
+        target: NodeId,
+    },
+    /// The reply to a `Barrier`.
+    BarrierPassed {
+        /// The barrier's id.
+        id: u64,
     },
     /// The acknowledgement of a `Put`.
     PutAck {
@@ -629,6 +644,12 @@ impl<'a> Message<'a> {
             }
             Message::Topology { body } => MessageHeader::new(kind::TOPOLOGY).finish(body, out),
             Message::Linear { body } => MessageHeader::new(kind::LINEAR).finish(body, out),
+            Message::Barrier { id, target } => {
+                header_with_u64(kind::BARRIER, id).finish(&target.0.to_le_bytes(), out)
+            }
+            Message::BarrierPassed { id } => {
+                header_with_u64(kind::BARRIER_PASSED, id).finish(&[], out)
+            }
             Message::Region { body } => MessageHeader::new(kind::REGION).finish(body, out),
             Message::Meta { body } => MessageHeader::new(kind::META).finish(body, out),
             Message::Publish { kind, channel, text } => {
@@ -729,6 +750,16 @@ impl<'a> Message<'a> {
             kind::SUBSCRIPTIONS_ACK => Message::SubscriptionsAck { upto: read_final_u64(cursor)? },
             kind::TOPOLOGY => Message::Topology { body: cursor.rest() },
             kind::LINEAR => Message::Linear { body: cursor.rest() },
+            kind::BARRIER => {
+                let (id, target) = (cursor.u64()?, NodeId(cursor.u16()?));
+                cursor.end()?;
+                Message::Barrier { id, target }
+            }
+            kind::BARRIER_PASSED => {
+                let id = cursor.u64()?;
+                cursor.end()?;
+                Message::BarrierPassed { id }
+            }
             kind::REGION => Message::Region { body: cursor.rest() },
             kind::META => Message::Meta { body: cursor.rest() },
             kind::PUBLISH => {

@@ -235,13 +235,14 @@ impl ReplicationStream {
         self.acked
     }
 
-    /// The sequence number of the last unacknowledged change that later frames may overtake.
-    pub fn last_large_change(&self) -> Option<u64> {
-        self.retained
-            .iter()
-            .chain(&self.ready)
-            .rfind(|piece| piece.is_large)
-            .map(|piece| piece.last)
+    /// The sequence number of the last unacknowledged change that later frames may overtake; 0 if
+    /// there is none.
+    pub fn last_overtaken(&self) -> u64 {
+        if !self.is_live() {
+            return self.appended;
+        }
+        let mut pieces = self.retained.iter().chain(&self.ready);
+        pieces.rfind(|piece| piece.is_large).map_or(0, |piece| piece.last)
     }
 
     /// Whether the peer must run anti-entropy with this node.

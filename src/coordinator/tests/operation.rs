@@ -121,7 +121,7 @@ fn read_reruns_when_peer_has_newer_state() {
 #[test]
 fn several_keys_are_reread_once_after_the_last_response() {
     let (mut read, _) = begin(false, &plan(3, 2, 2), small(&[7, 7, 7]));
-    let merged = ReplicaResponse::Merged { theirs: Digest(8) };
+    let merged = ReplicaResponse::Merged { theirs: Digest(8), is_new: false };
     assert_eq!(respond(&mut read, request(A, 0, None), merged.clone()), []);
     assert_eq!(respond(&mut read, request(A, 1, None), merged), []);
     assert_eq!(respond(&mut read, request(A, 2, None), ReplicaResponse::Same), [Effect::Reread]);
@@ -129,6 +129,21 @@ fn several_keys_are_reread_once_after_the_last_response() {
     assert_eq!(effects(|out| read.on_reread(small(&[8, 8, 7]), out)), puts.map(Effect::Put));
     let last = puts.map(|put| respond(&mut read, put, ReplicaResponse::Same));
     assert_eq!(last.concat(), [Effect::Reply]);
+}
+
+/// The peer merges a transaction of both keys between its two responses.
+#[test]
+fn several_keys_are_checked_again_until_the_peer_has_nothing_new() {
+    let (mut read, _) = begin(false, &plan(3, 2, 1), small(&[7, 7]));
+    let (same, new) =
+        (ReplicaResponse::Same, ReplicaResponse::Merged { theirs: Digest(8), is_new: true });
+    for (responses, merged) in [([&same, &new], [7, 8]), ([&new, &same], [8, 8])] {
+        assert_eq!(respond(&mut read, request(A, 0, None), responses[0].clone()), []);
+        assert_eq!(respond(&mut read, request(A, 1, None), responses[1].clone()), [Effect::Reread]);
+        assert_eq!(effects(|out| read.on_reread(small(&merged), out)), [check(A, 0), check(A, 1)]);
+    }
+    assert_eq!(respond(&mut read, request(A, 0, None), same.clone()), []);
+    assert_eq!(respond(&mut read, request(A, 1, None), same).first(), Some(&Effect::Reply));
 }
 
 #[test]

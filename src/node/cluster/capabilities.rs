@@ -51,7 +51,7 @@ pub(in crate::node) enum Capability {
     RegionHandover = 23,
     /// The state of the disk in heartbeats.
     DiskStalls = 25,
-    /// Multi-key commands that are forwarded whole.
+    /// Multi-key commands that are forwarded whole, and barriers between exchanges and streams.
     MultiKey = 27,
 }
 

@@ -1,4 +1,4 @@
-//! The part that other regions have in this node's handovers and failovers.
+//! The part that other regions have in this node's handovers, failovers and periodic exchanges.
 //!
 //! A region that coordinates with its own quorums needs no word from the others, which would cost
 //! its clients a round trip.
@@ -60,5 +60,18 @@ impl Cluster {
         } else {
             0
         }
+    }
+
+    /// Whether the periodic exchanges of `vnode` include `peer`. Of another region, only the
+    /// replica at this node's position is compared: its neighbours get the differences from there.
+    pub(in crate::node) fn is_periodic_partner(&self, vnode: VnodeId, peer: MemberIndex) -> bool {
+        let position = |member| {
+            self.routes
+                .quorum_groups(vnode)
+                .find_map(|group| group.iter().position(|&one| one == member))
+        };
+        self.routes.coordination(vnode) == Coordination::Global
+            || !self.routes.is_remote(peer)
+            || position(peer) == position(self.routes.me())
     }
 }

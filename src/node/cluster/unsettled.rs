@@ -1,6 +1,9 @@
 //! Tracks the vnodes that may have missed writes. The state machine
 //! ([`crate::anti_entropy::pending_sync`]) is behind one lock, because it is rarely updated;
 //! requests read a lock-free flag per vnode.
+//!
+//! Pending exchanges repair key by key. Meanwhile a `READONLY` connection's reads of several keys go
+//! to their coordinator, which serves only once it has the writes of its predecessor.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -10,9 +13,11 @@ use crate::anti_entropy::ownership::{Ownership, RemoteReplicas, VnodeQuorums};
 use crate::anti_entropy::pending_sync::{Effect, PendingSync};
 use crate::anti_entropy::recovery::{ABSENCE_TIMEOUT_MS, Recovery};
 use crate::base::id::{NodeId, VnodeId};
+use crate::coordinator::admission::RequestTraits;
 use crate::coordinator::contract_table::ContractTable;
 use crate::coordinator::replica_set::Coordination;
 use crate::coordinator::routing_table::RoutingTable;
+use crate::node::common::Request;
 use crate::ring::slot::vnode_capacity;
 use crate::ring::topology::{MigrationStage, Topology};
 use crate::runtime::lock::Mutex;
@@ -24,6 +29,7 @@ use super::Cluster;
 pub(in crate::node) struct UnsettledVnodes {
     pending: Mutex<PendingSync>,
     vnodes: Box<[AtomicBool]>,
+    is_under_repair: AtomicBool,
 }
 
 /// Computes which vnodes this node stores, and with which peers.
@@ -111,7 +117,7 @@ impl UnsettledVnodes {
         pending.set_non_serving(joining, non_serving);
         let is_unsettled = |vnode| AtomicBool::new(pending.is_unsettled(VnodeId(vnode)));
         let vnodes = (0..vnode_capacity(routes.main_vnodes())).map(is_unsettled).collect();
-        UnsettledVnodes { pending: Mutex::new(pending), vnodes }
+        UnsettledVnodes { pending: Mutex::new(pending), vnodes, is_under_repair: false.into() }
     }
 
     /// Whether `vnode` is waiting for a peer or needs an exchange.
@@ -145,8 +151,22 @@ impl Cluster {
             let is_unsettled = pending.is_unsettled(vnode);
             self.unsettled.vnodes[vnode.index()].store(is_unsettled, Ordering::Release);
         }
+        self.unsettled.is_under_repair.store(pending.is_under_repair(), Ordering::Release);
         self.metrics.recovering_vnodes.set(pending.recovery().recovering().count() as u64);
         effects
+    }
+
+    /// The properties by which a client's request is routed.
+    #[inline]
+    pub(in crate::node) fn routing_traits(
+        &self,
+        request: &Request<'_>,
+    ) -> RequestTraits<impl Fn() -> bool> {
+        let may_see_part = || {
+            self.unsettled.is_under_repair.load(Ordering::Acquire)
+                && request.key_indexes().nth(1).is_some()
+        };
+        RequestTraits { readonly: request.readonly && !may_see_part(), ..request.traits() }
     }
 
     /// The number of vnodes that need an exchange before this node can serve them alone.

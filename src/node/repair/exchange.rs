@@ -45,8 +45,8 @@ use crate::storage::store::vnode_read::VnodeRead;
 
 use super::RepairService;
 use super::commands::{DivergenceCheck, Repair};
-use super::periodic_partners::is_periodic_partner;
 use super::transfer::{EntryCost, EntryTransfer, ExchangeWork};
+use super::txn_resend::ResendState;
 
 /// Exchanges restart if their peer is silent for this long. Longer than any wait that a budget
 /// causes.
@@ -71,6 +71,7 @@ pub(in crate::node) struct ExchangeMailbox {
     dry_runs: Mutex<VecDeque<(VnodeId, Arc<DivergenceCheck>)>>,
     /// The ids and keys of the peer's requests for whole entries.
     entry_requests: Mutex<VecDeque<(u64, Vec<u8>)>>,
+    pub(super) resend: ResendState,
     link_lost: AtomicBool,
     /// Whether the task has been spawned.
     has_task: AtomicBool,
@@ -91,6 +92,10 @@ impl ExchangeMailbox {
     pub(in crate::node) fn post_entry_request(&self, id: u64, key: &[u8]) {
         self.entry_requests.lock().push_back((id, key.to_vec()));
         self.wake.notify_one();
+    }
+
+    pub(super) fn has_entry_requests(&self) -> bool {
+        !self.entry_requests.lock().is_empty()
     }
 
     /// Queues a dry-run comparison of `vnode`. The link may close before it finishes.
@@ -253,7 +258,10 @@ impl RepairService {
         let shared: Vec<VnodeId> = self.cluster.shared_vnodes(peer).collect();
         self.exchanges.locks.lock().retain(other, &shared);
         self.exchanges.locks.lock().set_remote(other, self.cluster.routes.is_remote(peer));
-        let ours = shared.into_iter().filter(|&vnode| is_initiator(me, other, vnode)).collect();
+        let is_ours = |&vnode: &VnodeId| {
+            is_initiator(me, other, vnode) && self.cluster.is_periodic_partner(vnode, peer)
+        };
+        let ours = shared.into_iter().filter(is_ours).collect();
         self.exchanges.schedule.lock().on_link_up(other, ours, self.exchanges.now());
         self.exchanges.mailbox(peer).wake();
     }
@@ -317,7 +325,7 @@ impl RepairService {
         }
     }
 
-    fn is_shared(&self, vnode: VnodeId, peer: MemberIndex) -> bool {
+    pub(super) fn is_shared(&self, vnode: VnodeId, peer: MemberIndex) -> bool {
         let routes = &self.cluster.routes;
         // The peer may know a keyspace ring that this node has not applied yet.
         vnode.0 < routes.vnodes()
@@ -370,6 +378,9 @@ impl RepairService {
             if mailbox.link_lost.swap(false, Ordering::AcqRel) || link_changed {
                 self.end_session(peer, session.take());
                 session = link.map(|link| ExchangeSession::new(peer, link));
+                if let Some(session) = &mut session {
+                    self.queue_resend(session).await;
+                }
             }
             let Some(session) = &mut session else {
                 self.fail_dry_runs(peer);
@@ -489,11 +500,7 @@ impl RepairService {
         let busy = |vnode| !locks.is_free(vnode, node, now);
         let urgent = self.cluster.unsettled.read(|pending| pending.urgent(node, is_eligible, busy));
         let next = self.exchanges.schedule.lock().next(node, now, urgent, busy);
-        drop(locks);
-        let (vnode, need) = next?;
-        let is_wanted =
-            need != ExchangeTrigger::Periodic || is_periodic_partner(&self.cluster, vnode, peer);
-        is_wanted.then_some((vnode, ExchangePurpose::Need(need)))
+        next.map(|(vnode, need)| (vnode, ExchangePurpose::Need(need)))
     }
 
     async fn begin_exchange(
@@ -548,7 +555,7 @@ impl RepairService {
     /// Sends the flush markers before any comparison; otherwise every flushed key would differ.
     async fn send_flush_markers(&self, session: &mut ExchangeSession, vnode: VnodeId) {
         let markers = self.engine.store.flush_marker_hashes(vnode);
-        if !markers.is_empty() && !self.send_entries(session, vnode, &markers).await {
+        if !markers.is_empty() && !self.send_entries_at_once(session, vnode, &markers).await {
             session.link.close(DownReason::Aborted);
         }
     }
@@ -714,6 +721,11 @@ impl RepairService {
         let mut effects = VecDeque::from(effects);
         while let Some(effect) = effects.pop_front() {
             match effect {
+                Effect::Send(message) if message.may_overtake_deletes() => {
+                    let then = effects.drain(..).collect();
+                    let work = ExchangeWork::Remove { vnode, own_number, message, then };
+                    session.work_queue.push_back(work);
+                }
                 Effect::Send(message) => self.send_exchange_message(session, vnode, &message),
                 Effect::ListKeys { scope: ExchangeScope::DryRun, span } => {
                     let list = self.list_keys(session.peer, vnode, ExchangeScope::DryRun, span);
@@ -921,15 +933,6 @@ impl RepairService {
         }
         self.metrics.exchanges.bump();
         self.record_exchange(peer);
-        if let ExchangePurpose::Need(ExchangeTrigger::Periodic) = active.reason {
-            // The replicas that are no partners are compared through this one.
-            let is_indirect = |&other: &MemberIndex| {
-                self.replication.is_linked(other)
-                    && !is_periodic_partner(&self.cluster, vnode, other)
-            };
-            let indirect = self.cluster.routes.keepers(vnode).filter(is_indirect);
-            indirect.for_each(|other| self.record_exchange(other));
-        }
         if outcome.buckets > 0 {
             self.metrics.exchanges_differing.bump();
             self.metrics.exchange_keys_differing.add(u64::from(outcome.divergence.keys));

@@ -10,10 +10,11 @@ pub mod gc_watermark;
 pub(super) mod handoff;
 pub(super) mod part_transfer;
 pub(super) mod peer_state;
-mod periodic_partners;
 mod range_sync;
 pub(super) mod readiness;
+mod stream_barrier;
 pub(super) mod transfer;
+mod txn_resend;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -31,6 +32,7 @@ use exchange::ExchangeState;
 use gc_watermark::GcDriverState;
 use handoff::HandoffState;
 use readiness::ReadinessLog;
+use stream_barrier::StreamBarriers;
 
 /// The background work that makes replicas converge and this node quorum-eligible.
 pub struct RepairService {
@@ -40,6 +42,7 @@ pub struct RepairService {
     executor: Arc<Executor>,
     metrics: Arc<Metrics>,
     pub(super) exchanges: ExchangeState,
+    barriers: StreamBarriers,
     hints: HandoffState,
     gc: GcDriverState,
     /// Maximum bytes of hints stored for unreachable replicas.
@@ -65,6 +68,7 @@ impl RepairService {
             executor: executor.clone(),
             metrics: executor.metrics.clone(),
             exchanges: ExchangeState::new(cluster.id(), interval_ms, rate),
+            barriers: StreamBarriers::default(),
             hints: HandoffState::default(),
             gc: GcDriverState::new(cluster),
             hints_max: options.hints_max,

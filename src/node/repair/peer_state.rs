@@ -63,6 +63,7 @@ impl RepairService {
         link: &Arc<Outbox>,
     ) {
         self.update_pending_sync(|pending, _| pending.on_link_up(self.cluster.routes.node(peer)));
+        self.exchanges.mailbox(peer).resend.on_link_up(handshake.is_lossy);
         self.replication.begin_stream(peer, handshake, link);
         self.replication.update_peer_formats(&self.engine);
         self.start_exchanges_with(peer);
@@ -134,6 +135,7 @@ impl RepairService {
             let node = self.cluster.routes.node(peer);
             self.update_pending_sync_for(0..0, |pending, _| pending.on_delivered(node));
             self.update_peer_state(peer, PeerStateMachine::on_caught_up);
+            self.exchanges.mailbox(peer).resend.on_caught_up();
         }
     }
 

@@ -344,6 +344,7 @@ impl RepairService {
             );
             Some(record)
         });
+        self.wait_for_streams(session, vnode).await;
         if !self.commit_before_sending(vnode).await {
             return Err(());
         }

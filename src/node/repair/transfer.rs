@@ -32,6 +32,7 @@ use crate::value::entry::Entry;
 
 use super::RepairService;
 use super::exchange::ExchangeSession;
+use super::txn_resend::TxnRecords;
 
 /// No work is done while this much is queued on the link, which client traffic shares.
 const LINK_SHARE_BYTES: usize = 1 << 20;
@@ -41,9 +42,6 @@ const LINK_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// How long a link stays open after an entry could not be read. Clients share it.
 const READ_RETRY_DELAY: Duration = Duration::from_secs(5);
-
-/// How long entries wait for a large record. That may itself wait for an entry from this task.
-const LARGE_RECORD_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Entries collected per read of the vnode.
 const ENTRIES_AT_ONCE: usize = 64;
@@ -75,6 +73,10 @@ pub(super) enum ExchangeWork {
     List { vnode: VnodeId, own_number: Option<u32>, scope: ExchangeScope, span: KeySpan },
     /// Compares the keys that the peer has listed.
     Compare { vnode: VnodeId, message: Message },
+    /// Reports keys whose tombstones are purged here, behind the streams that may have their deletes.
+    Remove { vnode: VnodeId, own_number: Option<u32>, message: Message, then: Vec<Effect> },
+    /// [Resends](super::txn_resend) transactions, of which so many have been sent.
+    Resend { txns: TxnRecords, sent: usize },
 }
 
 impl ExchangeWork {
@@ -82,8 +84,9 @@ impl ExchangeWork {
     pub(in crate::node) fn own_number(&self) -> Option<u32> {
         match self {
             ExchangeWork::Transfer(EntryTransfer { own_number, .. })
+            | ExchangeWork::Remove { own_number, .. }
             | ExchangeWork::List { own_number, .. } => *own_number,
-            ExchangeWork::Compare { .. } => None,
+            ExchangeWork::Compare { .. } | ExchangeWork::Resend { .. } => None,
         }
     }
 }
@@ -163,6 +166,12 @@ impl RepairService {
             Some(ExchangeWork::Compare { vnode, message }) => {
                 self.compare_keys(session, vnode, &message)
             }
+            Some(ExchangeWork::Remove { vnode, own_number, message, then }) => {
+                self.wait_for_streams(session, vnode).await;
+                self.send_exchange_message(session, vnode, &message);
+                self.apply_exchange_effects(session, vnode, own_number, then);
+            }
+            Some(ExchangeWork::Resend { txns, sent }) => self.resend_some(session, txns, sent),
             None => {}
         }
     }
@@ -191,8 +200,7 @@ impl RepairService {
         let count = session.entry_cost.entries_within(allowance);
         let upto = transfer.hashes.len().min(transfer.sent + count);
         let some = &transfer.hashes[transfer.sent..upto];
-        let barrier = self.wait_for_stream(session.peer, transfer.vnode);
-        if !self.send_entries_after(barrier, session, transfer.vnode, some).await {
+        if !self.send_entries(session, transfer.vnode, some).await {
             // Without them the exchange would be incomplete.
             return session.link.close(DownReason::Aborted);
         }
@@ -218,51 +226,40 @@ impl RepairService {
         key: &[u8],
     ) {
         let (vnode, hash) = (self.cluster.vnode_of(key), self.engine.store.seed().hash_key(key));
-        let is_sent = self.send_entries(session, vnode, &[hash]).await
+        let is_sent = self.send_entries_at_once(session, vnode, &[hash]).await
             && (id == 0 || session.link.send(&Frame::EntrySent { id }).is_ok());
         if !is_sent {
             session.link.close(DownReason::Aborted);
         }
     }
 
-    /// Sends the local entries with these key hashes. Returns whether they were queued on the link.
+    /// Sends the local entries with these key hashes, [behind the streams](super::stream_barrier).
+    /// Returns whether they were queued on the link.
     pub(super) async fn send_entries(
         &self,
         session: &mut ExchangeSession,
         vnode: VnodeId,
         hashes: &[u64],
     ) -> bool {
-        self.send_entries_after(std::future::ready(()), session, vnode, hashes).await
+        self.read_and_send(session, vnode, hashes, true).await
     }
 
-    /// Waits until nothing sent to `peer` can overtake this node's writes so far, if the peer is up
-    /// to date otherwise. Its readers would see one key of a transaction before the others.
-    async fn wait_for_stream(&self, peer: MemberIndex, vnode: VnodeId) {
-        let routes = &self.cluster.routes;
-        if routes.route(vnode).coordinator != Some(routes.me())
-            || !routes.is_serving(vnode, peer)
-            || !self.replication.has_caught_up(peer)
-        {
-            return;
-        }
-        self.executor.wait_for_earlier_batches().await;
-        let Some(link) = self.replication.outbox(peer) else { return };
-        let last = link.with_stream(|stream| stream.last_large_change()).flatten().unwrap_or(0);
-        let deadline = Instant::now() + LARGE_RECORD_WAIT_MAX;
-        while link.with_stream(|stream| stream.acked() < last) == Some(true)
-            && Instant::now() < deadline
-        {
-            sleep(LINK_POLL_INTERVAL).await;
-        }
-    }
-
-    /// Reads the entries, then awaits `barrier`, and then sends them.
-    async fn send_entries_after(
+    /// The same for entries that may overtake the streams.
+    pub(super) async fn send_entries_at_once(
         &self,
-        barrier: impl Future<Output = ()>,
         session: &mut ExchangeSession,
         vnode: VnodeId,
         hashes: &[u64],
+    ) -> bool {
+        self.read_and_send(session, vnode, hashes, false).await
+    }
+
+    async fn read_and_send(
+        &self,
+        session: &mut ExchangeSession,
+        vnode: VnodeId,
+        hashes: &[u64],
+        follows_streams: bool,
     ) -> bool {
         let mut records = RecordBuffer::default();
         let mut gather = |record: &[u8]| match record.len() > FORWARD_SIZE_MAX {
@@ -299,7 +296,9 @@ impl RepairService {
                 }
             }
         }
-        barrier.await;
+        if follows_streams {
+            self.wait_for_streams(session, vnode).await;
+        }
         if !self.commit_before_sending(vnode).await {
             return false;
         }
@@ -314,13 +313,21 @@ impl RepairService {
                 return false;
             }
         }
+        records.ends.is_empty() || self.send_records(session, vnode, &watermark, &records)
+    }
+
+    /// Sends records within the rate limits. Returns whether they were queued on the link.
+    pub(super) fn send_records(
+        &self,
+        session: &mut ExchangeSession,
+        vnode: VnodeId,
+        watermark: &Watermark,
+        records: &RecordBuffer,
+    ) -> bool {
         let count = records.ends.len();
-        if count == 0 {
-            return true;
-        }
         let cost = rate_control::cost(count, records.bytes.len());
         let number = self.register_transfer(session.peer, vnode, cost);
-        let frames = records.frames(vnode, &watermark, number);
+        let frames = records.frames(vnode, watermark, number);
         self.metrics.exchange_entries_sent.add(count as u64);
         self.metrics.exchange_bytes_sent.add(frames.len() as u64);
         self.exchanges.budget.lock().spend(frames.len());
@@ -402,13 +409,13 @@ impl RepairService {
 
 /// Records stored back to back.
 #[derive(Default)]
-struct RecordBuffer {
+pub(super) struct RecordBuffer {
     bytes: Vec<u8>,
     ends: Vec<usize>,
 }
 
 impl RecordBuffer {
-    fn push(&mut self, record: &[u8]) {
+    pub(super) fn push(&mut self, record: &[u8]) {
         self.bytes.extend_from_slice(record);
         self.ends.push(self.bytes.len());
     }

@@ -108,6 +108,19 @@ impl Replication {
         Some(self.peers[usize::from(peer)].incoming.lock().resume_position().0)
     }
 
+    /// Looks at the stream to `peer`, with or without a link.
+    pub(in crate::node) fn read_stream<T>(
+        &self,
+        peer: MemberIndex,
+        read: impl FnOnce(&ReplicationStream) -> T,
+    ) -> Option<T> {
+        let state = &self.peers[usize::from(peer)];
+        match &state.stream.lock().parked {
+            Some(parked) => Some(read(parked)),
+            None => state.outbox()?.with_stream(|stream| read(stream)),
+        }
+    }
+
     /// What the handshake announced to `peer`.
     pub(in crate::node) fn announced(&self, peer: MemberIndex) -> AnnouncedState {
         *self.peers[usize::from(peer)].announced.lock()
@@ -261,16 +274,8 @@ impl Replication {
     /// The number of peers that need exchanges with this node because their stream has a gap. No
     /// backlog is kept for them meanwhile.
     pub fn streams_with_gap(&self) -> usize {
-        let has_gap = |peer: &MemberIndex| {
-            let state = &self.peers[usize::from(*peer)];
-            let stream = state.stream.lock();
-            match &stream.parked {
-                Some(parked) => parked.has_gap(),
-                None => {
-                    state.outbox().and_then(|link| link.with_stream(|s| s.has_gap())) == Some(true)
-                }
-            }
-        };
+        let has_gap =
+            |peer: &MemberIndex| self.read_stream(*peer, ReplicationStream::has_gap) == Some(true);
         self.cluster.peers().filter(has_gap).count()
     }
 
@@ -283,14 +288,8 @@ impl Replication {
 
     /// The age of this node's oldest write that `peer` may lack.
     pub(in crate::node) fn staleness_ms(&self, peer: MemberIndex) -> u64 {
-        let (state, now) = (&self.peers[usize::from(peer)], self.cluster.monotonic_now());
-        match &state.stream.lock().parked {
-            Some(parked) => parked.staleness_ms(now),
-            None => state
-                .outbox()
-                .and_then(|link| link.with_stream(|stream| stream.staleness_ms(now)))
-                .unwrap_or(0),
-        }
+        let now = self.cluster.monotonic_now();
+        self.read_stream(peer, |stream| stream.staleness_ms(now)).unwrap_or(0)
     }
 
     /// The replication lag of `peer` for the writes that this node coordinated.

@@ -174,7 +174,8 @@ impl Router {
     /// Where a queued request would go now.
     fn route_queued(&self, queued: &QueuedRequest) -> RouteDecision {
         queued.request.with(|request| {
-            let (admission, traits) = (self.cluster.admission_for(request), request.traits());
+            let (admission, traits) =
+                (self.cluster.admission_for(request), self.cluster.routing_traits(request));
             match queued.reply_to.peer() {
                 Some(_) => {
                     admission.route_peer_request(queued.vnode, &traits, forward_reason(queued.mode))

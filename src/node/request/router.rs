@@ -152,7 +152,8 @@ impl Router {
         reply_to: TakeReplyTo<'_>,
     ) -> RequestOutcome {
         let VnodeRequest { request, vnode } = task;
-        match self.cluster.admission_for(request).route_client_request(vnode, &request.traits()) {
+        let traits = self.cluster.routing_traits(request);
+        match self.cluster.admission_for(request).route_client_request(vnode, &traits) {
             decision
                 if decision == RouteDecision::Rejected(AdmissionError::CoordinatorReconnecting)
                     || matches!(
@@ -233,7 +234,8 @@ impl Router {
         if self.must_split(request) {
             return Ok(self.coordinator.reject(out, AdmissionError::CoordinatorChanging));
         }
-        match self.cluster.admission_for(request).reroute(vnode, &request.traits()) {
+        let traits = self.cluster.routing_traits(request);
+        match self.cluster.admission_for(request).reroute(vnode, &traits) {
             RouteDecision::ReplicaRead => self.local.read_locally(batch, task, out).map(|()| DONE),
             RouteDecision::Rejected(error) => Ok(self.coordinator.reject(out, error)),
             RouteDecision::Forward { to, is_fallback: false } => {

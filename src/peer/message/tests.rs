@@ -79,6 +79,8 @@ impl OwnedTestMessage {
             kind::PUT_WITH_AUTHORS => {
                 Message::PutWithWatermark { id, vnode, gc_watermark: &[7; 20], record: bytes }
             }
+            kind::BARRIER => Message::Barrier { id, target: NodeId(self.vnode) },
+            kind::BARRIER_PASSED => Message::BarrierPassed { id },
             kind::REGION => Message::Region { body: bytes },
             kind::AUTHOR_PROGRESS => Message::AuthorProgress { body: bytes },
             kind::FORK => Message::Fork { fork: id, is_new: a & 1 == 1 },

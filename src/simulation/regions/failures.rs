@@ -101,7 +101,7 @@ fn repair_of_a_key_that_all_regions_write_comes_to_an_end() {
             cluster.partition(&[2], &[4]);
             cluster.kill(3);
             cluster.restart(3);
-            thread::sleep(Duration::from_secs(5));
+            thread::sleep(Duration::from_secs(10));
             let differing =
                 || (1..=5).map(|node| number(cluster, node, "everything", "exchanges_differing"));
             let before: u64 = differing().sum();

@@ -4,12 +4,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::harness::StopOnDrop;
-use crate::platform::thread;
+use crate::platform::{Instant, thread};
 use crate::simulation::seeds::simulate;
-use crate::support::client::Value;
+use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
 
-use super::{EVENTUAL, QUORUM, await_equal, run, settle, start, try_run};
+use super::{EVENTUAL, QUORUM, WITHIN, await_equal, run, settle, start, try_run};
 
 const KEYS: usize = 100;
 
@@ -26,6 +26,60 @@ fn common_value(reply: Value) -> Value {
     values.dedup();
     assert!(values.len() == 1, "{} different values", values.len());
     values.remove(0)
+}
+
+fn read_only_client(cluster: &Cluster, node: usize) -> Client {
+    let mut reader = cluster.client(node);
+    assert_eq!(reader.run("READONLY").expect("a reply"), Value::ok());
+    reader
+}
+
+fn read_all(reader: &mut Client) -> Value {
+    reader.run(&on_keys("MGET", "")).expect("a reply")
+}
+
+/// Reads until all keys have `value`. No reply may show a part of a write.
+fn await_value(value: &str, mut read: impl FnMut() -> Value) {
+    let began = Instant::now();
+    loop {
+        let reply = read();
+        if reply.error_code().is_none() && common_value(reply) == Value::bulk(value) {
+            return;
+        }
+        assert!(began.elapsed() < WITHIN, "the keys do not get their last value");
+        thread::sleep(Duration::from_millis(20));
+    }
+}
+
+fn await_whole(reader: &mut Client, value: &str) {
+    await_value(value, || read_all(reader));
+}
+
+/// Unlike an MGET, a transaction consults no other replica while its vnodes are unsettled.
+fn await_whole_in_txn(reader: &mut Client, value: &str) {
+    let mget = on_keys("MGET", "");
+    let txn = [vec!["MULTI"], Vec::from_iter(mget.split(' ')), vec!["EXEC"]];
+    await_value(value, || match reader.pipeline(txn.clone()).expect("replies").remove(2) {
+        Value::Array(mut replies) => replies.remove(0),
+        error => error,
+    });
+}
+
+/// A value that takes a second to send for all keys, at [`SLOW_RATE`].
+fn long_value() -> String {
+    let mut rng = fastrand::Rng::with_seed(1);
+    (0..2_000).map(|_| rng.alphanumeric()).collect()
+}
+
+const SLOW_RATE: u64 = 200_000;
+
+/// Kills n1 after an MSET that has not reached the nodes `missed`.
+fn crash_during_mset(cluster: &mut Cluster, missed: &[usize], value: &str) {
+    run(cluster, 1, &on_keys("KV.QUORUM W 3 MSET", "old"));
+    cluster.stall(&[1], missed);
+    run(cluster, 1, &on_keys(&format!("KV.QUORUM W {} MSET", 3 - missed.len()), value));
+    cluster.partition(&[1], missed);
+    cluster.kill(1);
 }
 
 /// The node that has the client dies while it forwards or replicates the write.
@@ -72,24 +126,103 @@ fn mget_at_a_lagging_replica_sees_no_part_of_an_mset() {
     });
 }
 
-/// n2 has the write before n3, and they compare all vnodes in a second.
+/// n2 has the write before n3, and they compare all vnodes: in a second, or on request.
 #[test]
-fn periodic_exchange_shows_a_replica_no_part_of_an_mset() {
+fn exchange_shows_a_lagging_replica_no_part_of_an_mset() {
     simulate(|| {
-        let args = "--vnodes 64 --layout together --exchange-interval 1";
-        let cluster = &Cluster::with(Options::new(3, 3, 1, 2).together().args(args));
-        let mut reader = cluster.client(3);
-        assert_eq!(reader.run("READONLY").expect("a reply"), Value::ok());
-        for (old, new) in [("a", "b"), ("c", "d"), ("e", "f")] {
-            settle();
-            run(cluster, 1, &on_keys("KV.QUORUM W 3 MSET", old));
-            cluster.stall(&[1], &[3]);
-            run(cluster, 1, &on_keys("MSET", new));
-            thread::sleep(Duration::from_millis(150));
-            let reply = reader.run(&on_keys("MGET", "")).expect("a reply");
-            assert_eq!(common_value(reply), Value::bulk(old));
-            cluster.heal();
+        for interval in [1, 0] {
+            let args = format!("--vnodes 64 --layout together --exchange-interval {interval}");
+            let cluster = &Cluster::with(Options::new(3, 3, 1, 2).together().args(&args));
+            let mut reader = read_only_client(cluster, 3);
+            for (old, new) in [("a", "b"), ("c", "d"), ("e", "f")] {
+                settle();
+                run(cluster, 1, &on_keys("KV.QUORUM W 3 MSET", old));
+                cluster.stall(&[1], &[3]);
+                run(cluster, 1, &on_keys("MSET", new));
+                if interval == 0 {
+                    run(cluster, 2, "KV.REPAIR");
+                }
+                thread::sleep(Duration::from_millis(150));
+                assert_eq!(common_value(read_all(&mut reader)), Value::bulk(old));
+                cluster.heal();
+                await_whole(&mut reader, new);
+            }
         }
+    });
+}
+
+/// The coordinator in `us` lags in the stream from `eu`, and its neighbours do not.
+#[test]
+fn exchange_shows_another_regions_coordinator_no_part_of_an_mset() {
+    simulate(|| {
+        let options = Options::new(6, 3, 1, 2).together().regions("eu eu eu us us us");
+        let cluster = &Cluster::with(options.args("--vnodes 16 --home any --exchange-interval 1"));
+        let mut reader = cluster.client(4);
+        for (old, new) in [("a", "b"), ("c", "d"), ("e", "f")] {
+            run(cluster, 1, &on_keys("MSET", old));
+            settle();
+            cluster.stall(&[1], &[4]);
+            run(cluster, 1, &on_keys("MSET", new));
+            thread::sleep(Duration::from_millis(500));
+            assert_eq!(common_value(read_all(&mut reader)), Value::bulk(old));
+            cluster.heal();
+            await_whole(&mut reader, new);
+        }
+    });
+}
+
+#[test]
+fn replica_that_has_missed_the_last_mset_of_its_coordinator_shows_no_part_of_it() {
+    simulate(|| {
+        let (cluster, value) = (&mut start(3, EVENTUAL, ""), long_value());
+        let mut reader = read_only_client(cluster, 3);
+        crash_during_mset(cluster, &[3], &value);
+        cluster.throttle(2, SLOW_RATE);
+        await_whole(&mut reader, &value);
+    });
+}
+
+#[test]
+fn mset_that_only_its_crashed_coordinator_has_arrives_whole() {
+    simulate(|| {
+        let (cluster, value) = (&mut start(3, EVENTUAL, ""), long_value());
+        crash_during_mset(cluster, &[2, 3], &value);
+        cluster.heal();
+        settle();
+        cluster.throttle(1, SLOW_RATE);
+        cluster.launch(1);
+        await_whole(&mut cluster.client(2), &value);
+    });
+}
+
+/// n3 has the resent write long before n2, and they compare all vnodes in a second.
+#[test]
+fn resent_mset_is_not_passed_on_in_parts() {
+    simulate(|| {
+        let args = "--vnodes 64 --layout together --exchange-interval 1 --uncertain-closes no";
+        let cluster = &mut Cluster::with(Options::new(3, 3, 1, 2).together().args(args));
+        let value = long_value();
+        crash_during_mset(cluster, &[2, 3], &value);
+        cluster.heal();
+        settle();
+        cluster.throttle(2, SLOW_RATE / 2);
+        cluster.launch(1);
+        await_whole_in_txn(&mut cluster.client(2), &value);
+    });
+}
+
+#[test]
+fn mset_of_a_dead_coordinator_arrives_whole_from_a_replica_that_was_cut_off() {
+    simulate(|| {
+        let (cluster, value) = (&mut start(3, EVENTUAL, ""), long_value());
+        cluster.stall(&[2, 3], &[2, 3]);
+        crash_during_mset(cluster, &[2], &value);
+        cluster.partition(&[2], &[3]);
+        settle();
+        assert_eq!(common_value(run(cluster, 2, &on_keys("MGET", ""))), Value::bulk("old"));
+        cluster.throttle(3, SLOW_RATE);
+        cluster.heal();
+        await_whole_in_txn(&mut cluster.client(2), &value);
     });
 }
 

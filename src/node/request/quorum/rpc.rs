@@ -21,6 +21,7 @@ use crate::node::replication::pending_rpc::{PendingRpc, QuorumRpc};
 use crate::peer::message::{CHECK_DIGEST_READ, CHECK_FULL_RECORD, CheckResponse, Message};
 use crate::runtime::task::spawn;
 use crate::runtime::time::sleep;
+use crate::storage::store::merge::MergeOutcome;
 use crate::value::record;
 
 use super::long_script::ASK_AGAIN_MS;
@@ -181,10 +182,12 @@ impl QuorumCoordinator {
                     let theirs = known.unwrap_or_else(EntrySummary::absent);
                     return ReplicaResponse::Summary { theirs, local: here() };
                 }
+                let mut is_new = false;
                 match record.as_ref().filter(|record| record.verify()) {
                     Some(record) => {
-                        let _ =
+                        let merged =
                             self.receiver.merge(batch, vnode, key, record, bytes, &Watermark::NONE);
+                        is_new = merged == MergeOutcome::Changed;
                     }
                     // An empty reply means that the peer has no entry.
                     None if bytes.is_empty() => {}
@@ -195,7 +198,7 @@ impl QuorumCoordinator {
                     0 | 1 => {
                         ReplicaResponse::Entry { theirs, current: self.key_states(batch.now, work) }
                     }
-                    _ => ReplicaResponse::Merged { theirs },
+                    _ => ReplicaResponse::Merged { theirs, is_new },
                 }
             }
         }

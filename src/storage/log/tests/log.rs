@@ -13,7 +13,7 @@ use crate::runtime::time::Instant;
 
 use super::sim_disk::{PowerCut, SimDisk};
 use crate::storage::log::disk::{Disk, RealDisk};
-use crate::storage::log::frame::{FrameKind, HEADER_SIZE, WalFrameHeader};
+use crate::storage::log::frame::{self, FrameKind, HEADER_SIZE, WalFrameHeader};
 use crate::storage::log::position::LogPosition;
 use crate::storage::log::segment::{
     SEGMENT_HEADER_SIZE, SegmentHeader, lane_dir, read_durable_mark, segment_name,
@@ -73,6 +73,35 @@ fn frames(log: &Log, lane: usize, number: u32) -> (Vec<(u16, Vec<u8>)>, Vec<u64>
         at += header.frame_size();
     }
     (frames, marks)
+}
+
+#[test]
+fn last_transactions_are_read_whole_across_segments() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = started_with_one_tick(Arc::new(RealDisk), dir.path(), FsyncPolicy::Everysec);
+    let txns = Vec::from_iter((0..40).map(|nth| vec![payload(nth), payload(100 + nth)]));
+    for txn in &txns {
+        let mut frames = bytes::BytesMut::new();
+        for (record, kind) in txn.iter().zip([FrameKind::State, FrameKind::Join]) {
+            frame::append(&mut frames, kind, VnodeId(0), |out| out.extend_from_slice(record));
+        }
+        append(&log, 0, b"no transaction");
+        log.append_txn([VnodeId(0)].into_iter(), &frames);
+    }
+    log.sync().unwrap();
+    let last = |size| {
+        let mut found = Vec::new();
+        let keep =
+            |records: &[&[u8]]| found.push(Vec::from_iter(records.iter().map(|it| it.to_vec())));
+        log.read_last_txns(size, keep).unwrap();
+        found
+    };
+    assert_eq!(last(u64::MAX), txns);
+    assert!(last(0).is_empty());
+    for size in [100, 2_500] {
+        let found = last(size);
+        assert!(txns.ends_with(&found) && (1..txns.len()).contains(&found.len()), "{size}");
+    }
 }
 
 #[test]
