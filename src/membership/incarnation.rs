@@ -22,7 +22,8 @@
 //! Detection needs a peer that remembers, so the choice of [actors](Actor) does not rest on it. The
 //! two halves of the nonce give a start a *lasting* and an *interim* actor. Each new actor costs
 //! space in the keys that it writes, so a cleanly stopped directory that is no copy passes its
-//! lasting actor on. The node uses the interim one until every member has checked the directory.
+//! lasting actor on. The node uses the interim one until every member has checked the directory, of
+//! which one has run since before this start: unlike a disk, its memory is in no snapshot.
 //!
 //! Invariant: a start is recorded only after its node has seen what the peer remembered of it, and
 //! found nothing there that it had lost.

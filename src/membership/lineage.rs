@@ -15,8 +15,8 @@
 //! fork causes a *reset*. Keys on it that were deleted meanwhile then return too, because nothing
 //! tells them from those that were lost.
 //!
-//! A single replacement starts a *minor* fork. That concerns only a directory that has acknowledged
-//! writes alone, at a client's request.
+//! A single replacement starts a *minor* fork, which only tells the members when it happened. If a
+//! write at W=1 was lost with it, the [resume points](super::resume_points) cause the reset.
 //!
 //! Invariants: a replaced directory confirms no watermark before it has met all members, and has
 //! sent them its fork. A node sends its fork ahead of any watermark. A link is used only between
@@ -28,17 +28,6 @@ use crate::base::wire::{Cursor, WireError, WireWrite};
 /// greater.
 const COUNT_SHIFT: u32 = 48;
 const MINOR_BITS: u32 = 16;
-
-/// What a directory has that a watermark could erase.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum DirectoryContents {
-    /// No keys, watermarks or keyspaces.
-    Blank,
-    /// Writes that were acknowledged by their keyspace's contract.
-    Replicated,
-    /// Also writes that were acknowledged without a second copy.
-    SoleCopies,
-}
 
 /// Whether a directory continues its member's last one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -93,23 +82,18 @@ impl Lineage {
         self.fork >> MINOR_BITS == other.fork >> MINOR_BITS
     }
 
-    /// Handles a peer's handshake.
-    pub fn on_handshake(&mut self, theirs: &Lineage, contents: impl FnOnce() -> DirectoryContents) {
+    /// Handles a peer's handshake. `has_data`: the directory has keys, watermarks or keyspaces.
+    pub fn on_handshake(&mut self, theirs: &Lineage, has_data: impl FnOnce() -> bool) {
         self.resets = self.resets.max(theirs.resets);
-        self.on_reported_fork(theirs.fork, contents);
+        self.on_reported_fork(theirs.fork, has_data);
         if !self.is_intact() && !theirs.is_intact() {
             self.continuity = Continuity::ReplacedWithOthers;
         }
     }
 
     /// A peer knows this fork, which may have started without this directory.
-    pub fn on_reported_fork(&mut self, fork: u64, contents: impl FnOnce() -> DirectoryContents) {
-        let is_concerned = || match contents() {
-            DirectoryContents::Blank => false,
-            DirectoryContents::Replicated => !self.shares_fork_with(&Lineage { fork, ..*self }),
-            DirectoryContents::SoleCopies => true,
-        };
-        if fork > self.fork && is_concerned() {
+    pub fn on_reported_fork(&mut self, fork: u64, has_data: impl FnOnce() -> bool) {
+        if fork > self.fork && !self.shares_fork_with(&Lineage { fork, ..*self }) && has_data() {
             self.reset();
         }
         self.on_fork(fork);
@@ -151,7 +135,6 @@ impl Lineage {
 
 #[cfg(test)]
 mod tests {
-    use super::DirectoryContents::*;
     use super::*;
 
     const OLD: Lineage = Lineage { fork: 7, resets: 0, continuity: Continuity::Intact };
@@ -159,7 +142,7 @@ mod tests {
 
     fn refilled_from(peers: [Lineage; 2], has_spare_copy: bool) -> Lineage {
         let mut own = EMPTY;
-        peers.iter().for_each(|peer| own.on_handshake(peer, || Blank));
+        peers.iter().for_each(|peer| own.on_handshake(peer, || false));
         own.on_all_linked(has_spare_copy, 0);
         own
     }
@@ -167,16 +150,16 @@ mod tests {
     #[test]
     fn watermarks_are_reset_only_if_an_acknowledged_write_may_be_lost() {
         let resets_of_old = |cluster: Lineage| {
-            [Blank, Replicated, SoleCopies].map(|contents| {
+            [false, true].map(|has_data| {
                 let mut returning = OLD;
-                returning.on_handshake(&cluster, || contents);
+                returning.on_handshake(&cluster, || has_data);
                 returning.resets
             })
         };
-        assert_eq!(resets_of_old(OLD), [0, 0, 0]);
-        assert_eq!(resets_of_old(refilled_from([OLD, OLD], true)), [0, 0, 1]);
-        assert_eq!(resets_of_old(refilled_from([OLD, OLD], false)), [0, 1, 1]);
-        assert_eq!(resets_of_old(refilled_from([EMPTY, OLD], true)), [0, 1, 1]);
+        assert_eq!(resets_of_old(OLD), [0, 0]);
+        assert_eq!(resets_of_old(refilled_from([OLD, OLD], true)), [0, 0]);
+        assert_eq!(resets_of_old(refilled_from([OLD, OLD], false)), [0, 1]);
+        assert_eq!(resets_of_old(refilled_from([EMPTY, OLD], true)), [0, 1]);
     }
 
     #[test]
@@ -184,9 +167,9 @@ mod tests {
         let mut cluster = refilled_from([EMPTY, OLD], true);
         for resets in 1..=2 {
             let mut returning = OLD;
-            returning.on_handshake(&cluster, || Replicated);
+            returning.on_handshake(&cluster, || true);
             assert!(returning.resets > cluster.resets);
-            cluster.on_handshake(&returning, || Replicated);
+            cluster.on_handshake(&returning, || true);
             returning.on_all_linked(true, 0);
             assert!(!returning.shares_fork_with(&cluster));
             cluster.on_fork(returning.fork);

@@ -4,9 +4,9 @@
 //! [`gossip`] tracks which members are alive. [`peer_state`] combines that with link events into
 //! the peer status that routing uses. [`clock_skew`] detects skew of this node's own clock.
 //! Suspicion affects routing, never ownership. [`incarnation`] detects nodes that have lost their
-//! data directory, [`lineage`] those that return with a lost one, and [`usage`] those that are
-//! running out of memory or disk. [`disk_stall`] decides when this node steps down because its disk
-//! hangs.
+//! data directory, [`lineage`] and [`resume_points`] those that return with a lost one, and
+//! [`usage`] those that are running out of memory or disk. [`disk_stall`] decides when this node
+//! steps down because its disk hangs.
 
 pub(crate) mod clock_skew;
 pub(crate) mod disk_stall;
@@ -16,6 +16,7 @@ pub(crate) mod incarnation;
 pub(crate) mod lineage;
 pub(crate) mod peer_state;
 pub(crate) mod phi;
+pub(crate) mod resume_points;
 pub mod usage;
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! Checks this node's data directory against what the peers know, and chooses the node's actor. The
-//! rules are in [`crate::membership::incarnation`] and [`crate::membership::lineage`].
+//! rules are in [`crate::membership::incarnation`], [`crate::membership::lineage`] and
+//! [`crate::membership::resume_points`].
 //!
 //! Invariant: the incarnation, the lineage and the actor change only under the `link_up_lock`.
 
@@ -13,7 +14,8 @@ use tracing::{debug, error, warn};
 use crate::base::id::{Actor, MemberIndex};
 use crate::base::time::Hlc;
 use crate::membership::incarnation::Incarnation;
-use crate::membership::lineage::{DirectoryContents, Lineage};
+use crate::membership::lineage::Lineage;
+use crate::membership::resume_points::{DirectoryEnd, ResumePoints};
 use crate::peer::message::Message;
 use crate::runtime::host;
 use crate::runtime::task::{block_in_place, spawn_blocking};
@@ -28,6 +30,7 @@ use super::engine::data_loss::DataLoss;
 use super::linear::LinearService;
 use super::repair::RepairService;
 use super::replication::Replication;
+use super::resume_history::ResumeHistory;
 
 /// How often to look for what no handshake announces: a removed member, or a finished recovery.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,11 +42,30 @@ pub(super) struct DirectoryCheck {
     pub(super) replication: Arc<Replication>,
     pub(super) linear: Arc<LinearService>,
     pub(super) repair: Arc<RepairService>,
-    /// Whether all members have been linked at once in this incarnation.
-    pub(super) is_accepted: AtomicBool,
+    /// Whether no other start can have used this one's lasting actor, once all members are linked.
+    pub(super) is_actor_unique: AtomicBool,
+    pub(super) history: ResumeHistory,
 }
 
 impl DirectoryCheck {
+    /// Records this start, whose log ended at `log_end`. Call it before any link comes up.
+    ///
+    /// # Errors
+    /// The resume points cannot be read.
+    pub(super) fn on_start(&self, log_end: Hlc) -> io::Result<()> {
+        let (state, me) = (&self.engine.node_state, self.cluster.id());
+        self.history.record_start(state, me, log_end)?;
+        // A single node has no replica that would merge two of its directories.
+        let is_unique = self.has_lasting_actor() || self.cluster.peers().next().is_none();
+        self.is_actor_unique.store(is_unique, Ordering::Release);
+        self.review();
+        Ok(())
+    }
+
+    pub(super) fn has_lasting_actor(&self) -> bool {
+        self.engine.actor() == self.engine.node_state.incarnation().lasting_actor(self.cluster.id())
+    }
+
     /// Handles a peer's handshake. The caller holds the `link_up_lock`.
     ///
     /// # Errors
@@ -56,8 +78,12 @@ impl DirectoryCheck {
         if let Some(remembered) = handshake.incarnations.get(self.cluster.id()) {
             self.check_incarnation(remembered)?;
         }
+        // A process that has known an earlier one of this node has met every start since.
+        if self.replication.knows_earlier_run(handshake) {
+            self.is_actor_unique.store(true, Ordering::Release);
+        }
         let Some(theirs) = &handshake.lineage else { return Ok(()) };
-        let own = self.learn(|own| own.on_handshake(theirs, || self.contents()))?;
+        let own = self.learn(|own| own.on_handshake(theirs, || self.has_data()))?;
         // The peer has reset as often, or does so on this node's handshake before it uses the link.
         match [theirs.resets, self.replication.announced(peer).lineage.resets].contains(&own.resets)
         {
@@ -70,6 +96,7 @@ impl DirectoryCheck {
 
     /// Handles a new link. The caller holds the `link_up_lock`.
     pub(super) fn on_link_up(&self, peer: MemberIndex) {
+        self.send(peer, &Message::ResumePoints { body: &self.history.encode() });
         let fork = self.engine.node_state.lineage().fork;
         if fork != self.replication.announced(peer).lineage.fork {
             self.send_fork(peer, fork, false);
@@ -77,20 +104,15 @@ impl DirectoryCheck {
         self.review();
     }
 
-    fn contents(&self) -> DirectoryContents {
+    /// Whether the directory has anything that a watermark could erase.
+    fn has_data(&self) -> bool {
         let store = &self.engine.store;
         let is_blank =
             |vnode| store.counts(vnode).key_count == 0 && store.watermark(vnode).is_none();
         // The rings of another fork may displace those in which a peer has keys.
         let has_own_rings =
             self.engine.node_state.lineage().fork > 0 && self.cluster.has_keyspaces();
-        if !has_own_rings && self.engine.vnodes().all(is_blank) {
-            DirectoryContents::Blank
-        } else if self.engine.node_state.has_sole_copies() {
-            DirectoryContents::SoleCopies
-        } else {
-            DirectoryContents::Replicated
-        }
+        has_own_rings || !self.engine.vnodes().all(is_blank)
     }
 
     /// Applies what a peer has reported, and passes a new fork on to the other peers.
@@ -104,11 +126,15 @@ impl DirectoryCheck {
     }
 
     fn send_fork(&self, peer: MemberIndex, fork: u64, is_new: bool) {
+        self.send(peer, &Message::Fork { fork, is_new });
+    }
+
+    fn send(&self, peer: MemberIndex, message: &Message<'_>) {
         if let Some(link) = self.replication.outbox(peer)
             && self.replication.supports(peer, Capability::Lineage)
         {
-            // If the link is closed, the next handshake has the fork.
-            let _ = link.send(&Message::Fork { fork, is_new });
+            // If the link is closed, the next one begins with the same.
+            let _ = link.send(message);
         }
     }
 
@@ -117,10 +143,6 @@ impl DirectoryCheck {
     /// it, and is not quorum-eligible until it has recovered.
     fn check_incarnation(&self, remembered: &Incarnation) -> io::Result<()> {
         let state = &self.engine.node_state;
-        if self.is_accepted.load(Ordering::Acquire) && !state.recognizes(remembered) {
-            // No member knew, so all have lost that time, and have confirmed watermarks since.
-            self.update_lineage(Lineage::reset)?;
-        }
         if !state.check_incarnation(remembered)? {
             return Ok(());
         }
@@ -129,7 +151,7 @@ impl DirectoryCheck {
             "data directory is older than a peer's record of this node (wiped or restored?); \
              recovering from replicas"
         );
-        self.is_accepted.store(false, Ordering::Release);
+        self.is_actor_unique.store(true, Ordering::Release);
         self.engine.store.set_actor(state.incarnation().lasting_actor(self.cluster.id()));
         if let Some(links) = self.replication.running() {
             links.set_boot(state.boot());
@@ -143,15 +165,42 @@ impl DirectoryCheck {
     /// Handles the fork of `peer`. `is_new`: that has just started it. Returns whether the link is
     /// still in use; if not, the watermarks in its further messages may be void.
     pub(super) fn on_fork(&self, peer: MemberIndex, fork: u64, is_new: bool) -> bool {
-        let persist = || {
-            let _links = self.replication.link_up_lock.lock();
-            match is_new {
-                true => self.update_lineage(|own| own.on_fork(fork)),
-                false => self.learn(|own| own.on_reported_fork(fork, || self.contents())),
+        self.handle_message(peer, || match is_new {
+            true => self.update_lineage(|own| own.on_fork(fork)).map(drop),
+            false => self.learn(|own| own.on_reported_fork(fork, || self.has_data())).map(drop),
+        })
+    }
+
+    /// The same for the resume points of `peer`.
+    pub(super) fn on_resume_points(&self, peer: MemberIndex, body: &[u8]) -> bool {
+        self.handle_message(peer, || {
+            let theirs = ResumePoints::decode(body).map_err(io::Error::other)?;
+            let state = &self.engine.node_state;
+            let own = DirectoryEnd {
+                node: self.cluster.id(),
+                last_write: self.engine.store.ceiling(),
+                has_spare_copies: self.has_spare_copy() && !state.has_sole_copies(),
+            };
+            if self.history.has_diverged_from(&theirs, own) && self.has_data() {
+                self.update_lineage(Lineage::reset)?;
             }
+            // This node may now adopt watermarks that have passed a linked member's directory.
+            let members = self.history.merge(state, &theirs);
+            let members = members.into_iter().filter_map(|node| self.cluster.routes.index(node));
+            for member in members.filter(|&member| member != peer) {
+                self.send(member, &Message::ResumePoints { body: &self.history.encode() });
+            }
+            Ok(())
+        })
+    }
+
+    fn handle_message(&self, peer: MemberIndex, handle: impl FnOnce() -> io::Result<()>) -> bool {
+        let locked = || {
+            let _links = self.replication.link_up_lock.lock();
+            handle()
         };
-        if let Err(why) = block_in_place(persist) {
-            error!(%why, "cannot persist the cluster's lineage; closing the link");
+        if let Err(why) = block_in_place(locked) {
+            error!(%why, "cannot record the cluster's lineage; closing the link");
             self.replication.close_link(peer);
         }
         self.replication.outbox(peer).is_some_and(|link| !link.is_closed())
@@ -159,12 +208,12 @@ impl DirectoryCheck {
 
     /// Accepts the directory if all members are linked, since each has then checked it. The caller
     /// holds the `link_up_lock`.
-    pub(super) fn review(&self) {
+    fn review(&self) {
+        let state = &self.engine.node_state;
+        self.history.persist(state);
         if !self.cluster.peers().all(|peer| self.replication.is_linked(peer)) {
             return;
         }
-        self.is_accepted.store(true, Ordering::Release);
-        let state = &self.engine.node_state;
         if state.is_complete() {
             self.engine.store.set_actor(self.checked_actor());
         }
@@ -177,9 +226,8 @@ impl DirectoryCheck {
 
     /// Whether only a handshake can give a review something to do.
     fn is_settled(&self) -> bool {
-        let state = &self.engine.node_state;
-        self.is_accepted.load(Ordering::Acquire)
-            && state.lineage().is_intact()
+        self.history.is_persisted()
+            && self.engine.node_state.lineage().is_intact()
             && self.engine.actor() == self.checked_actor()
     }
 
@@ -189,7 +237,10 @@ impl DirectoryCheck {
         // An earlier release would take each write of a drawn actor for an orphan.
         match self.replication.member_without(Capability::Lineage) {
             Some(_) => Actor::new(me, state.boot()),
-            None => state.incarnation().lasting_actor(me),
+            None if self.is_actor_unique.load(Ordering::Acquire) => {
+                state.incarnation().lasting_actor(me)
+            }
+            None => state.unused_actor(me),
         }
     }
 
@@ -208,13 +259,18 @@ impl DirectoryCheck {
         }
     }
 
-    fn end_replacement(&self) -> io::Result<()> {
-        let (state, ownership) = (&self.engine.node_state, self.cluster.ownership());
+    /// Whether every contract puts a write on two disks or more.
+    fn has_spare_copy(&self) -> bool {
+        let ownership = self.cluster.ownership();
         let mut quorums =
             ownership.quorums.keyspace_rings.values().chain([&ownership.quorums.main]);
-        let has_spare_copy = !ownership.peers.is_empty() && quorums.all(|quorums| quorums.w > 1);
+        !ownership.peers.is_empty() && quorums.all(|quorums| quorums.w > 1)
+    }
+
+    fn end_replacement(&self) -> io::Result<()> {
+        let state = &self.engine.node_state;
         let mut lineage = state.lineage();
-        lineage.on_all_linked(has_spare_copy, host::random_u64()? as u32);
+        lineage.on_all_linked(self.has_spare_copy(), host::random_u64()? as u32);
         // Sent first: once the directory is intact, it may confirm a watermark.
         if lineage.fork != state.lineage().fork {
             self.cluster.peers().for_each(|peer| self.send_fork(peer, lineage.fork, true));

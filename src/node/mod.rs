@@ -45,6 +45,7 @@ mod regions;
 pub(crate) mod repair;
 pub(crate) mod replication;
 pub mod request;
+mod resume_history;
 pub(crate) mod snapshot;
 pub(crate) mod status;
 #[cfg(test)]
@@ -191,7 +192,8 @@ impl Node {
                 replication: replication.clone(),
                 linear: linear.clone(),
                 repair: repair.clone(),
-                is_accepted: AtomicBool::new(false),
+                is_actor_unique: AtomicBool::new(false),
+                history: resume_history::ResumeHistory::default(),
             }),
             unknown_member: tokio::sync::watch::Sender::new(None),
             regions: regions::RegionService::new(&executor, &repair),
@@ -217,7 +219,8 @@ impl Node {
     /// data that this node may have lost since it last ran.
     ///
     /// # Errors
-    /// The system's random source failed. Nothing was started.
+    /// The system's random source failed, or the data directory cannot be read. Nothing was
+    /// started.
     pub(crate) async fn start(
         self: &Arc<Node>,
         peer_listeners: Vec<Listener>,
@@ -241,7 +244,7 @@ impl Node {
         self.repair.begin_recovery(losses);
         self.repair.recover_if_new()?;
         self.repair.resend_after_crash();
-        self.directory_check.review();
+        self.directory_check.on_start(losses.log_end)?;
         spawn(self.directory_check.clone().review_loop());
         let topology = self.cluster.topology();
         let secrets = &self.cluster.secrets;
@@ -300,6 +303,11 @@ impl Node {
     #[inline]
     pub(crate) fn may_reject_clients(&self) -> bool {
         self.may_reject_clients.load(Ordering::Relaxed)
+    }
+
+    /// Whether the node writes under the actor that its next start may inherit.
+    pub(crate) fn has_lasting_actor(&self) -> bool {
+        self.directory_check.has_lasting_actor()
     }
 
     /// Hands coordination of this node's vnodes over to other replicas. Call before closing the

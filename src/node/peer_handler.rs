@@ -477,6 +477,9 @@ impl Node {
             Message::Fork { fork, is_new } => {
                 reader.is_void = !self.directory_check.on_fork(peer, fork, is_new);
             }
+            Message::ResumePoints { body } => {
+                reader.is_void = !self.directory_check.on_resume_points(peer, body);
+            }
             Message::Barrier { id, target } => self.repair.on_barrier(peer, id, target),
             Message::BarrierPassed { id } => self.repair.on_barrier_passed(peer, id),
             Message::GcWatermarks { body } => self.repair.on_gc_watermarks(peer, body),

@@ -76,6 +76,7 @@ mod kind {
     pub(super) const FALLEN_BEHIND: u8 = 34;
     pub(super) const FORK: u8 = 35;
     pub(super) const REGION: u8 = 36;
+    pub(super) const RESUME_POINTS: u8 = 37;
     pub(super) const BARRIER: u8 = 38;
     pub(super) const BARRIER_PASSED: u8 = 39;
 }
@@ -348,6 +349,12 @@ pub enum Message<'a> {
         fork: u64,
         /// Whether the sender has started it just now.
         is_new: bool,
+    },
+    /// The [resume points](crate::membership::resume_points) that the sender knows. Sent only to
+    /// peers that have a lineage.
+    ResumePoints {
+        /// The encoded points.
+        body: &'a [u8],
     },
     /// Asks for a reply once a third node has the receiver's stream so far. Sent only to peers that
     /// run multi-key commands whole.
@@ -644,6 +651,9 @@ impl<'a> Message<'a> {
             }
             Message::Topology { body } => MessageHeader::new(kind::TOPOLOGY).finish(body, out),
             Message::Linear { body } => MessageHeader::new(kind::LINEAR).finish(body, out),
+            Message::ResumePoints { body } => {
+                MessageHeader::new(kind::RESUME_POINTS).finish(body, out)
+            }
             Message::Barrier { id, target } => {
                 header_with_u64(kind::BARRIER, id).finish(&target.0.to_le_bytes(), out)
             }
@@ -750,6 +760,7 @@ impl<'a> Message<'a> {
             kind::SUBSCRIPTIONS_ACK => Message::SubscriptionsAck { upto: read_final_u64(cursor)? },
             kind::TOPOLOGY => Message::Topology { body: cursor.rest() },
             kind::LINEAR => Message::Linear { body: cursor.rest() },
+            kind::RESUME_POINTS => Message::ResumePoints { body: cursor.rest() },
             kind::BARRIER => {
                 let (id, target) = (cursor.u64()?, NodeId(cursor.u16()?));
                 cursor.end()?;

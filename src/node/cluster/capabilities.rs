@@ -45,7 +45,7 @@ pub(in crate::node) enum Capability {
     Shards = 19,
     /// Eviction for a peer that asks for it in its heartbeats.
     PeerEviction = 20,
-    /// [Drawn actors](crate::base::id), and the [lineage](crate::membership::lineage).
+    /// [Drawn actors](crate::base::id), the [lineage](crate::membership::lineage), and resume points.
     Lineage = 21,
     /// [Region handover](crate::coordinator::region_handover), and catch-ups between regions.
     RegionHandover = 23,

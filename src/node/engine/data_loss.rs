@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::anti_entropy::recovery::LossExtent;
 use crate::base::id::VnodeId;
+use crate::base::time::Hlc;
 
 use super::Engine;
 
@@ -18,6 +19,8 @@ pub struct DataLoss {
     pub damaged: BTreeSet<VnodeId>,
     /// Whether the node has run before, and so may have missed writes while it was down.
     pub was_down: bool,
+    /// The latest timestamp in its WAL. Any later write was missed or lost.
+    pub log_end: Hlc,
 }
 
 impl DataLoss {

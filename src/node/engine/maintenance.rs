@@ -178,7 +178,7 @@ impl Engine {
         let was_down = self.node_state.is_resumed();
         let mut damaged = report.damaged;
         damaged.extend(self.node_state.damaged());
-        let losses = DataLoss { lost, damaged, was_down };
+        let losses = DataLoss { lost, damaged, was_down, log_end: report.hlc_max };
         match self.node_state.record_recovery(losses.is_none(), &losses.damaged) {
             // The next start will reach the same result.
             Err(error)

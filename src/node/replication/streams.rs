@@ -108,6 +108,11 @@ impl Replication {
         Some(self.peers[usize::from(peer)].incoming.lock().resume_position().0)
     }
 
+    /// Whether the process that sent `handshake` was linked with an earlier process of this node.
+    pub(in crate::node) fn knows_earlier_run(&self, handshake: &HandshakeInfo) -> bool {
+        ![0, self.run].contains(&handshake.known_run)
+    }
+
     /// Looks at the stream to `peer`, with or without a link.
     pub(in crate::node) fn read_stream<T>(
         &self,

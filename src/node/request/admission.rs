@@ -76,7 +76,7 @@ impl QuorumCoordinator {
     }
 
     /// Marks the data directory before it first acknowledges a write alone: see
-    /// [`crate::membership::lineage`].
+    /// [`crate::membership::resume_points`].
     fn record_sole_copies(&self) -> Result<(), Rejection> {
         let state = &self.engine.node_state;
         if state.has_sole_copies() {

@@ -79,6 +79,7 @@ impl OwnedTestMessage {
             kind::PUT_WITH_AUTHORS => {
                 Message::PutWithWatermark { id, vnode, gc_watermark: &[7; 20], record: bytes }
             }
+            kind::RESUME_POINTS => Message::ResumePoints { body: bytes },
             kind::BARRIER => Message::Barrier { id, target: NodeId(self.vnode) },
             kind::BARRIER_PASSED => Message::BarrierPassed { id },
             kind::REGION => Message::Region { body: bytes },

@@ -1,4 +1,4 @@
-//! Copies and exchanges the data directories of nodes that are down.
+//! Copies and exchanges the data directories of nodes that are down or paused.
 
 use crate::storage::log::tests::sim_disk::SimDisk;
 
@@ -12,6 +12,10 @@ pub(crate) struct SavedDir {
 impl Testbed {
     pub(crate) fn copy_dir(&self, id: usize) -> SavedDir {
         SavedDir { disk: self.disk(id).fork(), stamp: fastrand::u64(..) }
+    }
+
+    pub(crate) fn snapshot_dir(&self, id: usize) -> SavedDir {
+        SavedDir { disk: self.disk(id).fork(), stamp: self.machine(id).dir_stamp.get() }
     }
 
     pub(crate) fn take_dir(&self, id: usize) -> SavedDir {

@@ -271,19 +271,142 @@ fn disk_that_returns_after_all_nodes_ran_empty_is_not_erased() {
     });
 }
 
+/// Takes a snapshot of each node's file system, while all run or after all have stopped.
+fn snapshot_all(cluster: &mut Cluster, are_stopped: bool) -> [Backup; 3] {
+    if !are_stopped {
+        return [1, 2, 3].map(|node| cluster.back_up(node));
+    }
+    let snapshots = [1, 2, 3].map(|node| shut_down_and_back_up(cluster, node));
+    (1..=3).for_each(|node| cluster.launch(node));
+    settle();
+    snapshots
+}
+
+/// Returns these nodes to their snapshots, all at once.
+fn roll_back(cluster: &mut Cluster, nodes: &[usize], snapshots: &[Backup; 3]) {
+    nodes.iter().for_each(|&node| cluster.kill(node));
+    nodes.iter().for_each(|&node| cluster.restore(node, &snapshots[node - 1]));
+    nodes.iter().for_each(|&node| cluster.launch(node));
+}
+
 #[test]
 fn disk_that_returns_after_a_rollback_of_all_machines_is_not_erased() {
     simulate(|| {
+        for (were_stopped, restarts) in [(false, false), (true, false), (true, true)] {
+            let cluster = &mut start(3, EVENTUAL, "");
+            let older = snapshot_all(cluster, were_stopped);
+            fill_vnodes(cluster);
+            let newer = cluster.back_up(3);
+            roll_back(cluster, &[1, 2, 3], &older);
+            raise_watermarks(cluster);
+            if restarts {
+                cluster.rolling_restart();
+            }
+            restart_on(cluster, 3, &newer);
+            assert_key_count(cluster, FILLERS);
+        }
+    });
+}
+
+/// n3 keeps running, but has never had the writes.
+#[test]
+fn disk_that_returns_after_a_rollback_of_both_its_holders_is_not_erased() {
+    simulate(|| {
         let cluster = &mut start(3, EVENTUAL, "");
-        let older = [1, 2, 3].map(|node| shut_down_and_back_up(cluster, node));
-        (1..=3).for_each(|node| cluster.launch(node));
-        fill_vnodes(cluster);
-        let newer = [1, 2, 3].map(|node| shut_down_and_back_up(cluster, node));
-        (1..=3).for_each(|node| cluster.restore(node, &older[node - 1]));
-        (1..=3).for_each(|node| cluster.launch(node));
+        let older = snapshot_all(cluster, false);
+        cluster.partition(&[1, 2], &[3]);
+        run_each(cluster, 1, 0..FILLERS, "SET filler:# 1");
+        let newer = cluster.back_up(2);
+        roll_back(cluster, &[1, 2], &older);
+        cluster.heal();
         raise_watermarks(cluster);
-        restart_on(cluster, 3, &newer[2]);
+        restart_on(cluster, 2, &newer);
         assert_key_count(cluster, FILLERS);
+    });
+}
+
+/// The newer disk meets only an empty node, which then gets the watermarks from n1.
+#[test]
+fn watermarks_of_a_rollback_do_not_reach_a_newer_disk_through_an_empty_node() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        let older = snapshot_all(cluster, false);
+        fill_vnodes(cluster);
+        let newer = cluster.back_up(3);
+        roll_back(cluster, &[1, 2, 3], &older);
+        raise_watermarks(cluster);
+        cluster.partition(&[1], &[2, 3]);
+        cluster.kill_and_wipe(2);
+        restart_on(cluster, 3, &newer);
+        cluster.launch(2);
+        settle();
+        cluster.heal();
+        cluster.partition(&[1], &[3]);
+        settle();
+        cluster.heal();
+        assert_key_count(cluster, FILLERS);
+    });
+}
+
+#[test]
+fn machines_that_start_twice_from_one_snapshot_use_no_actor_twice() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        run(cluster, 1, "SADD cart first");
+        let older = snapshot_all(cluster, true);
+        run(cluster, 1, "KV.QUORUM W 3 SADD cart apples");
+        run(cluster, 1, "KV.QUORUM W 3 INCRBY views 100");
+        let newer = cluster.back_up(3);
+        roll_back(cluster, &[1, 2, 3], &older);
+        for member in ["pears", "plums"] {
+            settle();
+            run(cluster, 1, &format!("SADD cart {member}"));
+            run(cluster, 1, "INCRBY views 1");
+            cluster.rolling_restart();
+        }
+        restart_on(cluster, 3, &newer);
+        assert_key_count(cluster, 2);
+        assert_eq!(run(cluster, 3, "SCARD cart"), Value::Integer(4));
+        assert_eq!(run(cluster, 3, "GET views"), Value::bulk("102"));
+    });
+}
+
+/// n3 has writes that n1 had not when it stopped.
+#[test]
+fn disk_from_a_stop_of_all_nodes_brings_no_deleted_key_back() {
+    simulate(|| {
+        for is_mounted in [true, false] {
+            let cluster = &mut start(3, EVENTUAL, "");
+            assert!(cluster.terminate(1).success());
+            run_each(cluster, 2, 0..FILLERS, "SET filler:# 1");
+            let [_, disk] = [2, 3].map(|node| shut_down_and_back_up(cluster, node));
+            if !is_mounted {
+                cluster.wipe(3);
+            }
+            (1..=3).for_each(|node| cluster.launch(node));
+            settle();
+            run_each(cluster, 1, 0..FILLERS, "DEL filler:#");
+            settle();
+            restart_on(cluster, 3, &disk);
+            assert_key_count(cluster, 0);
+        }
+    });
+}
+
+#[test]
+fn older_copy_from_a_time_when_a_member_had_crashed_brings_no_deleted_key_back() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        cluster.kill(1);
+        run_each(cluster, 2, 0..FILLERS, "SET filler:# 1");
+        let copy = cluster.back_up(3);
+        cluster.launch(1);
+        cluster.await_settled();
+        cluster.rolling_restart();
+        run_each(cluster, 1, 0..FILLERS, "DEL filler:#");
+        settle();
+        restart_on(cluster, 3, &copy);
+        assert_key_count(cluster, 0);
     });
 }
 

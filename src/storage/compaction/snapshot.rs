@@ -94,6 +94,7 @@ pub fn snapshot(
     topology_file::copy(parent_of(log.dir()), &part)?;
     node_state::user_files::copy(parent_of(log.dir()), &part)?;
     node_state::peer_keys::copy(parent_of(log.dir()), &part)?;
+    node_state::resume_points::copy(parent_of(log.dir()), &part)?;
     node_state::write(&part, &restored_state(state))?;
     disk.rename(&part, target)?;
     log.disk().sync_dir(parent)?;
@@ -191,6 +192,7 @@ fn restored_state(state: &NodeStateFile) -> NodeStateFile {
         boot,
         starts: state.starts.clone(),
         clean: false,
+        passes_actor_on: false,
         complete: false,
         damaged: state.damaged.clone(),
         absent_peers: AbsentPeers::default(),

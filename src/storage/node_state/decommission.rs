@@ -54,6 +54,7 @@ pub fn wipe(dir: &Path) -> io::Result<()> {
         peer_incarnations::FILE,
         peer_addresses::FILE,
         peer_keys::FILE,
+        super::resume_points::FILE,
         UserFile::Users.name(),
         UserFile::Source.name(),
         TOGETHER,

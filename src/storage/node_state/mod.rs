@@ -2,12 +2,13 @@
 //! [incarnation](crate::membership::incarnation).
 //!
 //! Invariant: a start inherits an actor only from a clean shutdown of the same files, and is synced
-//! to disk before it writes. So no two directories inherit one actor.
+//! to disk before it writes. So only snapshots of one file system can inherit the same actor.
 //!
 //! Files in the data directory:
 //! - `life` ([`state_file`]): this node's state, replaced atomically.
 //! - `met` ([`peer_incarnations`]): the known incarnations of peers.
 //! - `life.new` and `met.new`: space for their next versions.
+//! - `resumed` ([`resume_points`]): where the logs of all members ended at their last starts.
 //! - `topology`: present once the topology has changed.
 //! - `users` and `users-source` ([`user_files`]): present once there are ACL users.
 //! - `lock`: locked by the running process, and contains its process id.
@@ -20,6 +21,7 @@ mod last_backup;
 pub(crate) mod peer_addresses;
 pub(crate) mod peer_incarnations;
 pub(crate) mod peer_keys;
+pub(crate) mod resume_points;
 pub(crate) mod state_file;
 pub(in crate::storage) mod topology_file;
 pub(crate) mod user_files;
@@ -30,6 +32,7 @@ mod tests;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::base::hash::HashSeed;
 use crate::base::id::{Actor, Boot, NodeId, VnodeId};
@@ -85,6 +88,8 @@ pub(crate) struct NodeState {
     latest_incarnations: Mutex<IncarnationTable>,
     /// Whether this start has the lasting actor of the previous one.
     has_inherited_actor: bool,
+    /// As in `state_file`. Every write at W=1 reads it.
+    has_sole_copies: AtomicBool,
     /// Orders writes of the file `group` with [`NodeState::check_incarnation`], and those of
     /// `users` too with [`NodeState::compact_journals`]. Taken before `state_writes`.
     raft_writes: Mutex<()>,
@@ -137,7 +142,8 @@ impl NodeState {
             before.as_ref().map_or(StartHistory::without_nonces(0), |state| state.starts.clone());
         let recorded_stamp = before.as_ref().and_then(|state| state.stamp.as_ref());
         let is_copy = recorded_stamp.map(|stamp| *stamp != lock.previous_stamp);
-        let has_inherited_actor = last_shutdown.clean && is_copy == Some(false);
+        let has_inherited_actor =
+            is_copy == Some(false) && before.as_ref().is_some_and(|old| old.passes_actor_on);
         match has_inherited_actor {
             true => starts.record_continuation(start_nonce()? as u32),
             false => starts.record_start(start_nonce()?),
@@ -160,6 +166,7 @@ impl NodeState {
             boot,
             starts,
             clean: false,
+            passes_actor_on: false,
             complete,
             damaged,
             absent_peers,
@@ -182,6 +189,7 @@ impl NodeState {
         [FILE, peer_incarnations::FILE].into_iter().for_each(|name| reserve_replacement(dir, name));
         Ok(NodeState {
             dir: dir.to_owned(),
+            has_sole_copies: state.has_sole_copies.into(),
             state_file: Mutex::new(state),
             state_writes: Mutex::new(()),
             latest_incarnations: Mutex::new(met.clone()),
@@ -236,7 +244,7 @@ impl NodeState {
 
     /// Whether the directory may have the only copy of an acknowledged write.
     pub(crate) fn has_sole_copies(&self) -> bool {
-        self.with_state(|state| state.has_sole_copies)
+        self.has_sole_copies.load(Ordering::Acquire)
     }
 
     /// Records that it may, from now on.
@@ -244,7 +252,9 @@ impl NodeState {
     /// # Errors
     /// The directory cannot be written. Nothing was changed.
     pub(crate) fn record_sole_copies(&self) -> io::Result<()> {
-        self.update(|state| state.has_sole_copies = true)
+        self.update(|state| state.has_sole_copies = true)?;
+        self.has_sole_copies.store(true, Ordering::Release);
+        Ok(())
     }
 
     /// Whether the directory knows an incarnation that a peer remembers of this node.
@@ -532,12 +542,13 @@ impl NodeState {
     }
 
     /// Records a clean shutdown: everything is synced and nothing more will change, so the next
-    /// process continues this incarnation.
+    /// process continues this incarnation. It inherits the lasting actor if `has_used_it`: that has
+    /// shown that no other start had it.
     ///
     /// # Errors
     /// The directory cannot be written. The next process starts a new incarnation.
-    pub(crate) fn record_clean_shutdown(&self) -> io::Result<()> {
-        self.update(|state| state.clean = true)
+    pub(crate) fn record_clean_shutdown(&self, has_used_it: bool) -> io::Result<()> {
+        self.update(|state| (state.clean, state.passes_actor_on) = (true, has_used_it))
     }
 
     fn with_state<T>(&self, look: impl FnOnce(&NodeStateFile) -> T) -> T {

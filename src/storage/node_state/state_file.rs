@@ -14,6 +14,7 @@
 //! apart 2               absent peers ([`super::absent_peers`]); only if there are any
 //! authors yes           all members support author watermarks; only once that is known
 //! sole yes              a client has asked this directory for W=1; only if so
+//! heir yes              the next start inherits the lasting actor; only after a clean shutdown
 //! marks 9fd3… 10b2…     nonces of the latest starts ([`crate::membership::incarnation`])
 //! stamp 1835021-17…     differs in a copy of the directory ([`super::dir_lock`])
 //! lineage 1c0ffee00c0 0 0   fork, resets and continuity ([`crate::membership::lineage`])
@@ -54,6 +55,8 @@ pub struct NodeStateFile {
     pub starts: StartHistory,
     /// Whether the process shut down with everything synced.
     pub clean: bool,
+    /// Whether it did, and the next start may inherit its lasting actor.
+    pub passes_actor_on: bool,
     /// Whether all acknowledged writes are present. If not, they still have to be restored from
     /// peers.
     pub complete: bool,
@@ -106,6 +109,7 @@ pub(super) fn format(state: &NodeStateFile) -> String {
         lineage,
         forked_at,
         has_sole_copies,
+        passes_actor_on,
     } = state;
     let yes = |flag: &bool| if *flag { "yes" } else { "no" };
     let (start, clean, complete) = (starts.last(), yes(clean), yes(complete));
@@ -125,6 +129,9 @@ pub(super) fn format(state: &NodeStateFile) -> String {
     }
     if *has_sole_copies {
         text += "sole yes\n";
+    }
+    if *passes_actor_on {
+        text += "heir yes\n";
     }
     let (_, marks) = starts.retained();
     let marks: String = marks.map(|mark| format!(" {mark:016x}")).collect();
@@ -170,6 +177,7 @@ pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
             lineage: Lineage::default(),
             forked_at: Hlc::ZERO,
             has_sole_copies: false,
+            passes_actor_on: false,
         });
     }
     let marked = text.strip_prefix(HEAD);
@@ -218,6 +226,7 @@ pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
         lineage: value("lineage").map_or(Some(Lineage::default()), parse_lineage)?,
         forked_at: Hlc(u64::from_str_radix(value("forked").unwrap_or("0"), 16).ok()?),
         has_sole_copies: flag("sole") == Some(true),
+        passes_actor_on: flag("heir") == Some(true),
     })
 }
 
@@ -253,6 +262,7 @@ mod tests {
             lineage: Lineage::default(),
             forked_at: Hlc::ZERO,
             has_sole_copies: false,
+            passes_actor_on: false,
             boot: Boot(7),
             starts: StartHistory::with_nonces(11, [0x9FD3, 0xC0FF_EE00_C0FF_EE00]),
             clean: false,

@@ -33,7 +33,7 @@ fn unclean_restart_starts_new_incarnation() {
 fn clean_restart_continues_incarnation() {
     let dir = tempfile::tempdir().unwrap();
     let first = open_state(dir.path()).unwrap();
-    first.record_clean_shutdown().unwrap();
+    first.record_clean_shutdown(true).unwrap();
     drop(first);
     let next = open_state(dir.path()).unwrap();
     assert_eq!((next.boot(), next.is_resumed(), next.was_clean()), (Boot(1), true, true));
@@ -48,7 +48,7 @@ fn only_a_cleanly_stopped_original_passes_its_actor_on() {
     let run = |dir: &Path, is_clean: bool| {
         let state = open_state(dir).unwrap();
         if is_clean {
-            state.record_clean_shutdown().unwrap();
+            state.record_clean_shutdown(true).unwrap();
         }
         [state.incarnation().lasting_actor(NodeId(1)), state.unused_actor(NodeId(1))]
     };
@@ -60,6 +60,11 @@ fn only_a_cleanly_stopped_original_passes_its_actor_on() {
     let [lasting, interim] = run(dir.path(), false);
     assert!(lasting == first && interim != first);
     assert!(!run(dir.path(), true).contains(&first), "after a crash");
+    let unchecked = open_state(dir.path()).unwrap();
+    unchecked.record_clean_shutdown(false).unwrap();
+    let unused = unchecked.incarnation().lasting_actor(NodeId(1));
+    drop(unchecked);
+    assert!(!run(dir.path(), true).contains(&unused), "another start may have used it");
 }
 
 #[test]
@@ -147,7 +152,7 @@ fn data_stays_incomplete_until_repaired() {
     node_state.record_recovery(false, &BTreeSet::new()).unwrap();
     node_state.record_recovery(true, &BTreeSet::new()).unwrap();
     assert!(!node_state.is_complete(), "another start finds nothing new, and repairs nothing");
-    node_state.record_clean_shutdown().unwrap();
+    node_state.record_clean_shutdown(true).unwrap();
     drop(node_state);
     let node_state = open_state(dir.path()).unwrap();
     assert!(node_state.was_clean() && !node_state.is_complete());
@@ -165,7 +170,7 @@ fn damaged_vnodes_are_remembered_until_repaired() {
     let node_state = open_state(dir.path()).unwrap();
     let (one, other) = (BTreeSet::from([VnodeId(17)]), BTreeSet::from([VnodeId(3)]));
     node_state.record_recovery(false, &one).unwrap();
-    node_state.record_clean_shutdown().unwrap();
+    node_state.record_clean_shutdown(false).unwrap();
     drop(node_state);
     let text = fs::read_to_string(dir.path().join(FILE)).unwrap();
     assert!(text.contains("\ndamaged 17\nmarks "), "{text}");

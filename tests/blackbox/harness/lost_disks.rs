@@ -1,4 +1,4 @@
-//! Any number of disks are lost or replaced by older copies, and return in any order.
+//! Any number of disks are lost or replaced by older copies or snapshots, and return in any order.
 //!
 //! Acknowledged writes may then be gone for good. So each write has a unique text, and the check
 //! looks for it in the members' files: what any replica's disk has must be on every replica after
@@ -65,6 +65,8 @@ struct LostDisksRun<'a> {
     totals: &'a Totals,
     running: BTreeSet<usize>,
     saved: BTreeMap<usize, Vec<SavedDir>>,
+    /// One of each node, from the same moment.
+    snapshots: Vec<(usize, SavedDir)>,
     keys: BTreeMap<String, WrittenKey>,
     writes: usize,
 }
@@ -83,6 +85,7 @@ pub(crate) fn run(setup: Setup, rounds: usize, seed: u64, totals: &Totals) -> Re
         totals,
         running: (1..=size).collect(),
         saved: BTreeMap::new(),
+        snapshots: Vec::new(),
         keys: BTreeMap::new(),
         writes: 0,
     };
@@ -92,9 +95,16 @@ pub(crate) fn run(setup: Setup, rounds: usize, seed: u64, totals: &Totals) -> Re
 
 impl LostDisksRun<'_> {
     fn round(&mut self) -> Result<(), String> {
+        // A majority that forgets unnoticed is beyond what Raft tolerates.
+        if !self.is_linear && self.rng.bool() {
+            self.take_snapshots()?;
+        }
         self.write_for(Duration::from_secs(1));
         for _ in 0..self.rng.usize(1..=4) {
-            self.change_nodes(false)?;
+            match self.snapshots.is_empty() || self.rng.u8(..3) > 0 {
+                true => self.change_nodes(false)?,
+                false => self.roll_back()?,
+            }
             let short = Duration::from_millis(self.rng.u64(..1_500));
             let duration = if self.rng.u8(..3) == 0 { short } else { LONG_PHASE };
             self.write_for(duration);
@@ -103,6 +113,43 @@ impl LostDisksRun<'_> {
         self.check()?;
         self.totals.add("rounds", 1);
         self.nodes.check_logs()
+    }
+
+    /// Takes a snapshot of each file system, while all nodes are paused or stopped.
+    fn take_snapshots(&mut self) -> Result<(), String> {
+        let (ids, are_stopped) = (self.nodes.ids(), self.rng.bool());
+        for &id in &ids {
+            match are_stopped {
+                true => self.nodes.stop(id, Signal::TERM)?,
+                false => self.nodes.signal(id, Signal::STOP),
+            }
+        }
+        self.nodes.log("snapshots are taken");
+        self.snapshots = ids.iter().map(|&id| (id, self.nodes.testbed.snapshot_dir(id))).collect();
+        for id in ids {
+            match are_stopped {
+                true => self.nodes.launch(id)?,
+                false => self.nodes.signal(id, Signal::CONT),
+            }
+        }
+        self.nodes.await_ready()
+    }
+
+    /// Returns all nodes to their snapshots. Their newer directories may come back later.
+    fn roll_back(&mut self) -> Result<(), String> {
+        for id in self.running.clone() {
+            self.nodes.stop(id, Signal::KILL)?;
+        }
+        for (id, snapshot) in std::mem::take(&mut self.snapshots) {
+            self.nodes.log(&format!("n{id} returns to its snapshot"));
+            self.saved.entry(id).or_default().push(self.nodes.testbed.take_dir(id));
+            self.nodes.testbed.put_dir(id, snapshot);
+            self.running.insert(id);
+            self.nodes.launch(id)?;
+            eventually("the node has loaded", WITHIN, || self.nodes.request(id, "TIME"))?;
+        }
+        self.totals.add("rollbacks", 1);
+        Ok(())
     }
 
     /// Stops some nodes, and starts some or all, each on any directory.

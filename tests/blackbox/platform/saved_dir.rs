@@ -1,6 +1,7 @@
-//! Copies and exchanges the data directories of nodes that are down.
+//! Copies and exchanges the data directories of nodes that are down or paused.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 
 use tempfile::TempDir;
@@ -21,6 +22,18 @@ impl Testbed {
     /// Copies the files of a node.
     pub(crate) fn copy_dir(&self, id: usize) -> SavedDir {
         self.save_dir(id, Command::new("cp").arg("-a"))
+    }
+
+    /// A copy that the node cannot tell from the original, like a snapshot of its file system.
+    pub(crate) fn snapshot_dir(&self, id: usize) -> SavedDir {
+        let saved = self.copy_dir(id);
+        let [lock, life] = ["lock", "life"].map(|name| saved.0.path().join("data").join(name));
+        let lock = fs::metadata(lock).expect("a lock file");
+        let stamp = format!("stamp {}-{}.{}", lock.ino(), lock.ctime(), lock.ctime_nsec());
+        let text = fs::read_to_string(&life).expect("a state file");
+        let old = text.lines().find(|line| line.starts_with("stamp ")).expect("a stamp");
+        fs::write(life, text.replace(old, &stamp)).expect("a writable file");
+        saved
     }
 
     /// Leaves a node without a directory, as if its volume were not mounted.
