@@ -53,7 +53,8 @@ impl RepairService {
         }
         if !self.cluster.config_check.is_compatible() {
             let others = join_node_names(&self.cluster.differing_peers().into_iter().collect());
-            return Some(format!("was started with other settings than {others}: see its log"));
+            let cause = self.cluster.peer_mismatch().phrase();
+            return Some(format!("{cause} {others}: see its log"));
         }
         if self.cluster.is_default_linear() {
             return self.executor.groups.unready_reason();

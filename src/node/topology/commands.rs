@@ -345,7 +345,8 @@ impl Node {
     fn reply_with_settings(&self, view: &MetaView, out: &mut Reply) -> RequestOutcome {
         let cluster = &self.cluster;
         if !cluster.config_check.is_compatible() && !cluster.differing_peers().is_empty() {
-            return reply_error(out, "TRYAGAIN that member has other settings than its peers");
+            let cause = cluster.peer_mismatch().phrase();
+            return reply_error(out, format!("TRYAGAIN that member {cause} its peers"));
         }
         // For the full N: contracts that are equal in a small cluster may differ once it has grown.
         let contracts = cluster.configured_contracts_for(view.document.contract.n());

@@ -16,6 +16,7 @@ use crate::ring::member::Address;
 
 use crate::server::Server;
 use crate::server::client_pause::PauseMode;
+use crate::server::session::admission::LOADING_ERROR;
 
 /// KV.STATUS: one map per member, sorted by id.
 pub(in crate::server) fn run(server: &Server, out: &mut Reply) {
@@ -63,7 +64,7 @@ pub(in crate::server) fn run(server: &Server, out: &mut Reply) {
 pub(in crate::server) fn ready(server: &Server, is_authenticated: bool, out: &mut Reply) {
     match server.node.repair.unready_reason() {
         _ if server.node.engine.is_loading() || server.import_gate.is_closed() => {
-            out.error("LOADING Redis is loading the dataset in memory")
+            out.error(LOADING_ERROR)
         }
         None if server.pauses.mode() == Some(PauseMode::All) => {
             out.error("NOTREADY this node has paused its clients")
