@@ -154,6 +154,10 @@ impl KeySpec {
     /// The key positions of this spec alone.
     pub fn positions(&self, args: &[&[u8]]) -> Result<KeyPositions, NoKeysError> {
         match self.extent {
+            // A list of keys after other arguments may be empty, if the arity allows it.
+            KeyExtent::Range { last: -1, .. } if self.first as usize == args.len() => {
+                Ok(KeyPositions::NONE)
+            }
             KeyExtent::Range { .. } | KeyExtent::Counted => self.range().positions(args),
             KeyExtent::CountedPairs => {
                 let (next, end) = self.range().positions(args)?.extra;

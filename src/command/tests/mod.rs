@@ -1,5 +1,6 @@
 //! Tests that span all commands, and the reference models that they compare with.
 
+mod key_specs;
 mod keyed;
 mod laws;
 pub(super) mod model;

@@ -139,7 +139,7 @@ pub(in crate::command) fn invoke_with_random<'a>(
     (reply, changes)
 }
 
-fn call_handler<'a>(
+pub(super) fn call_handler<'a>(
     views: &dyn KeyReader,
     now: UnixMs,
     random: u64,

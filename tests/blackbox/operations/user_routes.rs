@@ -27,6 +27,7 @@ const DENIED: &[&str] = &[
     "SORT {k}ownlist BY nosort GET {k}*",
     "SORT {k}ownlist BY {k}* ALPHA",
     "SORT {k}ownlist STORE {k}secret BY store ALPHA",
+    "PFMERGE {k}secret",
     "KV.GET {k}secret",
     "KV.SET {k}secret x",
     "KV.CLOCK {k}secret",
