@@ -214,6 +214,7 @@ mod tests {
             args,
             now,
             random,
+            is_in_script: false,
             views: seen,
             reply: out,
             mutations,

@@ -304,8 +304,8 @@ fn run<'a>(call: &mut CommandContext<'a, '_>, may_store: bool) -> Result<(), Com
     let chosen = match &fields {
         None => Vec::new(),
         Some(fields) if options.keeps_order() => {
-            if fields.kind() == ValueKind::Set && options.store.is_some() {
-                // A set has no defined order, so sort it to store a deterministic result.
+            if fields.kind() == ValueKind::Set && (options.store.is_some() || call.is_in_script) {
+                // A set has no defined order. What is stored, or seen by a script, is repeatable.
                 options.by = None;
                 options.alpha = true;
                 sorted(call, fields, &options)?

@@ -35,6 +35,9 @@ pub struct CommandContext<'a, 'r> {
     pub(crate) now: UnixMs,
     /// A random number for this call.
     pub(crate) random: u64,
+    /// Whether a script has called the command. The path for [one key](Spec::has_one_key) does
+    /// not set it.
+    pub(crate) is_in_script: bool,
     /// Read access to the keys.
     pub(crate) views: &'r dyn KeyReader,
     /// The reply buffer.

@@ -154,6 +154,7 @@ pub(super) fn call_handler<'a>(
         args,
         now,
         random,
+        is_in_script: false,
         views,
         reply: reply_to,
         mutations: mutations_out,

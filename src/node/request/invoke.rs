@@ -25,6 +25,7 @@ pub(super) struct Invocation<'a> {
     args: &'a [&'a [u8]],
     now: UnixMs,
     random: u64,
+    pub(super) is_in_script: bool,
     pub(super) mutations: SmallVec<[KeyMutation<'a>; 1]>,
     /// Keyspace events of keys that are not modified.
     pub(super) events: Vec<(&'a [u8], KeyEvents)>,
@@ -34,16 +35,34 @@ impl<'a> Invocation<'a> {
     /// For a command that is split by key, `args` is one part.
     #[inline]
     pub(super) fn new(spec: &'a Spec, args: &'a [&'a [u8]], now: UnixMs, random: u64) -> Self {
-        Invocation { spec, args, now, random, mutations: SmallVec::new(), events: Vec::new() }
+        Invocation {
+            spec,
+            args,
+            now,
+            random,
+            is_in_script: false,
+            mutations: SmallVec::new(),
+            events: Vec::new(),
+        }
     }
 
     /// Calls the handler, which reads `views` and writes its reply.
     #[inline]
     pub(super) fn run(&mut self, views: &dyn KeyReader, reply: &mut Reply) {
-        let Invocation { spec, args, now, random, ref mut mutations, ref mut events } = *self;
+        let Invocation { spec, args, now, random, is_in_script, ref mut mutations, ref mut events } =
+            *self;
         match spec.run {
             ExecKind::Slot(handler) | ExecKind::PerKey { part: handler, .. } => {
-                handler(&mut CommandContext { args, now, random, views, reply, mutations, events })
+                handler(&mut CommandContext {
+                    args,
+                    now,
+                    random,
+                    is_in_script,
+                    views,
+                    reply,
+                    mutations,
+                    events,
+                })
             }
             _ => reply.error(format!("ERR {} cannot run here", spec.name)),
         }

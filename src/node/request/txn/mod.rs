@@ -110,6 +110,8 @@ pub(super) struct TxnExecutor<'r, 'u> {
     may_be_long: bool,
     /// Whether it is a shard's part of a request, of which the others run in any case.
     is_part: bool,
+    /// Whether a script has called the running command.
+    is_in_script: bool,
 }
 
 /// What a transaction runs.
@@ -401,6 +403,7 @@ impl LocalTxn<'_> {
                 keys,
                 may_be_long: false,
                 is_part: false,
+                is_in_script: false,
             };
             match body {
                 TxnBody::Commands { watched, commands } => running.exec(watched, commands, out),
@@ -760,6 +763,7 @@ impl TxnExecutor<'_, '_> {
         loop {
             let counted = CountingViews::new(&*self.txn, HitStats::default(), records_misses);
             let mut call = Invocation::new(spec, args, self.now, random);
+            call.is_in_script = self.is_in_script;
             call.run(if records_misses { &counted } else { &*self.txn }, out);
             let absent = counted.missing();
             let unlocked = self.txn.unlocked_reads();

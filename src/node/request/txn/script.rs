@@ -406,7 +406,9 @@ impl ScriptHost<'_, '_, '_> {
             let keys = spec.key_positions(args).into_iter().flatten().map(|index| args[index]);
             self.txn.executor.pubsub.record_script_reads(self.txn.write.events, keys);
         }
+        self.txn.is_in_script = true;
         self.txn.run(command, reply);
+        self.txn.is_in_script = false;
     }
 
     #[inline]

@@ -75,6 +75,7 @@ impl Observed {
             args,
             now,
             random: 0,
+            is_in_script: false,
             views: keys,
             reply,
             mutations: &mut changes,
