@@ -42,6 +42,9 @@ pub(super) fn type_and_version(value: &RdbValue<'_>, dialect: Dialect) -> (u8, u
             (Some(_), Dialect::Redis) => (t::HASH_EXPIRY, 12),
             (Some(_), Dialect::Valkey) => (t::HASH_EXPIRY_EARLY, VALKEY_VERSION),
         },
+        RdbValue::Stream(_, metadata) if stream::needs_active_times(metadata) => {
+            (t::STREAM_ACTIVE_TIMES, 11)
+        }
         RdbValue::Stream(..) => (t::STREAM_COUNTERS, 10),
     }
 }
@@ -51,6 +54,15 @@ pub fn clamp_field_deadlines(value: &mut RdbValue<'_>) {
     if let RdbValue::Hash(fields) = value {
         for at in fields.iter_mut().filter_map(|field| field.expire_at.as_mut()) {
             *at = REDIS_FIELD_DEADLINE_MAX.min(*at);
+        }
+    }
+}
+
+/// Makes each consumer of a stream active when it was last seen, so that Redis 7.0 loads it.
+pub fn drop_active_times(value: &mut RdbValue<'_>) {
+    if let RdbValue::Stream(_, metadata) = value {
+        for consumer in metadata.groups.iter_mut().flat_map(|group| &mut group.consumers) {
+            consumer.active_at = Some(consumer.seen_at);
         }
     }
 }

@@ -167,7 +167,15 @@ fn skip_producers<R: BufRead>(input: &mut RdbInput<R>) -> io::Result<()> {
     input.skip_lengths(2)
 }
 
-/// Writes a stream of type 19, the newest that Redis 7.0 reads. Entry ids must be distinct.
+/// Whether a stream needs type 21. In type 19, the newest that Redis 7.0 reads, each consumer was
+/// active when it was last seen.
+pub(super) fn needs_active_times(metadata: &StreamMetadata) -> bool {
+    let mut consumers = metadata.groups.iter().flat_map(|group| &group.consumers);
+    consumers.any(|consumer| consumer.active_at != Some(consumer.seen_at))
+}
+
+/// Writes a stream of type 19, or 21 if it [needs](needs_active_times) that. Entry ids must be
+/// distinct.
 pub(super) fn write(out: &mut Vec<u8>, entries: &[RdbStreamEntry], metadata: &StreamMetadata) {
     let (mut nodes, mut rest) = (Vec::new(), entries);
     while !rest.is_empty() {
@@ -190,7 +198,8 @@ pub(super) fn write(out: &mut Vec<u8>, entries: &[RdbStreamEntry], metadata: &St
     let added = metadata.entries_added.max(entries.len() as u64);
     put_length(out, added);
     put_length(out, metadata.groups.len() as u64);
-    metadata.groups.iter().for_each(|group| write_group(out, group, added));
+    let has_active_times = needs_active_times(metadata);
+    metadata.groups.iter().for_each(|group| write_group(out, group, added, has_active_times));
 }
 
 fn put_id(out: &mut Vec<u8>, (ms, seq): EntryId) {
@@ -222,14 +231,17 @@ fn pack_node(entries: &[RdbStreamEntry]) -> Vec<u8> {
     node.finish()
 }
 
-fn write_group(out: &mut Vec<u8>, group: &RdbGroup, entries_added: u64) {
+fn write_group(out: &mut Vec<u8>, group: &RdbGroup, entries_added: u64, has_active_times: bool) {
     put_string(out, &group.name);
     put_id(out, group.last_id);
     // After concurrent writes the count is an estimate, and Redis rejects an impossible one.
     put_length(out, group.entries_read.map_or(u64::MAX, |read| read.min(entries_added)));
     // This type has no released entries, so a consumer with an empty name owns them.
-    let mut consumers: Vec<_> =
-        group.consumers.iter().map(|one| (&one.name[..], one.seen_at, Vec::new())).collect();
+    let mut consumers: Vec<_> = group
+        .consumers
+        .iter()
+        .map(|one| (&one.name[..], (one.seen_at, one.active_at), Vec::new()))
+        .collect();
     let mut nameless = consumers.iter().position(|(name, ..)| name.is_empty());
     put_length(out, group.pending.len() as u64);
     for delivery in &group.pending {
@@ -237,15 +249,18 @@ fn write_group(out: &mut Vec<u8>, group: &RdbGroup, entries_added: u64) {
         out.extend(delivery.delivered_at.to_le_bytes());
         put_length(out, delivery.count);
         let owner = delivery.consumer.or(nameless).unwrap_or_else(|| {
-            consumers.push((&[], delivery.delivered_at, Vec::new()));
+            consumers.push((&[], (delivery.delivered_at, Some(delivery.delivered_at)), Vec::new()));
             *nameless.insert(consumers.len() - 1)
         });
         consumers[owner].2.push(delivery.id);
     }
     put_length(out, consumers.len() as u64);
-    for (name, seen_at, ids) in consumers {
+    for (name, (seen_at, active_at), ids) in consumers {
         put_string(out, name);
         out.extend(seen_at.to_le_bytes());
+        if has_active_times {
+            out.extend(active_at.unwrap_or(u64::MAX).to_le_bytes());
+        }
         put_length(out, ids.len() as u64);
         out.extend(ids.into_iter().flat_map(bytes_of));
     }

@@ -5,7 +5,7 @@
 use std::io::{self, Write};
 
 use crate::rdb::Dialect;
-use crate::rdb::encode::{clamp_field_deadlines, has_listpack_edge_size};
+use crate::rdb::encode::{clamp_field_deadlines, drop_active_times, has_listpack_edge_size};
 use crate::rdb::file::{KeyHeader, RdbWriter};
 
 use super::connection::Requester;
@@ -53,6 +53,9 @@ pub fn export(
                     report.remark(format!("warning: {}: {what} or Valkey 9", describe()));
                 }
                 clamp_field_deadlines(&mut value);
+                if dialect == Dialect::Redis {
+                    drop_active_times(&mut value);
+                }
                 let key = KeyHeader { database, name: name.to_vec(), expire_at: dumped.expire_at };
                 writer.write_key(&key, &value)?;
                 report.count_key(value.type_name());
