@@ -34,8 +34,6 @@ pub(super) fn read_value<R: BufRead>(
     (dialect, templates): (Dialect, &HashTemplates),
     sink: PartSink<'_>,
 ) -> io::Result<ValueOutcome> {
-    let unknown =
-        |input: &RdbInput<R>| input.malformed(format_args!("unknown type or opcode {type_byte}"));
     match type_byte {
         t::STRING => sink(ValuePart::String(input.string()?))?,
         t::LIST => read_plain(input, sink, |input| Ok(ValuePart::ListItem(input.string()?)))?,
@@ -80,7 +78,7 @@ pub(super) fn read_value<R: BufRead>(
         t::HASH_EXPIRY_EARLY if dialect == Dialect::Valkey => read_plain(input, sink, |input| {
             Ok(field(input.string()?, input.string()?, input.time_ms()?))
         })?,
-        _ if dialect == Dialect::Valkey => return Err(unknown(input)),
+        _ if dialect == Dialect::Valkey => return Err(input.unknown_type(type_byte)),
         t::HASH_EXPIRY_EARLY => read_expiring_fields(input, 1, sink)?,
         t::HASH_EXPIRY => {
             let earliest = input.time_ms()?.unwrap_or(0);
@@ -104,7 +102,7 @@ pub(super) fn read_value<R: BufRead>(
         | t::HASH_TEMPLATE_BY_ID => {
             read_template_hash(input, type_byte, templates, sink)?;
         }
-        _ => return Err(unknown(input)),
+        _ => return Err(input.unknown_type(type_byte)),
     }
     Ok(ValueOutcome::Read)
 }

@@ -22,6 +22,11 @@ pub fn has_header(bytes: &[u8]) -> bool {
     bytes.starts_with(b"REDIS") || bytes.starts_with(b"VALKEY")
 }
 
+/// Whether `bytes` are the start of a file that Valkey has compressed as a whole.
+pub fn has_compression_envelope(bytes: &[u8]) -> bool {
+    bytes.starts_with(b"VCS")
+}
+
 /// What a file says about a key before its value.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KeyHeader {
@@ -68,6 +73,7 @@ impl<R: BufRead> RdbReader<R> {
         };
         let version = str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok());
         let version = version.ok_or_else(|| input.malformed("no RDB header ends"))?;
+        input.newer_format = (version > dialect.newest_version()).then_some((dialect, version));
         let (expire_at, unread_type, templates) = (None, None, HashTemplates::new());
         Ok(RdbReader { input, dialect, version, database: 0, expire_at, unread_type, templates })
     }
@@ -115,9 +121,7 @@ impl<R: BufRead> RdbReader<R> {
                     self.templates.insert(input.length()?, read_strings(input)?);
                 }
                 // Types count up from 0, and opcodes down from 255.
-                byte @ 64.. => {
-                    return Err(input.malformed(format_args!("unknown type or opcode {byte}")));
-                }
+                byte @ 64.. => return Err(input.unknown_type(byte)),
                 type_byte => {
                     self.unread_type = Some(type_byte);
                     let (name, expire_at) = (input.string()?, self.expire_at.take());

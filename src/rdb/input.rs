@@ -10,7 +10,7 @@ use std::io::{self, BufRead, ErrorKind};
 
 use crc::{Digest, Table};
 
-use super::CRC64;
+use super::{CRC64, Dialect};
 
 /// Maximum size of a string. A packed collection or stream node is a string too, and Redis lets
 /// those grow to 1 GB.
@@ -22,12 +22,14 @@ pub struct RdbInput<R> {
     reader: R,
     offset: u64,
     digest: Option<Digest<'static, u64, Table<16>>>,
+    /// The dialect and version in the header, if they are newer than all known ones.
+    pub(super) newer_format: Option<(Dialect, u16)>,
 }
 
 impl<R: BufRead> RdbInput<R> {
     /// An input without a running checksum.
     pub fn new(reader: R) -> RdbInput<R> {
-        RdbInput { reader, offset: 0, digest: None }
+        RdbInput { reader, offset: 0, digest: None, newer_format: None }
     }
 
     pub(super) fn with_checksum(reader: R) -> RdbInput<R> {
@@ -47,6 +49,19 @@ impl<R: BufRead> RdbInput<R> {
     /// An error about the bytes just read.
     pub(super) fn malformed(&self, what: impl Display) -> io::Error {
         io::Error::new(ErrorKind::InvalidData, format!("{what} at offset {}", self.offset))
+    }
+
+    /// The error for a type or opcode that was just read.
+    pub(super) fn unknown_type(&self, byte: u8) -> io::Error {
+        let Some((dialect, version)) = self.newer_format else {
+            return self.malformed(format_args!("unknown type or opcode {byte}"));
+        };
+        self.malformed(format_args!(
+            "the data was written by a newer release of {} (RDB version {version}; this Kvorum \
+             knows up to {}), and has the unknown type or opcode {byte}",
+            dialect.name(),
+            dialect.newest_version()
+        ))
     }
 
     /// Passes the next `size` bytes to `take`, in as many pieces as they arrive.

@@ -38,6 +38,23 @@ pub enum Dialect {
 /// The first RDB version of [`Dialect::Valkey`].
 const VALKEY_VERSION: u16 = 80;
 
+impl Dialect {
+    const fn name(self) -> &'static str {
+        match self {
+            Dialect::Redis => "Redis",
+            Dialect::Valkey => "Valkey",
+        }
+    }
+
+    /// The newest RDB version whose types and opcodes are all known.
+    const fn newest_version(self) -> u16 {
+        match self {
+            Dialect::Redis => 15,
+            Dialect::Valkey => VALKEY_VERSION,
+        }
+    }
+}
+
 /// The bytes that precede a value.
 mod type_byte {
     pub const STRING: u8 = 0;

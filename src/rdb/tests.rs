@@ -176,6 +176,43 @@ fn errors_name_their_offset() {
 }
 
 #[test]
+fn unknown_type_blames_a_newer_release_only_if_the_header_does() {
+    for (file, start) in [
+        (
+            &b"REDIS0016\xf1"[..],
+            "the data was written by a newer release of Redis (RDB version 16;",
+        ),
+        (
+            b"VALKEY081\x17\x01k",
+            "the data was written by a newer release of Valkey (RDB version 81;",
+        ),
+        (b"REDIS0015\xf1", "unknown type or opcode 241"),
+        (b"REDIS0016\x00\x01k", "the data is truncated"),
+    ] {
+        let text = read_file(file).unwrap_err().to_string();
+        assert!(text.starts_with(start), "{text}");
+    }
+}
+
+#[test]
+fn stream_payload_has_active_times_only_if_they_differ_from_seen_times() {
+    for (active_at, type_byte, version) in [(Some(9), 19, 10), (Some(5), 21, 11), (None, 21, 11)] {
+        let consumers = vec![RdbConsumer { name: b"one".to_vec(), seen_at: 9, active_at }];
+        let groups = vec![RdbGroup { consumers, ..RdbGroup::default() }];
+        let mut value =
+            RdbValue::Stream(Vec::new(), StreamMetadata { groups, ..Default::default() });
+        let bytes = payload::encode(&value, Dialect::Redis);
+        assert_eq!((bytes[0], bytes[bytes.len() - 10]), (type_byte, version));
+        assert_eq!(
+            payload::decode(payload::checked_body(&bytes).unwrap(), usize::MAX).unwrap(),
+            value
+        );
+        super::encode::drop_active_times(&mut value);
+        assert_eq!(payload::encode(&value, Dialect::Redis)[0], 19);
+    }
+}
+
+#[test]
 fn payload_that_expands_beyond_the_limit_is_rejected() {
     let (body, _) = OLD_ENCODINGS[1];
     assert_eq!(payload::decode(body, 20).unwrap_err().to_string(), "the value is too large");

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use flate2::read::MultiGzDecoder;
 
-use crate::rdb::file::has_header;
+use crate::rdb::file::{has_compression_envelope, has_header};
 use crate::resp::inline::{self, ArgRanges};
 
 use super::about;
@@ -30,6 +30,9 @@ const PREFIX_SIZE: u64 = 9;
 /// How an RDB file that is the start of an append-only file says so, within its first bytes.
 const AOF_MARKS: [&[u8]; 2] = [b"\x08aof-base\xc0\x01", b"\x0caof-preamble\xc0\x01"];
 const AOF_MARK_WITHIN: u64 = 512;
+
+const COMPRESSED_FILE: &str = "Valkey has compressed this file as a whole, which Kvorum cannot read; \
+    run CONFIG SET rdbcompression yes there and have it write the file again";
 
 /// Where an import writes.
 #[derive(Clone, Copy)]
@@ -134,6 +137,9 @@ impl FileImport<'_> {
         let is_aof = match prefix.first() {
             Some(b'*' | b'#') => true,
             _ if is_rdb => AOF_MARKS.iter().any(|it| memchr::memmem::find(&prefix, it).is_some()),
+            _ if has_compression_envelope(&prefix) => {
+                return Err(io::Error::other(COMPRESSED_FILE));
+            }
             None if self.replay.is_some() => true,
             _ => return Err(io::Error::other("this is neither an RDB nor an append-only file")),
         };

@@ -28,6 +28,7 @@ pub mod source;
 mod source_check;
 mod source_info;
 mod spool;
+mod stream_options;
 pub mod target;
 pub mod verify;
 

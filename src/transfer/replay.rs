@@ -28,6 +28,7 @@ use super::report::TransferReport;
 use super::scope_map::{MarkerScope, ScopeMap};
 use super::source::SlotRanges;
 use super::source_check::slots_moved;
+use super::stream_options::drop_replica_options;
 use super::target::{DIVERGED, RetryTimer, TargetCluster, diverged, key_misfit};
 use super::{about, describe_key, now_ms, parse_number, printable};
 use crate::net::resp_connection::{RespConnection, put_request};
@@ -212,6 +213,11 @@ impl<'t> Replayer<'t> {
             }
             (name, _) if MIGRATION_COMMANDS.contains(&name) && !self.slots.is_all() => {
                 return Err(slots_moved("a primary has replicated a migration"));
+            }
+            ("xadd" | "xtrim", _) => {
+                if !drop_replica_options(&mut args) {
+                    return Ok(());
+                }
             }
             _ => held.hold_in(&name, &mut args, now_ms()),
         }

@@ -91,6 +91,10 @@ fn damaged_file_fails_with_the_offset_and_unsupported_keys_are_named() {
     fail(&cluster, &["import", &path], &["truncated at offset 30"]);
     fs::write(&path, "neither").unwrap();
     fail(&cluster, &["import", &path], &["neither an RDB nor an append-only file"]);
+    fs::write(&path, b"VCS\x01\x01\0\x01\x04\x22\x4d\x18").unwrap();
+    fail(&cluster, &["import", &path], &["CONFIG SET rdbcompression yes"]);
+    fs::write(&path, b"REDIS0016\xf1").unwrap();
+    fail(&cluster, &["import", &path], &["written by a newer release of Redis"]);
 
     fs::write(&path, file).unwrap();
     let names =
@@ -100,6 +104,29 @@ fn damaged_file_fails_with_the_offset_and_unsupported_keys_are_named() {
     assert_eq!(key_count(&cluster), Value::Integer(0));
     assert!(succeed(&cluster, &["import", &path, "--skip-unsupported"]).contains(names[0]));
     assert_eq!(key_count(&cluster), Value::Integer(1));
+}
+
+#[test]
+fn idempotent_entries_and_limited_trims_are_replayed_as_redis_logs_them() {
+    let (cluster, dir) = (Cluster::start(1, 1, 1, 1), tempfile::tempdir().unwrap());
+    let (path, mut file) = (dir.path().join("appendonly.aof"), Vec::new());
+    for command in [
+        "xadd s idmp shop first 1-0 n 1",
+        "xadd s idmpauto shop maxlen = 5 limit 9 2-0 n 2",
+        "xadd s idmp shop first * n 1",
+        "xadd s idmp shop third 3-0 n 3",
+        "xtrim s maxlen = 2 limit 9",
+    ] {
+        encode(&command.split(' ').collect::<Vec<_>>(), &mut file);
+    }
+    fs::write(&path, file).unwrap();
+    succeed(&cluster, &["import", path.to_str().unwrap()]);
+    let entry = |n: &str| {
+        let fields = Value::Array(vec![Value::bulk("n"), Value::bulk(n)]);
+        Value::Array(vec![Value::bulk(format!("{n}-0")), fields])
+    };
+    let entries = cluster.client(1).run("XRANGE s - +").unwrap();
+    assert_eq!(entries, Value::Array(vec![entry("2"), entry("3")]));
 }
 
 #[test]
