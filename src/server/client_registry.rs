@@ -100,6 +100,8 @@ pub struct ClientAttributes {
     pub no_evict: bool,
     /// `CLIENT NO-TOUCH`.
     pub no_touch: bool,
+    /// `CLIENT CAPA redirect`.
+    pub follows_redirects: bool,
     /// READONLY.
     pub readonly: bool,
     /// MONITOR.
@@ -167,9 +169,11 @@ impl ClientInfo {
         let (memory, user) = (self.memory(), String::from_utf8_lossy(attributes.user_name()));
         let redirect = attributes.tracking.as_ref().map_or(-1, |one| one.redirect_id() as i64);
         let [sub, psub, ssub] = self.subscriptions.each_ref().map(|n| n.load(Ordering::Relaxed));
+        // Redis lacks this field, so it appears only for a client that has spoken as to Valkey.
+        let capa = if attributes.follows_redirects { " capa=r" } else { "" };
         format!(
             "id={id} addr={address} laddr={local} fd={fd} name={name} age={age} idle={idle} \
-             flags={flags} db={database} sub={sub} psub={psub} ssub={ssub} multi={queued} watch={watched} qbuf={input} qbuf-free={input_free} argv-mem={arguments} \
+             flags={flags}{capa} db={database} sub={sub} psub={psub} ssub={ssub} multi={queued} watch={watched} qbuf={input} qbuf-free={input_free} argv-mem={arguments} \
              multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem={unread} tot-mem={memory} events=r cmd={command} \
              user={user} redir={redirect} resp={protocol} lib-name={library} lib-ver={library_version}"
         )

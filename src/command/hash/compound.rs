@@ -60,6 +60,8 @@ struct FieldOptions<'c, 'a> {
     is_ttl_absolute: bool,
     /// Whether all fields must exist (FXX) or be absent (FNX).
     must_exist: Option<bool>,
+    /// Whether the key must exist (XX) or be absent (NX). These options are Valkey's.
+    key_must_exist: Option<bool>,
 }
 
 impl<'c, 'a> FieldOptions<'c, 'a> {
@@ -81,6 +83,11 @@ impl<'c, 'a> FieldOptions<'c, 'a> {
                 if options.must_exist.replace(is_keyword(word, "FXX")).is_some() {
                     let text = "ERR Only one of FXX or FNX arguments can be specified";
                     return Err(CommandError::Custom(text));
+                }
+            } else if syntax.has_conditions && (is_keyword(word, "XX") || is_keyword(word, "NX")) {
+                let must_exist = is_keyword(word, "XX");
+                if options.key_must_exist.replace(must_exist) == Some(!must_exist) {
+                    return Err(CommandError::Syntax);
                 }
             } else {
                 return Err(CommandError::WithArgument("ERR unknown argument: ", word));
@@ -140,13 +147,14 @@ impl<'c, 'a> FieldOptions<'c, 'a> {
 pub(super) fn hsetex_reads_old_value(args: &[&[u8]]) -> bool {
     FieldOptions::parse(&args[2..], &HSETEX, UnixMs(0)).is_ok_and(|options| {
         options.must_exist.is_some()
+            || options.key_must_exist.is_some()
             || options.is_ttl_absolute
             || matches!(options.ttl, Some(Expire::Keep | Expire::At(UnixMs(0))))
     })
 }
 
-/// `HSETEX key [FNX | FXX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL] FIELDS numfields field value
-/// [field value …]`: writes all fields, or none if the condition fails for any.
+/// `HSETEX key [NX | XX] [FNX | FXX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL] FIELDS numfields
+/// field value [field value …]`: writes all fields, or none if a condition fails.
 pub fn hsetex(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let key = call.args[1];
@@ -154,9 +162,11 @@ pub fn hsetex(call: &mut CommandContext<'_, '_>) {
         let view = call.views.view(key);
         let fields = elements(view.as_ref(), ValueKind::Hash)?;
         let names = || options.fields.iter().copied().step_by(2);
-        let is_allowed = options
-            .must_exist
-            .is_none_or(|must_exist| names().all(|name| fields.contains(name) == must_exist));
+        let is_allowed =
+            options.key_must_exist.is_none_or(|must_exist| view.is_some() == must_exist)
+                && options.must_exist.is_none_or(|must_exist| {
+                    names().all(|name| fields.contains(name) == must_exist)
+                });
         call.reply.integer(i64::from(is_allowed));
         if !is_allowed {
             return Ok(());

@@ -142,6 +142,11 @@ pub const SPECS: &[Spec] = &[
         .args(&[
             KEY,
             Arg::oneof(
+                "key-condition",
+                &[Arg::pure_token("nx", "NX"), Arg::pure_token("xx", "XX")],
+            )
+            .optional(),
+            Arg::oneof(
                 "condition",
                 &[Arg::pure_token("fnx", "FNX"), Arg::pure_token("fxx", "FXX")],
             )

@@ -73,6 +73,15 @@ const CLIENT: &[Spec] = &[
     .since("6.0.0")
     .args(&[Arg::oneof("mode", &[Arg::pure_token("yes", "YES"), Arg::pure_token("no", "NO")])]),
     connection_spec(
+        "client|capa",
+        -3,
+        SessionCommand::Client(Client::Capa),
+        &[Noscript, Loading, Stale, AllowBusy],
+        "Records what this connection's client can handle; no client is ever redirected",
+    )
+    .since("8.0.0")
+    .args(&[Arg::string("capability").multiple()]),
+    connection_spec(
         "client|getname",
         2,
         SessionCommand::Client(Client::GetName),

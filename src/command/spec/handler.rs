@@ -69,8 +69,8 @@ command_names! {
 command_names! {
     /// CLIENT's subcommands.
     Client {
-        Caching GetName GetRedir Id Info Kill List NoEvict NoTouch Pause Reply SetInfo SetName Tracking
-        TrackingInfo Unblock Unpause
+        Caching Capa GetName GetRedir Id Info Kill List NoEvict NoTouch Pause Reply SetInfo SetName
+        Tracking TrackingInfo Unblock Unpause
     }
 }
 command_names! {

@@ -196,11 +196,12 @@ fn find_bit(string: &[u8], bits: Range<u64>, wanted: bool) -> Option<u64> {
     None
 }
 
-/// `BITCOUNT key [start end [BYTE | BIT]]`.
+/// `BITCOUNT key [start [end [BYTE | BIT]]]`.
 pub fn bitcount(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let span = match call.args[2..] {
             [] => BitRange::WHOLE,
+            [start] => BitRange { start: parse_i64(start)?, ..BitRange::WHOLE },
             [start, end, ref unit @ ..] if unit.len() <= 1 => {
                 let (start, end) = (parse_i64(start)?, Some(parse_i64(end)?));
                 let is_bit_unit =

@@ -22,6 +22,9 @@ const BIT: Arg = Arg::integer("bit");
 const START: Arg = Arg::integer("start");
 const END: Arg = Arg::integer("end");
 
+const RANGE: Arg =
+    Arg::block("range", &[START, Arg::block("end-unit-block", &[END, UNIT]).optional()]).optional();
+
 const UNIT: Arg =
     Arg::oneof("unit", &[Arg::pure_token("byte", "BYTE"), Arg::pure_token("bit", "BIT")])
         .since("7.0.0")
@@ -95,7 +98,7 @@ pub const SPECS: &[Spec] = &[
             PER_LENGTH,
             "Counts the 1 bits in a string or in a range of it",
         )
-        .args(&[KEY, Arg::block("range", &[START, END, UNIT]).optional()]),
+        .args(&[KEY, RANGE]),
     bitmap_spec("bitpos", -3, &[Readonly], ExecKind::Slot(bitmap::bitpos))
         .keys(READ_KEY)
         .docs(
@@ -104,12 +107,7 @@ pub const SPECS: &[Spec] = &[
             PER_LENGTH,
             "Finds the first 1 or 0 bit in a string or in a range of it",
         )
-        .args(&[
-            KEY,
-            BIT,
-            Arg::block("range", &[START, Arg::block("end-unit-block", &[END, UNIT]).optional()])
-                .optional(),
-        ]),
+        .args(&[KEY, BIT, RANGE]),
     bitmap_spec("bitop", -4, &[Write, Denyoom], ExecKind::Slot(bitmap::bitop))
         .keys(&[KeySpec::at(2, &[Ow, Update]), KeySpec::from(3, 1, &[Ro, Exposed])])
         .docs(

@@ -166,6 +166,7 @@ fn wrong_type_is_rejected_or_ignored_as_in_redis() {
         "SETBIT l 0 1",
         "GETBIT l 0",
         "BITCOUNT l",
+        "BITCOUNT l 0",
         "BITCOUNT l 0 1",
         "BITPOS l 1",
         "BITPOS l 1 0",
@@ -202,7 +203,7 @@ fn wrong_type_is_rejected_or_ignored_as_in_redis() {
             ),
         ),
         // As in Redis 7.2. The version behind the transcripts still looks up the key first.
-        ("BITCOUNT l 0", "-ERR syntax error\r\n"),
+        ("BITCOUNT l 0 0 x", "-ERR syntax error\r\n"),
         ("BITCOUNT none x 0", "-ERR value is not an integer or out of range\r\n"),
         ("BITCOUNT none 0 0 x", "-ERR syntax error\r\n"),
         ("BITPOS l 1 x", "-ERR value is not an integer or out of range\r\n"),

@@ -52,6 +52,13 @@ pub(in crate::server) fn run(
             out.verbatim(&(session.client.line(session.batch.now(), args) + "\n"));
             Ok(())
         }
+        handler::Client::Capa => {
+            // As in Valkey, unknown capabilities are ignored, and not even RESET withdraws one.
+            let follows_redirects = args[2..].iter().any(|word| is_keyword(word, "redirect"));
+            session.client.attributes.lock().follows_redirects |= follows_redirects;
+            out.ok();
+            Ok(())
+        }
         handler::Client::SetName => set_name(session, args, out),
         handler::Client::SetInfo => set_library(session, args, out),
         handler::Client::List => list(server, session, args, out),

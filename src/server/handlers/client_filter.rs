@@ -33,7 +33,7 @@ enum ClientProperty<'a> {
     LibraryVersion(&'a [u8]),
     Database(i64),
     Flags(&'a [u8]),
-    /// Letters of CLIENT CAPA, which no client has here.
+    /// Letters of CLIENT CAPA. The only one is `r`, for `redirect`.
     Capabilities(&'a [u8]),
     /// At least this many seconds since it connected, or since its last request.
     Age(u64),
@@ -215,7 +215,9 @@ impl<'a> ClientProperty<'a> {
                 let flags = client.flags();
                 letters.iter().all(|letter| flags.as_bytes().contains(letter))
             }
-            ClientProperty::Capabilities(letters) => letters.is_empty(),
+            ClientProperty::Capabilities(letters) => {
+                letters.is_empty() || attributes().follows_redirects
+            }
             ClientProperty::Age(seconds) => client.age_s(now) >= seconds,
             ClientProperty::Idle(seconds) => client.idle_s(now) >= seconds,
         }
