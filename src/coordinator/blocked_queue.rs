@@ -15,6 +15,7 @@
 //! Invariants:
 //! - Among the waiters for one kind of value, or of one consumer group, at one key, only the first
 //!   runs, so none overtakes another. Plain readers of a stream take nothing away, and run together.
+//!   An idle entry goes to the first of the consumers that claim soonest.
 //! - Waiters are indexed by what they wait for, so a change visits none that it cannot serve.
 //! - No wakeup is lost. A waiter that is running when a key changes learns of it on return, and a
 //!   queued waiter is found by the writer.
@@ -81,6 +82,8 @@ pub enum WaitCondition {
     EntryAfter(StreamId),
     /// An entry for this consumer group, or the group's removal.
     Group(Vec<u8>),
+    /// The same, or a pending entry of the group that has been idle for this many milliseconds.
+    GroupOrIdle(Vec<u8>, u64),
 }
 
 /// A waiter that was removed from its queues.
@@ -133,6 +136,8 @@ struct KeyWaiters {
     /// By the discriminant of the kind.
     by_kind: BTreeSet<(u8, WaiterId)>,
     by_group: BTreeMap<Vec<u8>, BTreeSet<WaiterId>>,
+    /// Those of each group that also claim entries, by the idle time that they wait for.
+    by_idle: BTreeMap<Vec<u8>, BTreeSet<(u64, WaiterId)>>,
     /// The plain readers that are not running.
     by_id: BTreeSet<(StreamId, WaiterId)>,
 }
@@ -142,6 +147,10 @@ impl KeyWaiters {
         match condition {
             WaitCondition::Value(kind) => self.by_kind.insert((*kind as u8, id)),
             WaitCondition::Group(name) => self.by_group.entry(name.clone()).or_default().insert(id),
+            WaitCondition::GroupOrIdle(name, idle_ms) => {
+                self.by_group.entry(name.clone()).or_default().insert(id);
+                self.by_idle.entry(name.clone()).or_default().insert((*idle_ms, id))
+            }
             WaitCondition::EntryAfter(_) if is_running => return,
             WaitCondition::EntryAfter(after) => self.by_id.insert((*after, id)),
         };
@@ -151,14 +160,30 @@ impl KeyWaiters {
         match condition {
             WaitCondition::Value(kind) => _ = self.by_kind.remove(&(*kind as u8, id)),
             WaitCondition::EntryAfter(after) => _ = self.by_id.remove(&(*after, id)),
-            WaitCondition::Group(name) => {
-                if self.by_group.get_mut(name).is_some_and(|ids| ids.remove(&id) && ids.is_empty())
-                {
-                    self.by_group.remove(name);
-                }
+            WaitCondition::Group(name) => remove_from_group(&mut self.by_group, name, &id),
+            WaitCondition::GroupOrIdle(name, idle_ms) => {
+                remove_from_group(&mut self.by_group, name, &id);
+                remove_from_group(&mut self.by_idle, name, &(*idle_ms, id));
             }
         }
     }
+}
+
+fn remove_from_group<T: Ord>(groups: &mut BTreeMap<Vec<u8>, BTreeSet<T>>, name: &[u8], item: &T) {
+    if groups.get_mut(name).is_some_and(|items| items.remove(item) && items.is_empty()) {
+        groups.remove(name);
+    }
+}
+
+/// What the waiters of one key wait for.
+#[derive(PartialEq, Eq, Debug)]
+pub struct KeyDemand {
+    /// Whether some of them pop.
+    pub has_poppers: bool,
+    /// Whether plain readers of a stream are queued.
+    pub has_readers: bool,
+    /// The consumer groups, each with the least idle time at which one of its waiters claims.
+    pub groups: Vec<(Vec<u8>, Option<u64>)>,
 }
 
 fn queue_of<'q>(queues: &'q mut HashMap<Vec<u8>, KeyWaiters>, key: &[u8]) -> &'q mut KeyWaiters {
@@ -233,10 +258,12 @@ impl<T> BlockedQueue<T> {
         true
     }
 
-    /// Whether `key` has waiters that pop, whether it has queued readers, and its waiting groups.
-    pub fn demand(&self, key: &[u8]) -> Option<(bool, bool, Vec<Vec<u8>>)> {
-        let KeyWaiters { by_kind, by_id, by_group, .. } = self.queues.get(key)?;
-        Some((!by_kind.is_empty(), !by_id.is_empty(), by_group.keys().cloned().collect()))
+    /// What the waiters of `key` wait for, if it has any.
+    pub fn demand(&self, key: &[u8]) -> Option<KeyDemand> {
+        let KeyWaiters { by_kind, by_id, by_group, by_idle, .. } = self.queues.get(key)?;
+        let least_idle_ms = |name| Some(by_idle.get(name)?.first()?.0);
+        let groups = by_group.keys().map(|name| (name.clone(), least_idle_ms(name))).collect();
+        Some(KeyDemand { has_poppers: !by_kind.is_empty(), has_readers: !by_id.is_empty(), groups })
     }
 
     /// The keys at which consumer groups wait. Only their waiters react to a key's removal.
@@ -255,6 +282,9 @@ impl<T> BlockedQueue<T> {
             }
             WaitCondition::EntryAfter(id) => queue.by_id.first().filter(|first| first.0 <= id)?.1,
             WaitCondition::Group(ref name) => *queue.by_group.get(name)?.first()?,
+            WaitCondition::GroupOrIdle(ref name, idle_ms) => {
+                queue.by_idle.get(name)?.first().filter(|first| first.0 <= idle_ms)?.1
+            }
         };
         let waiter = self.waiters.get_mut(&id).filter(|one| one.state == WaiterState::Queued)?;
         waiter.state = WaiterState::Running { since: Some(self.changes), unblock: None };
@@ -378,6 +408,24 @@ mod tests {
         assert_eq!(start_all(group("h")), [6]);
         assert_eq!(blocked.requeue(3), RequeueOutcome::Queued);
         assert_eq!(blocked.start_next(b"s", &after(2)), Some((3, &())));
+    }
+
+    #[test]
+    fn idle_entry_starts_the_first_consumer_that_claims_soonest() {
+        let (group, idle) =
+            (WaitCondition::Group("g".into()), |ms| WaitCondition::GroupOrIdle("g".into(), ms));
+        let mut blocked = BlockedQueue::default();
+        for condition in [group.clone(), idle(90), idle(50), idle(50)] {
+            blocked.enqueue(vec![(b"s".to_vec(), condition)], false, ());
+        }
+        let least_idle_ms = |blocked: &BlockedQueue<()>| blocked.demand(b"s").unwrap().groups[0].1;
+        assert_eq!(least_idle_ms(&blocked), Some(50));
+        assert_eq!(blocked.start_next(b"s", &idle(49)), None);
+        assert_eq!(blocked.start_next(b"s", &idle(50)), Some((3, &())));
+        assert_eq!(blocked.start_next(b"s", &idle(99)), None, "one runs at a time");
+        [1, 3, 4].into_iter().for_each(|id| _ = blocked.remove(id));
+        assert_eq!(least_idle_ms(&blocked), Some(90));
+        assert_eq!(blocked.start_next(b"s", &group), Some((2, &())), "it takes new entries too");
     }
 
     fn enqueue_list(blocked: &mut BlockedQueue<char>, keys: &[&[u8]], name: char) -> WaiterId {

@@ -17,8 +17,25 @@ pub(super) fn reply_id(id: StreamId, reply: &mut Reply) {
 
 /// Writes an entry's id, and an array of its fields and values.
 pub(super) fn reply_entry(entry: &StreamEntry<'_>, reply: &mut Reply) {
-    let fields = entry.fields();
     reply.array(2);
+    reply_id_and_fields(entry, reply);
+}
+
+/// The same with the time since the entry's last delivery, and the number of its deliveries.
+pub(super) fn reply_entry_with_deliveries(
+    entry: &StreamEntry<'_>,
+    (idle_ms, count): (i64, i64),
+    reply: &mut Reply,
+) {
+    reply.array(4);
+    reply_id_and_fields(entry, reply);
+    reply.integer(idle_ms);
+    reply.integer(count);
+}
+
+#[inline]
+fn reply_id_and_fields(entry: &StreamEntry<'_>, reply: &mut Reply) {
+    let fields = entry.fields();
     reply_id(entry.id, reply);
     reply.array(fields.iter().count());
     fields.iter().for_each(|field| reply.bulk(field));

@@ -17,6 +17,14 @@ pub(super) fn idle_ms(then: UnixMs, now: UnixMs) -> i64 {
     to_integer(now.0.saturating_sub(then.0))
 }
 
+/// The latest time of a delivery that has been idle for `idle_ms_min`; `None` if none can have.
+pub(super) fn idle_since(idle_ms_min: i64, now: UnixMs) -> Option<UnixMs> {
+    match idle_ms_min {
+        ..=0 => Some(UnixMs(u64::MAX)),
+        ms => now.0.checked_sub(ms as u64).map(UnixMs),
+    }
+}
+
 /// Writes the short form.
 fn reply_summary(stream: StreamView<'_>, group: &[u8], reply: &mut Reply) {
     let counts = stream.pending_by_owner(group);
@@ -53,14 +61,9 @@ impl<'a> PendingFilter<'a> {
         let [start, end, count, rest @ ..] = words else { return Err(CommandError::Syntax.into()) };
         let count = parse_i64(count)?.try_into().unwrap_or(0);
         let (ids, owner) = (parse_start(start)?..=parse_end(end)?, rest.first().copied());
-        let (delivered_by, count) = match idle_ms_min {
-            ..=0 => (u64::MAX, count),
-            ms => now.0.checked_sub(ms as u64).map_or((0, 0), |at| (at, count)),
-        };
-        Ok(PendingFilter {
-            query: PendingQuery { ids, owner, delivered_by: UnixMs(delivered_by) },
-            count,
-        })
+        let (delivered_by, count) =
+            idle_since(idle_ms_min, now).map_or((UnixMs(0), 0), |at| (at, count));
+        Ok(PendingFilter { query: PendingQuery { ids, owner, delivered_by }, count })
     }
 }
 

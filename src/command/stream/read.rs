@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::base::time::UnixMs;
 use crate::command::args::blocking::parse_timeout_ms;
 use crate::command::spec::error::CommandError;
 use crate::command::spec::parse::{is_keyword, parse_i64};
@@ -12,6 +13,7 @@ use crate::command::spec::stream_layout::StreamReadLayout;
 use crate::command::spec::{CommandContext, Spec};
 use crate::resp::reply::Protocol;
 use crate::ring::database::name_of;
+use crate::value::number::parse_strict_integer;
 use crate::value::stream::delivery::GroupProgress;
 use crate::value::stream::edits::StreamEdits;
 use crate::value::stream::id::StreamId;
@@ -21,15 +23,18 @@ use crate::value::stream::{ScanOrder, StreamView};
 use crate::value::view::KeyReader;
 
 use super::args::{no_key_or_group, parse_id};
-use super::entry_reply::{ArrayBuilder, reply_entry, reply_id};
+use super::entry_reply::{ArrayBuilder, reply_entry, reply_entry_with_deliveries, reply_id};
 use super::group::Consumer;
 use super::lag::StreamCounts;
-use super::{StreamKey, StreamResult, commit, run};
+use super::pending::{idle_ms, idle_since};
+use super::{StreamKey, StreamResult, commit, run, to_integer};
 
 const GROUP_IN_XREAD: &str =
     "ERR The GROUP option is only supported by XREADGROUP. You called XREAD instead.";
 const NOACK_IN_XREAD: &str =
     "ERR The NOACK option is only supported by XREADGROUP. You called XREAD instead.";
+const CLAIM_IN_XREAD: &str =
+    "ERR The CLAIM option is only supported by XREADGROUP. You called XREAD instead.";
 const UNBALANCED: &str = "ERR Unbalanced 'xread' list of streams: for each stream key an ID, '+', \
                           or '$' must be specified.";
 const UNBALANCED_IN_GROUP: &str = "ERR Unbalanced 'xreadgroup' list of streams: for each stream \
@@ -52,6 +57,8 @@ struct ReadArgs<'a> {
     /// The group and the consumer.
     reader: Option<(&'a [u8], &'a [u8])>,
     skips_ack: bool,
+    /// CLAIM: for how long a pending entry must have been idle to be taken over.
+    idle_ms_min: Option<i64>,
     keys: &'a [&'a [u8]],
     ids: &'a [&'a [u8]],
 }
@@ -64,6 +71,11 @@ impl<'a> ReadArgs<'a> {
             words = match words {
                 [word, ms, rest @ ..] if is_keyword(word, "BLOCK") => {
                     parse_timeout_ms(ms, call.now)?;
+                    rest
+                }
+                [word, ms, rest @ ..] if is_keyword(word, "CLAIM") => {
+                    args.idle_ms_min =
+                        Some(parse_idle_ms_min(is_group.then_some(ms).ok_or(CLAIM_IN_XREAD)?)?);
                     rest
                 }
                 [word, count, rest @ ..] if is_keyword(word, "COUNT") => {
@@ -90,6 +102,14 @@ impl<'a> ReadArgs<'a> {
             };
         }
         Ok(args)
+    }
+}
+
+fn parse_idle_ms_min(text: &[u8]) -> StreamResult<i64> {
+    match parse_strict_integer(text) {
+        None => Err("ERR min-idle-time is not an integer or out of range".into()),
+        Some(..0) => Err("ERR min-idle-time must be a positive integer".into()),
+        Some(ms) => Ok(ms),
     }
 }
 
@@ -153,6 +173,23 @@ pub(crate) fn is_group_ready(views: &dyn KeyReader, name: &[u8], group: &[u8]) -
     })
 }
 
+/// The idle time at which a blocked XREADGROUP claims an entry, if it has that option.
+pub(crate) fn awaited_idle_ms(layout: &StreamReadLayout, args: &[&[u8]]) -> Option<u64> {
+    parse_idle_ms_min(args[layout.claim?]).ok().map(|ms| ms as u64)
+}
+
+/// For how many milliseconds the oldest claimable entry of a group has been idle.
+pub(crate) fn longest_idle_ms(
+    views: &dyn KeyReader,
+    name: &[u8],
+    group: &[u8],
+    now: UnixMs,
+) -> Option<u64> {
+    let key = StreamKey::open(views, name).ok()?;
+    let (_, oldest) = key.stream().oldest_pending(group, UnixMs(u64::MAX), 1).pop()?;
+    Some(idle_ms(oldest.delivered_at, now) as u64)
+}
+
 /// `XREAD [COUNT count] [BLOCK milliseconds] STREAMS key [key …] id [id …]`.
 pub fn xread(call: &mut CommandContext<'_, '_>) {
     run(call, |call| {
@@ -182,7 +219,23 @@ struct GroupRead<'v> {
 }
 
 impl GroupRead<'_> {
-    /// Delivers entries that the group has not passed.
+    /// Takes over the pending entries that have been idle for long enough, the oldest first. Those
+    /// that were deleted from the stream stay pending.
+    fn claim_idle(&mut self, now: UnixMs, idle_ms_min: i64, count: usize) {
+        let GroupRead { stream, consumer, edits, entries } = self;
+        let Some(delivered_by) = idle_since(idle_ms_min, now) else { return };
+        for (id, old) in stream.oldest_pending(consumer.group, delivered_by, count) {
+            let deliveries = (idle_ms(old.delivered_at, now), to_integer(old.count));
+            stream.for_each_with_id(id, |entry| {
+                reply_entry_with_deliveries(&entry, deliveries, entries.item());
+            });
+            let (count, owner) = (old.count.saturating_add(1), consumer.name.into());
+            let delivery = PendingDelivery { delivered_at: now, count, consumer: owner };
+            edits.set_pending(consumer.group, id, &delivery);
+        }
+    }
+
+    /// Delivers entries that the group has not passed, as far as COUNT leaves room.
     fn read_new(
         &mut self,
         call: &CommandContext<'_, '_>,
@@ -190,12 +243,16 @@ impl GroupRead<'_> {
         args: &ReadArgs<'_>,
     ) {
         let GroupRead { stream, consumer, edits, entries } = self;
+        let room @ 1.. = args.count.saturating_sub(entries.len) else { return };
         let (vector, mut counts) = (call.views.version_vector(key), None);
         let (mut at, mut read) = (progress.last_delivered_id(), progress.entries_read());
         let delivery =
             PendingDelivery { delivered_at: call.now, count: 1, consumer: consumer.name.into() };
-        let passed = progress.deliver(*stream, &vector, args.count, |entry| {
-            reply_entry(&entry, entries.item());
+        let passed = progress.deliver(*stream, &vector, room, |entry| {
+            match args.idle_ms_min {
+                None => reply_entry(&entry, entries.item()),
+                Some(_) => reply_entry_with_deliveries(&entry, (0, 0), entries.item()),
+            }
             if !args.skips_ack {
                 edits.set_pending(consumer.group, entry.id, &delivery);
             }
@@ -228,8 +285,8 @@ impl GroupRead<'_> {
     }
 }
 
-/// `XREADGROUP GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key [key …]
-/// id [id …]`. A key that is named twice is read once.
+/// `XREADGROUP GROUP group consumer [COUNT count] [BLOCK milliseconds] [CLAIM min-idle-time]
+/// [NOACK] STREAMS key [key …] id [id …]`. A key that is named twice is read once.
 pub fn xreadgroup(call: &mut CommandContext<'_, '_>) {
     run(call, |call| {
         let args = ReadArgs::parse(call, true)?;
@@ -261,7 +318,12 @@ pub fn xreadgroup(call: &mut CommandContext<'_, '_>) {
             };
             match after {
                 Some(after) => read.read_history(call, *after, args.count),
-                None => read.read_new(call, (name, progress), &args),
+                None => {
+                    if let Some(idle_ms_min) = args.idle_ms_min {
+                        read.claim_idle(call.now, idle_ms_min, args.count);
+                    }
+                    read.read_new(call, (name, progress), &args);
+                }
             }
             let is_active = after.is_none() && read.entries.len > 0;
             let events = read.consumer.touch(&mut read.edits, call.now, is_active);

@@ -256,13 +256,14 @@ pub const SPECS: &[Spec] = &[
         &[Write, Blocking, Movablekeys],
         read::xreadgroup,
         PER_RETURNED,
-        "Delivers new or pending entries to a consumer, and optionally waits for some",
+        "Delivers new, pending or idle entries to a consumer, and optionally waits for some",
     )
     .keys(&[KeySpec::streams(4, &[Ro, Exposed])])
     .args(&[
         Arg::block("group-block", &[GROUP, CONSUMER]).token("GROUP"),
         COUNT,
         BLOCK,
+        Arg::integer("min-idle-time").token("CLAIM").since("8.4.0").optional(),
         Arg::pure_token("noack", "NOACK").optional(),
         KEYS_AND_IDS,
     ]),

@@ -460,3 +460,28 @@ fn empty_poll_resets_idle_but_not_inactive() {
     replica.run(poll);
     assert!(replica.run("XINFO CONSUMERS s g").join(" ").ends_with("idle :0 $8 inactive :5000"));
 }
+
+#[test]
+fn oldest_pending_matches_a_full_sort() {
+    let (mut rng, mut replica, mut pending) = (Rng::with_seed(1), Replica::new(1), Vec::new());
+    replica.run("XGROUP CREATE s g $ MKSTREAM");
+    for ms in 1..=400 {
+        let at = rng.u64(..50);
+        replica.run(&format!("XADD s {ms} f v"));
+        replica.run(&format!("XCLAIM s g c 0 {ms} TIME {at} FORCE"));
+        match rng.u8(..5) {
+            0 => _ = replica.run(&format!("XDEL s {ms}")),
+            _ => pending.push((at, ms)),
+        }
+    }
+    pending.sort_unstable();
+    let view = replica.view(KEY).expect("a stream");
+    let collection = view.collection(ValueKind::Stream).expect("a stream");
+    for (by, count) in [(u64::MAX, 1), (u64::MAX, 7), (20, 90), (3, 90), (49, usize::MAX)] {
+        let oldest = StreamView::of(&collection).oldest_pending(b"g", UnixMs(by), count);
+        let found: Vec<_> = oldest.iter().map(|(id, one)| (one.delivered_at.0, id.ms)).collect();
+        let expected: Vec<_> =
+            pending.iter().copied().filter(|one| one.0 <= by).take(count).collect();
+        assert_eq!(found, expected, "{count} up to {by}");
+    }
+}

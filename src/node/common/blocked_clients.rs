@@ -1,10 +1,11 @@
 //! The requests blocked on keys on this node, and the replies when they are unblocked.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use crate::base::id::{MemberIndex, VnodeId};
+use crate::base::time::MonotonicMs;
 use crate::command::args::blocking::is_null_reply;
 use crate::command::txn::specs::is_wake_up;
 use crate::coordinator::blocked_queue::{
@@ -65,6 +66,8 @@ pub(in crate::node) struct BlockedTable {
     /// Keys for which a wake-up has been sent. Their other waiters are looked at when they change
     /// again, or at the next tick in case its client has popped elsewhere.
     promised: BTreeSet<Vec<u8>>,
+    /// Streams with consumers that claim, and when the next of their entries is idle for long enough.
+    claim_timers: BTreeMap<Vec<u8>, MonotonicMs>,
     /// Requests returned to peers at shutdown that those have not confirmed yet.
     pub(in crate::node) released: HashSet<(MemberIndex, u64)>,
 }
@@ -235,6 +238,28 @@ impl BlockedClients {
         let mut table = self.table.lock();
         let keys = std::mem::take(&mut table.promised);
         self.defer_keys(&mut table, Vec::from_iter(keys));
+    }
+
+    /// Has the waiters of `key` looked at again no later than the first tick from `at` on.
+    pub(in crate::node) fn set_claim_timer(&self, key: &[u8], at: MonotonicMs) {
+        let mut table = self.table.lock();
+        let timer = table.claim_timers.entry(key.to_vec()).or_insert(at);
+        *timer = at.min(*timer);
+    }
+
+    pub(in crate::node) fn has_claim_timers(&self) -> bool {
+        !self.table.lock().claim_timers.is_empty()
+    }
+
+    /// Makes the keys ready whose timers have run out. Call at each tick.
+    pub(in crate::node) fn fire_claim_timers(&self, now: MonotonicMs) {
+        let (mut table, mut keys) = (self.table.lock(), Vec::new());
+        let BlockedTable { waits, claim_timers, .. } = &mut *table;
+        claim_timers.retain(|key, at| {
+            keys.extend((*at <= now && waits.on_key_changed(key)).then(|| key.clone()));
+            *at > now && waits.has_waiters(key)
+        });
+        self.defer_keys(&mut table, keys);
     }
 
     /// Wakes the consumers of a stream that has expired.

@@ -65,6 +65,7 @@ pub(super) async fn keep_up(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
         if now >= next_tick {
             next_tick = now.next_tick(TICK_MS);
             group.blocked.renew_promised();
+            group.blocked.fire_claim_timers(batch.monotonic);
             expire(&handle.loader, &mut batch).await;
             evict_for_peers(&handle.loader, &mut batch);
             node.finish_overdue(group, now);
@@ -72,6 +73,7 @@ pub(super) async fn keep_up(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
         let has_work = |executor: Arc<Executor>| {
             route == GroupRoute::Serve
                 && (executor.local.has_expiry_within(IDLE_TICK_MS)
+                    || group.blocked.has_claim_timers()
                     || executor.local.txns().is_some_and(|txns| txns.counts().open > 0))
         };
         let is_idle = group.is_idle.load(Ordering::Relaxed)

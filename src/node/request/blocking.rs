@@ -14,7 +14,7 @@
 //! Invariants: a blocked request can be repeated, so it can be moved to another node. It enters
 //! the queues before its keys are read for the last time, so no change is missed
 //! ([`crate::coordinator::blocked_queue`]). A wait ends only by its reply, or by its session or
-//! link: the coordinator has no timer.
+//! link: the coordinator's only timer wakes consumers that claim idle entries.
 
 use std::cell::Cell;
 use std::io;
@@ -28,10 +28,11 @@ use crate::base::time::MonotonicMs;
 use crate::command::args::blocking::{awaited_keys, awaited_kind, is_null_reply};
 use crate::command::spec::stream_layout::StreamReadLayout;
 use crate::command::stream::read::{
-    awaited_ids, is_group_ready, last_entry_id, pinned_id, relative_ids,
+    awaited_idle_ms, awaited_ids, is_group_ready, last_entry_id, longest_idle_ms, pinned_id,
+    relative_ids,
 };
 use crate::command::txn::specs::is_wake_up;
-use crate::coordinator::blocked_queue::{UnblockReason, WaitCondition};
+use crate::coordinator::blocked_queue::{KeyDemand, UnblockReason, WaitCondition};
 use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::node::common::blocked_clients::{BlockedAt, BlockedClient};
 use crate::node::common::forwarded_request::{ForwardedRequest, RemoteBlock, RerouteTime};
@@ -59,7 +60,12 @@ fn conditions_of(request: &Request<'_>, keys: &[&[u8]]) -> Vec<(Vec<u8>, WaitCon
     let (Request { spec, args, .. }, keys) = (request, keys.iter().map(|key| key.to_vec()));
     let condition = match spec.is_stream_read().then(|| StreamReadLayout::of(args)).flatten() {
         None => WaitCondition::Value(awaited_kind(spec)),
-        Some(StreamReadLayout { group: Some(at), .. }) => WaitCondition::Group(args[at].to_vec()),
+        Some(layout @ StreamReadLayout { group: Some(at), .. }) => {
+            match awaited_idle_ms(&layout, args) {
+                None => WaitCondition::Group(args[at].to_vec()),
+                Some(idle_ms) => WaitCondition::GroupOrIdle(args[at].to_vec(), idle_ms),
+            }
+        }
         Some(layout) => {
             let ids = awaited_ids(&layout, args).into_iter();
             return keys.zip(ids.map(WaitCondition::EntryAfter)).collect();
@@ -190,7 +196,7 @@ impl Router {
     /// readers run, and so get that error.
     fn serve_key(&self, batch: &mut Batch, key: &[u8]) {
         let demand = self.local.blocked.table.lock().waits.demand(key);
-        let Some((has_poppers, has_readers, groups)) = demand else { return };
+        let Some(KeyDemand { has_poppers, has_readers, groups }) = demand else { return };
         let vnode = self.cluster.vnode_of(key);
         if has_poppers {
             let read_kind = |keys: &dyn KeyReader| keys.view(key).map(|view| view.kind);
@@ -207,11 +213,21 @@ impl Router {
                 last.unwrap_or(Some(StreamId::MAX))?.predecessor().map(WaitCondition::EntryAfter)
             });
         }
-        for group in groups {
+        for (group, idle_ms_min) in groups {
             self.serve_while(batch, key, vnode, |batch| {
                 let is_ready =
                     self.local.read_loaded(batch, key, |keys| is_group_ready(keys, key, &group));
                 is_ready.unwrap_or(true).then(|| WaitCondition::Group(group.clone()))
+            });
+            let Some(idle_ms_min) = idle_ms_min else { continue };
+            self.serve_while(batch, key, vnode, |batch| {
+                let now = batch.now;
+                let read = |keys: &dyn KeyReader| longest_idle_ms(keys, key, &group, now);
+                let idle_ms = self.local.read_loaded(batch, key, read).ok()??;
+                // Time alone makes an entry claimable, and no write announces that.
+                let at = batch.monotonic.0.saturating_add(idle_ms_min.saturating_sub(idle_ms));
+                self.local.blocked.set_claim_timer(key, MonotonicMs(at));
+                Some(WaitCondition::GroupOrIdle(group.clone(), idle_ms))
             });
         }
     }
@@ -271,6 +287,7 @@ impl Router {
         self.forwarder.inflight.resend_endings(batch);
         self.retry_unserved(batch);
         self.retry_lost_reads(batch);
+        self.local.blocked.fire_claim_timers(batch.monotonic);
         if self.local.blocked.any() {
             self.local.blocked.renew_promised();
             self.reroute_blocked(batch);

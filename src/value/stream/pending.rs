@@ -110,6 +110,34 @@ impl StreamView<'_> {
         counts
     }
 
+    /// The `count` oldest deliveries of a group, of those up to `delivered_by` whose entries exist.
+    /// They are in the order of their times, and then of their ids.
+    pub fn oldest_pending(
+        self,
+        group: &[u8],
+        delivered_by: UnixMs,
+        count: usize,
+    ) -> Vec<(StreamId, PendingDelivery)> {
+        let mut query =
+            PendingQuery { delivered_by, ..PendingQuery::starting_at(StreamId::MIN, None) };
+        let mut oldest = Vec::new();
+        loop {
+            let mut next = None;
+            self.scan_pending(group, &query, |id, delivery| {
+                oldest.extend((self.for_each_with_id(id, |_| {}) > 0).then_some((id, delivery)));
+                let has_room = oldest.len() < count.saturating_mul(2);
+                next = id.successor().filter(|_| !has_room);
+                has_room
+            });
+            oldest.sort_unstable_by_key(|(id, delivery)| (delivery.delivered_at, *id));
+            oldest.truncate(count);
+            // Only an older delivery can still displace one, so the scan skips most of the rest.
+            let limit = oldest.last().and_then(|(_, newest)| newest.delivered_at.0.checked_sub(1));
+            let Some((start, limit)) = next.zip(limit) else { return oldest };
+            (query.ids, query.delivered_by) = (start..=StreamId::MAX, UnixMs(limit));
+        }
+    }
+
     /// Visits the selected deliveries of a group by id, while `visit` returns `true`.
     pub fn scan_pending(
         self,

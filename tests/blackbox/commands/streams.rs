@@ -116,6 +116,48 @@ fn check_blocking_reads(options: Options, nodes: usize) {
     }
 }
 
+/// No write follows the deliveries, so only time can end these waits.
+fn check_blocking_claims(options: Options, nodes: usize) {
+    let cluster = Cluster::with(options.together());
+    for node in 1..=nodes {
+        let mut writer = cluster.client(node % nodes + 1);
+        let read = |consumer: &str, option: &str| {
+            let words = format!("XREADGROUP GROUP g {consumer} BLOCK 0 {option} STREAMS s >");
+            blocked(&cluster, nodes, node, &words)
+        };
+        run_until_accepted(&mut writer, "DEL s");
+        run(&mut writer, "XGROUP CREATE s g $ MKSTREAM");
+        let [mut first, mut plain] = ["first", "plain"].map(|name| read(name, "COUNT 1"));
+        let mut patient = read("patient", "CLAIM 3600000");
+        let [mut second, mut third] = ["second", "third"].map(|name| read(name, "CLAIM 200"));
+        run(&mut writer, "XADD s 1 f job");
+        assert_eq!(values(&received(&mut first)), ["job"]);
+        for (consumer, deliveries) in [(&mut second, 1), (&mut third, 2)] {
+            let lines = received(consumer).lines();
+            let number = |line: &String| line.trim().strip_prefix(':')?.parse::<i64>().ok();
+            let numbers: Vec<_> = lines.iter().filter_map(number).collect();
+            assert!(numbers[0] >= 200 && numbers[1..] == [deliveries], "{lines:?}");
+        }
+
+        // A change of its idle time makes an entry claimable too, and new entries go in turn.
+        let mut last = read("last", "CLAIM 3600000");
+        run(&mut writer, "XCLAIM s g first 0 1 IDLE 3600000");
+        assert_eq!(values(&received(&mut patient)), ["job"]);
+        for (consumer, value) in [(&mut plain, "next"), (&mut last, "final")] {
+            run(&mut writer, &format!("XADD s * f {value}"));
+            assert_eq!(values(&received(consumer)), [value]);
+        }
+    }
+}
+
+#[test]
+fn blocked_consumers_claim_entries_that_become_idle_at_each_level() {
+    check_blocking_claims(Options::new(1, 1, 1, 1), 1);
+    check_blocking_claims(Options::new(3, 3, 1, 2), 3);
+    check_blocking_claims(Options::new(3, 3, 2, 2), 3);
+    check_blocking_claims(Options::new(3, 3, 2, 2).args("--level linear"), 3);
+}
+
 #[test]
 fn blocking_reads_work_on_one_node() {
     check_blocking_reads(Options::new(1, 1, 1, 1), 1);
