@@ -19,6 +19,8 @@ use crate::command::spec::handler::AdminCommand;
 use crate::coordinator::context_check;
 use crate::coordinator::handover::DeathVote;
 use crate::membership::incarnation::{Incarnation, IncarnationTable};
+use crate::node::access::script_denial::ScriptDenial;
+use crate::node::pubsub::monitor::SCRIPT_DENIAL;
 use crate::peer::frame;
 use crate::peer::identity::RemoteIdentity;
 use crate::peer::inbox::{GossipHelloOutcome, LinkRejection, PeerHandler, PersistFuture};
@@ -519,6 +521,16 @@ impl Node {
             }
             Message::Meta { body } => self.on_meta_message(peer, body),
             Message::Region { body } => self.regions.on_message(peer, body),
+            Message::Publish { kind: SCRIPT_DENIAL, channel, text } => {
+                let by = self.executor.inflight.client_of_forward(batch, text);
+                match ScriptDenial::decode(channel) {
+                    Ok(denial) => {
+                        self.access
+                            .record_denial(denial.of_client(by.as_deref(), self.cluster.id()));
+                    }
+                    Err(why) => tracing::error!(%why, "invalid report of a denial from a peer"),
+                }
+            }
             Message::Publish { kind, channel, text }
                 if self.cluster.routes.is_async(peer)
                     && self.regions.try_hold(peer, (kind, channel, text)) => {}

@@ -10,6 +10,7 @@ use bytes::Bytes;
 
 use crate::base::time::UnixMs;
 use crate::command::acl::user::{DEFAULT_USER, User};
+use crate::node::common::command_trace::ClientDescription;
 use crate::node::common::publish_batch::ChannelKind;
 use crate::node::common::reply_queue::ReplyQueue;
 use crate::node::pubsub::tracking::Tracker;
@@ -257,6 +258,12 @@ impl ClientInfo {
     }
 }
 
+impl ClientDescription for ClientInfo {
+    fn address_and_line(&self, now: UnixMs) -> (String, String) {
+        (self.address.to_string(), self.line(now, &[]))
+    }
+}
+
 /// The size of a request in RESP.
 fn request_size(args: &[&[u8]]) -> usize {
     let header = |number: usize| 1 + number.to_string().len() + 2;
@@ -305,6 +312,7 @@ impl ClientRegistry {
             waker: Mutex::default(),
             replies: Arc::default(),
         });
+        client.replies.set_client(Arc::downgrade(&client) as _);
         let mut all = self.all.lock();
         all.insert(id, client.clone());
         if self.is_draining.load(Ordering::Acquire) {

@@ -40,7 +40,7 @@ impl DenialReason {
 pub(crate) struct DenialOrigin {
     /// `toplevel`, `multi` or `lua`.
     pub(crate) context: &'static str,
-    /// Its address; for a script, the node that it is connected to.
+    /// Its address; for a script whose client is unknown, the node that sent it.
     pub(crate) address: String,
     /// Its line in CLIENT LIST.
     pub(crate) client_info: String,
@@ -61,6 +61,21 @@ pub(super) fn shortened(name: &[u8]) -> &[u8] {
     &name[..name.len().min(NAME_SIZE_MAX)]
 }
 
+/// What kind of thing a request was denied, and its shortened name.
+pub(super) fn reason_and_object<'a>(
+    denial: Denial,
+    spec: &Spec,
+    args: &[&'a [u8]],
+) -> (DenialReason, &'a [u8]) {
+    let (reason, object) = match denial {
+        Denial::Command => (DenialReason::Command, spec.name.as_bytes()),
+        Denial::Key(at) => (DenialReason::Key, args[at]),
+        Denial::Channel(at) => (DenialReason::Channel, args[at]),
+        Denial::SortPattern(_) | Denial::AllKeys => (DenialReason::Key, &b"*"[..]),
+    };
+    (reason, shortened(object))
+}
+
 impl DeniedAccess {
     /// A failed login by `command`.
     pub(crate) fn login(user: &[u8], command: &'static str, origin: DenialOrigin) -> DeniedAccess {
@@ -75,13 +90,8 @@ impl DeniedAccess {
         (spec, args): (&Spec, &[&[u8]]),
         origin: DenialOrigin,
     ) -> DeniedAccess {
-        let (reason, object) = match denial {
-            Denial::Command => (DenialReason::Command, spec.name.as_bytes()),
-            Denial::Key(at) => (DenialReason::Key, args[at]),
-            Denial::Channel(at) => (DenialReason::Channel, args[at]),
-            Denial::SortPattern(_) | Denial::AllKeys => (DenialReason::Key, &b"*"[..]),
-        };
-        let (user, object) = (shortened(user).to_vec(), shortened(object).to_vec());
+        let (reason, object) = reason_and_object(denial, spec, args);
+        let (user, object) = (shortened(user).to_vec(), object.to_vec());
         DeniedAccess { reason, user, command: spec.name, object, origin }
     }
 }

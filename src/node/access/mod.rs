@@ -10,6 +10,7 @@
 
 pub(crate) mod audit_log;
 pub(crate) mod denial_log;
+pub(in crate::node) mod script_denial;
 pub(crate) mod user_change;
 pub(crate) mod user_table;
 

@@ -53,6 +53,8 @@ pub(in crate::node) enum Capability {
     DiskStalls = 25,
     /// Multi-key commands that are forwarded whole, and barriers between exchanges and streams.
     MultiKey = 27,
+    /// Reports of the commands that a forwarded script was denied.
+    ScriptDenials = 33,
 }
 
 /// A set of up to 64 capabilities. Bits that this release does not know have no effect.
@@ -78,6 +80,7 @@ impl Capabilities {
         Capability::PartialValues,
         Capability::Users,
         Capability::UserDeltas,
+        Capability::ScriptDenials,
         Capability::Reports,
         Capability::AuthorWatermarks,
         Capability::Lineage,

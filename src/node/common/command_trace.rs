@@ -7,6 +7,7 @@
 use std::fmt::{Display, Write};
 use std::time::Duration;
 
+use crate::base::time::UnixMs;
 use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::command::spec::parse::is_keyword;
 use crate::config::descriptor::find_setting;
@@ -102,6 +103,12 @@ pub struct SlowCommand {
 /// The SLOWLOG, for the commands of one client.
 pub(crate) trait SlowCommandSink: std::fmt::Debug + Send + Sync {
     fn record(&self, slow: SlowCommand);
+}
+
+/// A client, as the security logs name it.
+pub(crate) trait ClientDescription: Send + Sync {
+    /// Its address, and its line in CLIENT LIST.
+    fn address_and_line(&self, now: UnixMs) -> (String, String);
 }
 
 impl SlowCommand {

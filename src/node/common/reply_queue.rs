@@ -10,7 +10,7 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::{Bytes, BytesMut};
 use smallvec::SmallVec;
@@ -23,7 +23,7 @@ use crate::resp::reply::Protocol;
 use crate::runtime::lock::Mutex;
 
 use super::blocked_clients::BlockedAt;
-use super::command_trace::{SlowCommand, SlowCommandSink};
+use super::command_trace::{ClientDescription, SlowCommand, SlowCommandSink};
 use super::push_queue::PushQueue;
 use super::run_replies::{RunPart, RunReplies};
 
@@ -103,6 +103,7 @@ pub struct ReplyQueue {
     /// Whether there are barriers to take.
     has_barriers: AtomicBool,
     slow_sink: OnceLock<Box<dyn SlowCommandSink>>,
+    client: OnceLock<Weak<dyn ClientDescription>>,
     /// Whether the connection closes instead of sending [`COORDINATOR_LOST_REPLY`], and whether it
     /// has reached such a reply.
     closes_if_lost: AtomicBool,
@@ -325,6 +326,16 @@ impl ReplyQueue {
         if self.has_more.load(Ordering::Relaxed) {
             self.wake();
         }
+    }
+
+    /// Sets the client whose replies these are.
+    pub(crate) fn set_client(&self, client: Weak<dyn ClientDescription>) {
+        self.client.get_or_init(|| client);
+    }
+
+    /// That client, unless its connection has ended.
+    pub(in crate::node) fn client(&self) -> Option<Arc<dyn ClientDescription>> {
+        self.client.get()?.upgrade()
     }
 
     /// Sets where slow commands go at once, so that SLOWLOG has them in the order of their reports.

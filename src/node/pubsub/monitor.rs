@@ -15,6 +15,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 
 use crate::base::id::MemberIndex;
+use crate::node::cluster::capabilities::Capability;
 use crate::node::common::batch::{Batch, ReplyTo};
 use crate::node::common::command_trace::{SlowCommand, monitor_line};
 use crate::node::common::reply_queue::ReplyQueue;
@@ -30,6 +31,9 @@ pub(super) const SCRIPT_CALL: u8 = 5;
 
 /// Peer message kind: a slow command.
 pub(super) const SLOW_COMMAND: u8 = 6;
+
+/// Peer message kind: a command that a script was denied.
+pub(in crate::node) const SCRIPT_DENIAL: u8 = 9;
 
 /// Threshold value that disables slow command reports.
 const NEVER: u32 = u32::MAX;
@@ -148,6 +152,24 @@ impl PubSub {
         let mut frames = BytesMut::new();
         Message::Publish { kind: SCRIPT_CALL, channel: &line, text: &[] }.encode(&mut frames);
         self.send(peer, &frames);
+    }
+
+    /// Reports a script's denial to the peer that has forwarded it as request `id`. Returns `false`
+    /// if that peer is not linked, or would not record it.
+    pub(in crate::node) fn report_script_denial(
+        &self,
+        (peer, id): (MemberIndex, u64),
+        denial: &[u8],
+    ) -> bool {
+        if self.replication.outbox(peer).is_none()
+            || !self.replication.supports(peer, Capability::ScriptDenials)
+        {
+            return false;
+        }
+        let (text, mut frames) = (&id.to_le_bytes()[..], BytesMut::new());
+        Message::Publish { kind: SCRIPT_DENIAL, channel: denial, text }.encode(&mut frames);
+        self.send(peer, &frames);
+        true
     }
 
     /// Sets the SLOWLOG threshold for this node's clients; `None` disables it.

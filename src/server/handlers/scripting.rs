@@ -202,6 +202,8 @@ pub(in crate::server) fn call(
 ) {
     let is_plain = session.login.restricted_user().is_none() && session.tracking.is_none();
     let prepared = if matches!(script_call.source, ScriptRef::Function) || !is_plain {
+        // ACL LOG describes the client while its script runs.
+        session.publish_last_command();
         script_call.prepare(server, session, args, false)
     } else {
         let (source, key_count) = match script_call.find_script(server, args) {

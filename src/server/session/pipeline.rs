@@ -164,6 +164,11 @@ impl Session {
         input > limit
     }
 
+    /// Publishes the running command's name now, and not at the end of the batch.
+    pub(in crate::server) fn publish_last_command(&mut self) {
+        self.set_last_command(self.last_command);
+    }
+
     /// Publishes the last command's name for CLIENT LIST. It is usually unchanged.
     pub(in crate::server) fn set_last_command(&mut self, command: &'static str) {
         if !std::ptr::eq(self.published_command, command) {

@@ -1,7 +1,7 @@
 //! On no route can a user read or write a key that its rules deny. Each test tries every node, so
 //! both the coordinator and the nodes that forward.
 
-use crate::support::client::{Client, Value};
+use crate::support::client::{Client, Value, pairs, text};
 use crate::support::cluster::{Cluster, Options};
 
 use super::users::{assert_closed, log_in, ok};
@@ -48,6 +48,23 @@ fn assert_denied(reply: &Value, what: &str) {
     assert!(text.starts_with("NOPERM") || text.contains("ACL"), "{what}: {text}");
 }
 
+/// The client's own node records the denial once, and names the client.
+fn check_script_denial_is_logged(app: &mut Client, admin: &mut Client) {
+    let info = text(&app.run("CLIENT INFO").unwrap());
+    let address = info.split(' ').find(|field| field.starts_with("addr=")).expect("an address");
+    ok(admin, "ACL LOG RESET");
+    assert_denied(&app.run("EVAL redis.call('get','{k}secret') 1 {k}own").unwrap(), "EVAL");
+    let Value::Array(entries) = admin.run("ACL LOG").unwrap() else { panic!("no array") };
+    let [entry] = &entries.iter().map(pairs).collect::<Vec<_>>()[..] else { panic!("{entries:?}") };
+    assert_eq!(
+        (text(&entry["context"]), text(&entry["object"])),
+        ("lua".into(), "{k}secret".into())
+    );
+    assert_eq!(entry["count"], Value::Integer(1));
+    let client = text(&entry["client-info"]);
+    assert!(client.contains(&format!(" {address} ")) && client.contains(" cmd=eval "), "{client}");
+}
+
 fn check_routes(options: Options, nodes: usize) {
     let cluster = Cluster::with(options);
     let mut admin = cluster.client(1);
@@ -66,6 +83,7 @@ fn check_routes(options: Options, nodes: usize) {
                 assert_denied(&reply, request);
             }
         }
+        check_script_denial_is_logged(&mut app, &mut cluster.client(node));
         check_pipelines(&mut app);
         check_transactions(&mut app, &mut admin);
         let allowed = "EVAL return(redis.call('set',KEYS[1],'1')) 1 {k}own";

@@ -26,7 +26,7 @@ use crate::command::spec::{ExecKind, Spec};
 use crate::command::table::error::LookupError;
 use crate::command::table::resolve;
 use crate::command::txn::{ScriptScope, specs};
-use crate::node::access::denial_log::{DenialOrigin, DeniedAccess};
+use crate::node::access::script_denial::ScriptDenial;
 use crate::node::cluster::Cluster;
 use crate::node::common::ResolvedCommand;
 use crate::node::common::batch::Batch;
@@ -619,7 +619,7 @@ impl TxnExecutor<'_, '_> {
         known.unwrap_or_else(|| Arc::new(User::new(name, RuleOptions::default())))
     }
 
-    /// Checks a command that a script of `user` calls, and logs a denial on this node.
+    /// Checks a command that a script of `user` calls, and logs a denial on the client's node.
     ///
     /// # Errors
     /// The error for the script.
@@ -630,18 +630,15 @@ impl TxnExecutor<'_, '_> {
         args: &[&[u8]],
     ) -> Result<(), Vec<u8>> {
         let Err(denial) = user.check(spec, args) else { return Ok(()) };
-        let routes = &self.executor.cluster.routes;
-        let address = routes.node(self.origin.unwrap_or(routes.me())).to_string();
-        // Client libraries parse this line, and expect these numbers in it.
-        let client_info = format!(
-            "id=0 addr={address} fd=-1 name= age=0 idle=0 flags=N db=0 sub=0 psub=0 ssub=0 \
-             multi=-1 qbuf=0 qbuf-free=0 argv-mem=0 obl=0 oll=0 omem=0 tot-mem=0 cmd={} user={}",
-            spec.name,
-            user.name.escape_ascii()
-        );
-        let origin = DenialOrigin { context: "lua", address, client_info };
-        let denied = DeniedAccess::request(denial, &user.name, (spec, args), origin);
-        self.executor.access.record_denial(denied);
+        let (executor, events) = (self.executor, &self.write.events);
+        let denied = ScriptDenial::new(denial, &user.name, spec, args);
+        let report = |request| executor.pubsub.report_script_denial(request, &denied.encode());
+        if !events.forwarded.is_some_and(report) {
+            let routes = &executor.cluster.routes;
+            let node = routes.node(self.origin.unwrap_or(routes.me()));
+            let client = events.session.as_deref().filter(|_| events.forwarded.is_none());
+            executor.access.record_denial(denied.of_client(client, node));
+        }
         Err(denial.line_in_script(&user.name, spec))
     }
 }
