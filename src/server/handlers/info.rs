@@ -738,7 +738,7 @@ pub(in crate::server) fn keys_by_database(server: &Server) -> BTreeMap<Database,
             server.node.executor.router.engine_of(vnode).store().databases(vnode)
         {
             let sum = all.entry(database).or_default();
-            (sum.live, sum.expiring) = (sum.live + keys.live, sum.expiring + keys.expiring);
+            *sum = sum.plus(keys);
         }
     }
     all.remove(&Database::INTERNAL);
@@ -747,10 +747,12 @@ pub(in crate::server) fn keys_by_database(server: &Server) -> BTreeMap<Database,
 }
 
 fn write_keyspace(server: &Server, text: &mut InfoWriter) {
-    for (database, KeyCounts { live, expiring }) in keys_by_database(server) {
+    for (database, KeyCounts { live, expiring, with_expiring_fields }) in keys_by_database(server) {
         text.field(
             &format!("db{database}"),
-            format_args!("keys={live},expires={expiring},avg_ttl=0"),
+            format_args!(
+                "keys={live},expires={expiring},avg_ttl=0,subexpiry={with_expiring_fields}"
+            ),
         );
     }
 }

@@ -51,6 +51,7 @@ mod fast_path;
 pub mod flush_marker;
 pub(super) mod footprint;
 pub mod gc_watermark;
+mod key_counts;
 pub mod largest_keys;
 mod lazy_free;
 pub mod lock_wait;
@@ -73,6 +74,8 @@ mod watched_absence;
 
 #[cfg(test)]
 pub(crate) mod tests;
+
+pub use key_counts::KeyCounts;
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
@@ -253,6 +256,7 @@ pub(super) struct VnodeState {
     blocks: Footprint,
     live: usize,
     expiring: usize,
+    with_expiring_fields: usize,
     /// Key counts of the databases other than the first.
     other_databases: BTreeMap<Database, KeyCounts>,
     cold: usize,
@@ -275,6 +279,9 @@ impl VnodeState {
         self.live = self.live + usize::from(new.live) - usize::from(old.live);
         self.expiring = self.expiring + usize::from(new.expire_at.is_some())
             - usize::from(old.expire_at.is_some());
+        self.with_expiring_fields = self.with_expiring_fields
+            + usize::from(new.field_expiry.is_some())
+            - usize::from(old.field_expiry.is_some());
         if unlikely!(old.database != Database::FIRST || new.database != Database::FIRST) {
             self.count_in_database(hash, old, false);
             self.count_in_database(hash, new, true);
@@ -332,16 +339,16 @@ impl VnodeState {
     #[cold]
     fn count_in_database(&mut self, hash: u64, stats: &BlockStats, is_added: bool) {
         self.flush_summary.count(hash, stats.database, is_added);
-        let (live, expiring) = (usize::from(stats.live), usize::from(stats.expire_at.is_some()));
-        if stats.database == Database::FIRST || live + expiring == 0 {
+        let key = KeyCounts {
+            live: stats.live.into(),
+            expiring: stats.expire_at.is_some().into(),
+            with_expiring_fields: stats.field_expiry.is_some().into(),
+        };
+        if stats.database == Database::FIRST || key == KeyCounts::default() {
             return;
         }
         let keys = self.other_databases.entry(stats.database).or_default();
-        if is_added {
-            (keys.live, keys.expiring) = (keys.live + live, keys.expiring + expiring);
-        } else {
-            (keys.live, keys.expiring) = (keys.live - live, keys.expiring - expiring);
-        }
+        *keys = if is_added { keys.plus(key) } else { keys.minus(key) };
         if *keys == KeyCounts::default() {
             self.other_databases.remove(&stats.database);
         }
@@ -349,11 +356,9 @@ impl VnodeState {
 
     /// Key counts of the first database.
     fn first_database(&self) -> KeyCounts {
-        let first = KeyCounts { live: self.live, expiring: self.expiring };
-        self.other_databases.values().fold(first, |rest, keys| KeyCounts {
-            live: rest.live - keys.live,
-            expiring: rest.expiring - keys.expiring,
-        })
+        let VnodeState { live, expiring, with_expiring_fields, .. } = *self;
+        let all = KeyCounts { live, expiring, with_expiring_fields };
+        self.other_databases.values().copied().fold(all, KeyCounts::minus)
     }
 
     fn live_in(&self, database: Database) -> usize {
@@ -464,15 +469,6 @@ pub struct VnodeCounts {
     pub cold: usize,
     /// Total size of one State frame per key.
     pub stored: usize,
-}
-
-/// Key counts of one database in one vnode.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct KeyCounts {
-    /// Keys with a value, including expired ones until they are collected.
-    pub live: usize,
-    /// Live keys with a TTL.
-    pub expiring: usize,
 }
 
 impl Store {

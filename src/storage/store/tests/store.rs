@@ -164,6 +164,34 @@ fn reordered_writes_of_a_small_entry_leave_no_single_dots() {
     }
 }
 
+#[test]
+fn hashes_with_expiring_fields_are_counted_through_every_change() {
+    let (store, mut rng, mut count_max) = (Store::new(2, SEED), fastrand::Rng::with_seed(1), 0);
+    let set = |field: u8, expire_at| Edit::Set {
+        name: vec![field].into(),
+        value: b"v".into(),
+        expire_at,
+    };
+    for now in 1..1_000 {
+        let (key, field) = (name(&rng.u8(..6)), rng.u8(..3));
+        let exists = store.read(VNODE, UnixMs(now), |keys| keys.view(&key).is_some());
+        let edit = |edit| Mutation::edit_one(ValueKind::Hash, edit);
+        let change = match rng.u8(..8) {
+            0 if exists => Mutation::Delete,
+            1 if exists => Mutation::Expire(Some(UnixMs(now + 20))),
+            2 if exists => edit(Edit::Remove { name: vec![field].into() }),
+            3 => Mutation::edit(ValueKind::Hash, (3..=255).map(|field| set(field, None))),
+            4 | 5 => edit(set(field, Some(UnixMs(now + rng.u64(1..40))))),
+            _ => edit(set(field, None)),
+        };
+        write(&store, &key, &change, now);
+        check_sums(&store);
+        let counts = store.databases(VNODE).into_iter().map(|(_, keys)| keys.with_expiring_fields);
+        count_max = count_max.max(counts.sum());
+    }
+    assert!(count_max > 3, "{count_max}");
+}
+
 /// Checks the store's counters and Merkle tree against a full scan.
 fn check_sums(store: &Store) {
     let mut tree = MerkleTree::new();
@@ -181,6 +209,7 @@ fn check_sums(store: &Store) {
                     let keys = databases.entry(Database::of(key)).or_default();
                     keys.live += 1;
                     keys.expiring += usize::from(view.expire_at.is_some());
+                    keys.with_expiring_fields += usize::from(entry.first_field_expiry().is_some());
                 }
                 held += 1;
             },
