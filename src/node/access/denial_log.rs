@@ -77,10 +77,14 @@ pub(super) fn reason_and_object<'a>(
 }
 
 impl DeniedAccess {
-    /// A failed login by `command`.
-    pub(crate) fn login(user: &[u8], command: &'static str, origin: DenialOrigin) -> DeniedAccess {
+    /// A failed login by `command`, which the client has `spelled` in any case.
+    pub(crate) fn login(
+        user: &[u8],
+        (command, spelled): (&'static str, &[u8]),
+        origin: DenialOrigin,
+    ) -> DeniedAccess {
         let user = shortened(user).to_vec();
-        DeniedAccess { reason: DenialReason::Auth, user, command, object: command.into(), origin }
+        DeniedAccess { reason: DenialReason::Auth, user, command, object: spelled.into(), origin }
     }
 
     /// A denied request.

@@ -46,7 +46,7 @@ pub(in crate::server) fn auth(
         [_, user, password] => (*user, *password),
         _ => return out.error("ERR syntax error"),
     };
-    match authenticate(server, session, "auth", login) {
+    match authenticate(server, session, ("auth", args[0]), login) {
         Ok(()) => out.ok(),
         Err(why) => out.error(why),
     }
@@ -56,7 +56,7 @@ pub(in crate::server) fn auth(
 fn authenticate(
     server: &Server,
     session: &mut Session,
-    command: &'static str,
+    command: (&'static str, &[u8]),
     (name, password): (&[u8], &[u8]),
 ) -> Result<(), &'static str> {
     let (table, settings) = (server.node.access.table(), server.settings());
@@ -89,7 +89,7 @@ fn authenticate(
              byte-order mark"
         );
     }
-    session.set_last_command(command);
+    session.set_last_command(command.0);
     let origin = session.denial_origin(false);
     server.node.access.record_denial(DeniedAccess::login(name, command, origin));
     Err(WRONG_PASSWORD)
@@ -155,7 +155,7 @@ pub(in crate::server) fn hello(
         Err(text) => return out.error(text),
     };
     if let Some(Err(why)) =
-        hello_args.login.map(|login| authenticate(server, session, "hello", login))
+        hello_args.login.map(|login| authenticate(server, session, ("hello", args[0]), login))
     {
         return out.error(why);
     }

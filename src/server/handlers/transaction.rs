@@ -190,6 +190,7 @@ impl Session {
             let (spec, args) = (queued.spec, &queued.args()[..]);
             // The user may have changed since the command was queued.
             if let Err(denial) = self.login.check(spec, args) {
+                self.set_last_command("exec");
                 self.record_denial(server, denial, (spec, args), true);
                 let mark = local_replies.bytes.len();
                 local_replies.error(denial.line_at_exec());

@@ -40,6 +40,7 @@ impl Session {
     ) {
         match rejection {
             SessionRejection::Denied(denial) => {
+                self.set_last_command(spec.name);
                 self.record_denial(server, denial, (spec, args), false);
                 out.error(denial.line(&self.login.user().name, spec));
             }

@@ -216,7 +216,6 @@ impl Session {
         request: (&'static Spec, &[&[u8]]),
         is_in_multi: bool,
     ) {
-        self.set_last_command(request.0.name);
         let origin = self.denial_origin(is_in_multi);
         let denied = DeniedAccess::request(denial, &self.login.user.name, request, origin);
         server.node.access.record_denial(denied);

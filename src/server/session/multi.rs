@@ -196,6 +196,7 @@ impl Session {
         {
             cold_path();
             queue.is_aborted = true;
+            self.set_last_command(spec.name);
             self.record_denial(server, denial, (spec, args), true);
             let mut line = denial.line(&self.login.user().name, spec);
             if spec.name == "exec" {

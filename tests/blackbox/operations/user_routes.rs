@@ -127,6 +127,10 @@ fn check_transactions(app: &mut Client, admin: &mut Client) {
     let Value::Array(replies) = app.run("EXEC").unwrap() else { panic!("no replies") };
     replies[..2].iter().for_each(|reply| assert_denied(reply, "at EXEC"));
     assert_eq!(replies[2], Value::ok());
+    let Value::Array(entries) = app.run("ACL LOG").unwrap() else { panic!("no array") };
+    let entry = entries.iter().map(pairs).find(|entry| entry["context"] == Value::bulk("multi"));
+    let client = text(&entry.expect("an entry")["client-info"]);
+    assert!(client.contains(" cmd=exec "), "{client}");
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::support::admin::launch_joiner;
-use crate::support::client::{Client, Value};
+use crate::support::client::{Client, Value, pairs};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::poll::until;
 
@@ -192,6 +192,7 @@ fn logs_record_denials_and_changes_without_passwords() {
     let expected =
         expected.map(|(count, why, at)| (Value::Integer(count), Value::bulk(why), Value::bulk(at)));
     assert_eq!(denials.iter().map(summary).collect::<Vec<_>>(), expected);
+    assert_eq!(pairs(&denials[3])["object"], Value::bulk("AUTH"), "as the client has spelled it");
     assert_eq!(admin.info("stats", "acl_access_denied_key").unwrap(), "3");
 
     let mut shown = admin.run("SLOWLOG GET -1").unwrap().text() + &cluster.log_text(1);
