@@ -4,6 +4,7 @@
 //! ```text
 //!  amnesiac ─┬─ has an entry that was made after its restart and committed without it ─► counts
 //!            ├─ all members of the cluster report that the group has never run ────────► counts
+//!            ├─ its disk is only a copy, and all members have reported their logs ─────► counts
 //!            └─ an operator accepts the loss, and its log is the newest ───────────────► leads
 //! ```
 //!
@@ -19,7 +20,7 @@ use crate::linear::lane::{Keep, Seal};
 use crate::linear::message::{GroupRpc, MemberPhase, ReplicaStatus};
 use crate::linear::rules::Rule;
 use crate::raft::config::RaftConfig;
-use crate::raft::log::{LogIndex, Term};
+use crate::raft::log::{LogId, LogIndex, Term};
 use crate::raft::message::{Message, RaftRpc};
 use crate::raft::progress::FollowerProgress;
 
@@ -33,19 +34,27 @@ const RECOVERIES_SHIFT: u32 = 48;
 const STATUS_HEARTBEATS: u64 = 5;
 
 impl<T> Replica<T> {
-    pub(super) fn can_vote(&self) -> bool {
-        self.amnesia.is_none() || !self.options.rules.has(Rule::AmnesiacVotes)
+    /// Whether this member may vote for a log that ends with `last`.
+    pub(super) fn can_vote_for(&self, last: LogId) -> bool {
+        (self.amnesia.is_none() || !self.options.rules.has(Rule::AmnesiacVotes))
+            && !self.is_behind_vacated(last)
+            && !self.is_behind_original(last)
+    }
+
+    /// Whether it is amnesiac for another reason than a copied disk.
+    pub(super) fn has_lasting_amnesia(&self) -> bool {
+        self.has_amnesia() && self.copy_floor.is_none()
     }
 
     pub(super) fn can_campaign(&self) -> bool {
-        self.can_vote()
+        self.can_vote_for(self.raft.log().last())
             && self.phase == LanePhase::Ready
             && !self.is_stopping
             && self.persist_retry_at.is_none()
     }
 
     pub(super) fn become_amnesiac(&mut self) {
-        self.vacated = None;
+        (self.vacated, self.copy_floor) = (None, None);
         self.amnesia = Some(NonZeroU64::MIN | self.rng.next_u64());
         self.persist();
     }
@@ -124,7 +133,10 @@ impl<T> Replica<T> {
 
     // ---- a new group ----
 
-    fn fresh_statuses(&self, now: MonotonicMs) -> impl Iterator<Item = (NodeId, &ReplicaStatus)> {
+    pub(super) fn fresh_statuses(
+        &self,
+        now: MonotonicMs,
+    ) -> impl Iterator<Item = (NodeId, &ReplicaStatus)> {
         let age_max_ms = STATUS_HEARTBEATS * self.options.timing.heartbeat_ms;
         let fresh = self.statuses.iter().filter(move |(_, (_, at))| now.since(*at) < age_max_ms);
         fresh.map(|(node, (status, _))| (*node, status))

@@ -15,6 +15,7 @@
 //! while no command runs.
 
 pub mod amnesia;
+mod copied_disk;
 pub mod disk_space;
 mod divergence;
 mod idle;
@@ -75,12 +76,15 @@ pub struct ReplicaState {
     pub has_amnesia: bool,
     /// Whether its lane may have other entries than the group, under the same terms and indexes.
     pub may_diverge: bool,
+    /// Whether its disk is a copy that it has not compared with the other members yet.
+    pub is_on_copy: bool,
 }
 
 impl Default for ReplicaState {
     /// An empty disk, which may have been wiped.
     fn default() -> ReplicaState {
-        ReplicaState { hard_state: HardState::default(), has_amnesia: true, may_diverge: false }
+        let hard_state = HardState::default();
+        ReplicaState { hard_state, has_amnesia: true, may_diverge: false, is_on_copy: false }
     }
 }
 
@@ -172,6 +176,8 @@ pub struct Replica<T> {
     /// Set while this member is amnesiac.
     amnesia: Option<NonZeroU64>,
     may_diverge: bool,
+    /// Set while a copied disk restricts this member: the newest log that another has reported.
+    copy_floor: Option<LogId>,
     is_set_aside: bool,
     disk_health: DiskHealth,
     /// Set while the state is not persisted: when to try again.
@@ -222,9 +228,11 @@ impl<T> Replica<T> {
             options,
             raft,
             phase: LanePhase::Loading,
-            amnesia: state.has_amnesia.then(|| NonZeroU64::MIN | rng.next_u64()),
+            amnesia: (state.has_amnesia || state.is_on_copy)
+                .then(|| NonZeroU64::MIN | rng.next_u64()),
             rng,
             may_diverge: state.may_diverge,
+            copy_floor: (!state.has_amnesia && state.is_on_copy).then(LogId::default),
             is_set_aside: false,
             disk_health: DiskHealth::Writable,
             persist_retry_at: None,
@@ -459,7 +467,7 @@ impl<T> Replica<T> {
         let is_ready = self.phase == LanePhase::Ready;
         match message.body {
             RaftRpc::PreVote { last } | RaftRpc::RequestVote { last, .. }
-                if !self.can_vote() || self.is_behind_vacated(last) =>
+                if !self.can_vote_for(last) =>
             {
                 return;
             }
@@ -502,7 +510,7 @@ impl<T> Replica<T> {
             self.last_seal = stored.last().clone();
             self.seals = SealTracker::new(self.last_seal.id.index, end);
             (log, self.vacated) = (stored.into_log(), None);
-        } else if self.amnesia.is_none() && self.vacated.is_none() {
+        } else if !self.has_lasting_amnesia() && self.vacated.is_none() {
             self.become_amnesiac();
         }
         let entries = log.entries_after(log.snapshot().last.index, usize::MAX);
@@ -652,6 +660,7 @@ impl<T> Replica<T> {
             }
         }
         self.create_if_new(env);
+        self.review_copy(env);
         self.retry_persist(now);
     }
 
@@ -704,7 +713,7 @@ impl<T> Replica<T> {
     }
 
     fn persist(&mut self) {
-        let (mut hard_state, has_amnesia) = (self.raft.hard_state(), self.has_amnesia());
+        let (mut hard_state, has_amnesia) = (self.raft.hard_state(), self.has_lasting_amnesia());
         if !self.options.rules.has(Rule::VoteKept) {
             hard_state.voted_for = None;
         }
@@ -712,8 +721,9 @@ impl<T> Replica<T> {
         if matches!(self.effects.last(), Some(Effect::Persist(_))) {
             self.effects.pop();
         }
-        let may_diverge = self.may_diverge;
-        self.effects.push(Effect::Persist(ReplicaState { hard_state, has_amnesia, may_diverge }));
+        let (may_diverge, is_on_copy) = (self.may_diverge, self.copy_floor.is_some());
+        let state = ReplicaState { hard_state, has_amnesia, may_diverge, is_on_copy };
+        self.effects.push(Effect::Persist(state));
     }
 
     /// Feeds an input to Raft and handles the resulting effects.

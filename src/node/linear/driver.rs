@@ -158,13 +158,18 @@ struct GroupDriver {
 }
 
 /// Drives a group until it is stopped.
-pub(super) async fn drive_group(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
+pub(super) async fn drive_group(
+    handle: Arc<DriverHandle>,
+    links: Arc<GroupLinks>,
+    is_on_copy: bool,
+) {
     let StoreLoader { node, group, options, .. } = handle.loader.clone();
     let open =
         |loader: &StoreLoader| loader.files.abandon_copy().and_then(|()| loader.files.read_state());
-    let Some(state) = handle.retry("read the state", open).await else {
+    let Some(mut state) = handle.retry("read the state", open).await else {
         return;
     };
+    state.is_on_copy |= is_on_copy && !state.has_amnesia;
     let must_sync = group.spec.fsync == FsyncPolicy::Always;
     let options = Options {
         me: options.node,
@@ -193,7 +198,7 @@ pub(super) async fn drive_group(handle: Arc<DriverHandle>, links: Arc<GroupLinks
         batch: node.batch(),
     };
     // The state must say that entries may be unsynced before any is acknowledged.
-    if !must_sync && state != ReplicaState::default() {
+    if state.is_on_copy || !must_sync && state != ReplicaState::default() {
         driver.apply_all(vec![Effect::Persist(state)]).await;
     }
     driver.follow_topology();

@@ -9,7 +9,7 @@
 //!
 //!  state:  "KVGROUP" │ format u16 = 1 │ amnesia u8 │ term v │ voted v: 0, or node + 1
 //!          │ boot id bytes │ crc32 u32                                     (v = varint)
-//!  amnesia: 0 no · 1 yes · 2 yes, and the WAL may have diverged
+//!  amnesia: 0 no · 1 yes · 2 yes, and the WAL may have diverged · 3 no, but the disk is a copy
 //! ```
 //!
 //! The boot id is that of the machine while the replica acknowledges entries before they are synced.
@@ -42,7 +42,10 @@ pub(crate) struct GroupFiles {
 fn encode_state(state: ReplicaState, boot_id: &str) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
     out.put_u16(FORMAT);
-    out.put_u8(u8::from(state.has_amnesia) + u8::from(state.may_diverge));
+    out.put_u8(match state.has_amnesia {
+        true => 1 + u8::from(state.may_diverge),
+        false => 3 * u8::from(state.is_on_copy),
+    });
     out.put_varint(state.hard_state.term.0);
     out.put_varint(state.hard_state.voted_for.map_or(0, |node| u64::from(node.0) + 1));
     out.put_bytes(boot_id.as_bytes());
@@ -62,10 +65,9 @@ fn decode_state(bytes: &[u8]) -> Result<(ReplicaState, &[u8]), WireError> {
     let (amnesia, term) = (at.u8()?, Term(at.varint()?));
     let voted_for = at.varint()?.checked_sub(1).map(|node| NodeId(node as u16));
     let hard_state = HardState { term, voted_for };
-    Ok((
-        ReplicaState { hard_state, has_amnesia: amnesia > 0, may_diverge: amnesia > 1 },
-        at.bytes()?,
-    ))
+    let (may_diverge, is_on_copy) = (amnesia == 2, amnesia == 3);
+    let has_amnesia = amnesia > 0 && !is_on_copy;
+    Ok((ReplicaState { hard_state, has_amnesia, may_diverge, is_on_copy }, at.bytes()?))
 }
 
 /// Removes a directory; succeeds if it does not exist.
@@ -225,6 +227,7 @@ mod tests {
 
     const STATE: ReplicaState = ReplicaState {
         may_diverge: false,
+        is_on_copy: false,
         hard_state: HardState { term: Term(300), voted_for: Some(NodeId(2)) },
         has_amnesia: false,
     };

@@ -58,6 +58,8 @@ pub(crate) struct LinearService {
     drivers: RwLock<BTreeMap<GroupId, Arc<DriverHandle>>>,
     tasks: Mutex<BTreeMap<GroupId, Task<()>>>,
     is_leaving: AtomicBool,
+    /// Whether the process started on a data directory that may not be its member's last one.
+    is_on_copy: bool,
 }
 
 impl LinearService {
@@ -69,6 +71,7 @@ impl LinearService {
             drivers: RwLock::default(),
             tasks: Mutex::default(),
             is_leaving: AtomicBool::new(false),
+            is_on_copy: !executor.engine.node_state.lineage().is_intact(),
         }
     }
 
@@ -118,7 +121,7 @@ impl LinearService {
             }
             tasks.entry(*id).or_insert_with(|| {
                 spawn(upkeep::keep_up(driver.clone(), self.links.clone()));
-                spawn(drive_group(driver.clone(), self.links.clone()))
+                spawn(drive_group(driver.clone(), self.links.clone(), self.is_on_copy))
             });
         }
         // A directory with a later number belongs to a topology that this node has lost.

@@ -172,6 +172,49 @@ fn majority_on_older_copies_does_not_overrule_the_survivor() {
     });
 }
 
+/// The original has acknowledged a write that the node which it meets first has missed.
+#[test]
+fn older_copy_elects_no_replica_that_has_missed_a_write() {
+    simulate(|| {
+        let (mut cluster, survivor) = start(options(3, ""));
+        let [copied, lagging] = others(survivor);
+        let copy = cluster.copy_dir(copied);
+        cluster.kill(lagging);
+        assert_eq!(run(&cluster, survivor, "SET key kept"), Value::ok());
+        [survivor, copied].iter().for_each(|&node| cluster.kill(node));
+        cluster.put_dir(copied, copy);
+        cluster.launch(lagging);
+        for _ in 0..2 {
+            cluster.launch(copied);
+            thread::sleep(Duration::from_secs(5));
+            await_down(&cluster, lagging);
+            cluster.kill(copied);
+        }
+        [copied, survivor].iter().for_each(|&node| cluster.launch(node));
+        assert_eq!(run(&cluster, lagging, "GET key"), Value::bulk("kept"));
+        await_health(&cluster, &ALL);
+    });
+}
+
+#[test]
+fn cluster_on_copies_continues_the_newest_log() {
+    simulate(|| {
+        for nodes in [1, 3] {
+            let (mut cluster, leader) = start(options(nodes, ""));
+            let all = Vec::from_iter(1..=nodes);
+            let older = Vec::from_iter(all.iter().map(|&node| cluster.copy_dir(node)));
+            assert_eq!(run(&cluster, leader, "SET key kept"), Value::ok());
+            all.iter().for_each(|&node| cluster.kill(node));
+            for (&node, older) in all.iter().zip(older) {
+                let copy = if node == leader { cluster.copy_dir(node) } else { older };
+                cluster.put_dir(node, copy);
+            }
+            all.iter().for_each(|&node| cluster.launch(node));
+            assert_eq!(run(&cluster, 1, "GET key"), Value::bulk("kept"));
+        }
+    });
+}
+
 #[test]
 fn group_of_empty_nodes_does_not_overrule_a_disk_that_returns() {
     simulate(|| {

@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use crate::cli;
 use crate::harness::nodes::WAN_ROUND_TRIP;
 use crate::net::simulated::{self as network, address_of};
-use crate::platform::{Cut, Edge, Testbed};
+use crate::platform::{Cut, Edge, SavedDir, Testbed};
 use crate::runtime::simulator::{self, Machine};
 use crate::simulation::log;
 use crate::storage::log::disk::{Disk, FileMode};
@@ -168,6 +168,16 @@ impl Cluster {
     pub(crate) fn restore(&self, node: usize, backup: &Backup) {
         assert!(!self.is_started(node), "n{node} still runs");
         self.disk(node).replace_by(&backup.0);
+    }
+
+    /// A copy of the files, as `cp` makes it.
+    pub(crate) fn copy_dir(&self, node: usize) -> SavedDir {
+        self.hosts.testbed.copy_dir(node)
+    }
+
+    pub(crate) fn put_dir(&self, node: usize, saved: SavedDir) {
+        assert!(!self.is_started(node), "n{node} still runs");
+        self.hosts.testbed.put_dir(node, saved);
     }
 
     /// Replaces the data directory of a stopped node by its snapshot.
