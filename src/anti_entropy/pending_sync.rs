@@ -87,6 +87,8 @@ pub struct CompletedExchange {
 pub struct StartupState {
     /// Whether the node ran before, and so may have missed writes.
     pub is_restart: bool,
+    /// Whether its directory may be a copy of a running node's, and has not been compared since.
+    pub is_unchecked: bool,
     /// Whether the node has peers but has met none since its data directory was created. The
     /// directory may have been wiped.
     pub has_met_no_peer: bool,
@@ -210,6 +212,8 @@ pub struct PendingSync {
     has_met_no_peer: bool,
     /// Whether a peer has checked, since the start, that the data directory is not an older copy.
     is_directory_verified: bool,
+    /// As in [`StartupState`], until no exchange is pending.
+    is_unchecked: bool,
     /// Whether the initial handshakes have completed or timed out.
     handshakes_done: bool,
     ineligible_until: Option<MonotonicMs>,
@@ -248,6 +252,7 @@ impl PendingSync {
             is_returning: false,
             has_met_no_peer: false,
             is_directory_verified: false,
+            is_unchecked: false,
             handshakes_done: false,
             ineligible_until: None,
             wal_unwritable: false,
@@ -271,7 +276,21 @@ impl PendingSync {
         if startup.is_restart {
             self.schedule_within_region();
         }
+        if startup.is_unchecked {
+            self.schedule_check();
+        }
         self.check_eligibility(out);
+    }
+
+    /// A crash looks like a snapshot of the running node, which lacks writes that the streams will
+    /// not repeat. A watermark that rose before all replicas are compared would erase those.
+    fn schedule_check(&mut self) {
+        self.is_unchecked = true;
+        for (&vnode, others) in &self.other_replicas {
+            for &peer in others {
+                schedule_exchange(&mut self.peers, vnode, peer, &mut self.seq, false);
+            }
+        }
     }
 
     /// The initial handshakes have completed or timed out. Peers that did not connect are declared
@@ -659,6 +678,7 @@ impl PendingSync {
             self.recovery.on_exchanged(vnode, peer, peer_was_eligible);
             self.record_copied(vnode, peer, started_at, peer_was_eligible);
         }
+        self.is_unchecked = self.is_unchecked();
         self.check_gap_repaired(peer, out);
         self.check_eligibility(out);
     }
@@ -793,6 +813,11 @@ impl PendingSync {
             .keys()
             .filter(is_serving)
             .any(|&vnode| self.is_unsettled(vnode) || self.waits_for_other_regions(vnode))
+    }
+
+    /// Whether the next process must [start unchecked](StartupState::is_unchecked) too.
+    pub fn is_unchecked(&self) -> bool {
+        self.is_unchecked && self.peers.values().any(|state| !state.pending.is_empty())
     }
 
     /// Whether an exchange with `peer` is pending.

@@ -302,7 +302,7 @@ fn report_start(settings: &Settings, node: &Node, addresses: &str) {
 async fn close(node: Arc<Node>, node_state: Arc<NodeState>) -> io::Result<()> {
     node.shutdown().await;
     spawn_blocking(move || match node.engine.close() {
-        Ok(true) => node_state.record_clean_shutdown(node.has_lasting_actor()),
+        Ok(true) => node_state.record_clean_shutdown(node.passes_actor_on()),
         // Stopped while loading: nothing was written, and the log is not known to be intact.
         Ok(false) => Ok(()),
         Err(why) => Err(io::Error::other(format!("the log was not closed: {why}"))),

@@ -235,6 +235,7 @@ impl Node {
         let declared_dead = self.engine.node_state.absent_peers().declared_dead;
         let past = StartupState {
             is_restart: losses.was_down,
+            is_unchecked: losses.was_down && !self.engine.node_state.has_inherited_actor(),
             has_met_no_peer: self.repair.has_never_met_peer(),
             abandoned: declared_dead,
         };
@@ -305,9 +306,10 @@ impl Node {
         self.may_reject_clients.load(Ordering::Relaxed)
     }
 
-    /// Whether the node writes under the actor that its next start may inherit.
-    pub(crate) fn has_lasting_actor(&self) -> bool {
+    /// Whether the next start may inherit this one's actor, and trust its directory.
+    pub(crate) fn passes_actor_on(&self) -> bool {
         self.directory_check.has_lasting_actor()
+            && !self.cluster.unsettled.read(|pending| pending.is_unchecked())
     }
 
     /// Hands coordination of this node's vnodes over to other replicas. Call before closing the

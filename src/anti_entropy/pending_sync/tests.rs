@@ -175,7 +175,7 @@ fn failover_waits_for_peers_that_may_have_dead_peers_writes() {
 #[test]
 fn returning_node_is_eligible_after_meeting_a_peer_and_syncing() {
     let mut node = Fixture::new();
-    let past = StartupState { is_restart: true, has_met_no_peer: true, abandoned: BTreeSet::new() };
+    let past = StartupState { is_restart: true, has_met_no_peer: true, ..StartupState::default() };
     assert_eq!(node.apply(|sync, out| sync.on_start(&past, T, out)), [Effect::EligibilityChanged]);
     node.sync.on_link_up(P);
     node.sync.on_gap(P, 0);

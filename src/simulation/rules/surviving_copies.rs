@@ -289,6 +289,53 @@ fn roll_back(cluster: &mut Cluster, nodes: &[usize], snapshots: &[Backup; 3]) {
     nodes.iter().for_each(|&node| cluster.launch(node));
 }
 
+/// Nothing tells the snapshot from a crash. The others keep running, and have confirmed watermarks.
+#[test]
+fn snapshot_of_one_running_node_erases_no_later_write() {
+    simulate(|| {
+        for (node, is_third_down) in [(3, false), (1, false), (3, true)] {
+            let cluster = &mut start(3, EVENTUAL, "");
+            settle();
+            let older = cluster.back_up(node);
+            fill_vnodes(cluster);
+            raise_watermarks(cluster);
+            if is_third_down {
+                cluster.kill(2);
+            }
+            cluster.throttle(node, 20_000);
+            restart_on(cluster, node, &older);
+            if is_third_down {
+                raise_watermarks(cluster);
+                cluster.launch(2);
+            }
+            settle();
+            cluster.throttle(node, 0);
+            assert_key_count(cluster, FILLERS);
+        }
+    });
+}
+
+#[test]
+fn snapshot_that_is_restarted_in_isolation_erases_no_later_write() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        settle();
+        let older = cluster.back_up(3);
+        fill_vnodes(cluster);
+        raise_watermarks(cluster);
+        cluster.partition(&[3], &[1, 2]);
+        restart_on(cluster, 3, &older);
+        settle();
+        assert!(cluster.terminate(3).success());
+        cluster.heal();
+        cluster.throttle(3, 20_000);
+        cluster.launch(3);
+        settle();
+        cluster.throttle(3, 0);
+        assert_key_count(cluster, FILLERS);
+    });
+}
+
 #[test]
 fn disk_that_returns_after_a_rollback_of_all_machines_is_not_erased() {
     simulate(|| {

@@ -205,6 +205,11 @@ impl NodeState {
         })
     }
 
+    /// Whether this start continues one that all members had checked, and that shut down cleanly.
+    pub(crate) fn has_inherited_actor(&self) -> bool {
+        self.has_inherited_actor
+    }
+
     /// The boot number of this incarnation.
     pub(crate) fn boot(&self) -> Boot {
         self.state_file.lock().boot
