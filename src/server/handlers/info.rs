@@ -28,7 +28,7 @@ use crate::resp::reply::Reply;
 use crate::ring::database::Database;
 use crate::runtime::host;
 use crate::runtime::time::{Instant, unix_time};
-use crate::storage::store::KeyCounts;
+use crate::storage::store::key_counts::KeyCounts;
 
 use super::cluster;
 use super::kv_status;

@@ -51,7 +51,7 @@ mod fast_path;
 pub mod flush_marker;
 pub(super) mod footprint;
 pub mod gc_watermark;
-mod key_counts;
+pub mod key_counts;
 pub mod largest_keys;
 mod lazy_free;
 pub mod lock_wait;
@@ -74,8 +74,6 @@ mod watched_absence;
 
 #[cfg(test)]
 pub(crate) mod tests;
-
-pub use key_counts::KeyCounts;
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
@@ -118,6 +116,7 @@ use expiry_index::ExpiryIndex;
 use flush_marker::{FlushMarkers, FlushSummary};
 use footprint::Footprint;
 use gc_watermark::{SLICE_MS, VnodeGc};
+use key_counts::KeyCounts;
 use lazy_free::LazyFreeQueue;
 use page_file::PageFile;
 use point_in_time::VnodeScans;

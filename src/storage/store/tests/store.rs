@@ -17,9 +17,10 @@ use crate::value::mutation::{Amount, Edit, Expire, Mutation};
 use crate::value::record;
 use crate::value::view::{KeyReader, ValueKind};
 
+use crate::storage::store::key_counts::KeyCounts;
 use crate::storage::store::merge::MergeOutcome;
 use crate::storage::store::vnode_write::VnodeWrite;
-use crate::storage::store::{KeyCounts, Store, VnodeCounts};
+use crate::storage::store::{Store, VnodeCounts};
 
 const VNODE: VnodeId = VnodeId(1);
 const SEED: HashSeed = HashSeed(7);
