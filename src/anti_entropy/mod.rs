@@ -7,6 +7,7 @@ pub mod exchange;
 pub mod exchange_lock;
 pub mod gc_watermark;
 pub mod key_list;
+pub mod known_writes;
 pub mod merkle;
 pub mod message;
 pub mod ownership;

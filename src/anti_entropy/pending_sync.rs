@@ -619,6 +619,16 @@ impl PendingSync {
         self.start_pending_exchanges(out);
     }
 
+    /// `peer` was sent old transactions in `vnodes`, whose keys may have been removed since.
+    pub fn on_resent(&mut self, peer: NodeId, vnodes: &BTreeSet<VnodeId>, out: &mut Vec<Effect>) {
+        for vnode in vnodes {
+            if self.other_replicas.get(vnode).is_some_and(|others| others.contains(&peer)) {
+                schedule_exchange(&mut self.peers, *vnode, peer, &mut self.seq, false);
+            }
+        }
+        self.start_pending_exchanges(out);
+    }
+
     fn schedule_replicas(&mut self, vnode: VnodeId) {
         for &peer in self.other_replicas.get(&vnode).into_iter().flatten() {
             schedule_sync(&mut self.peers, vnode, peer, &mut self.seq);
@@ -818,11 +828,6 @@ impl PendingSync {
     /// Whether the next process must [start unchecked](StartupState::is_unchecked) too.
     pub fn is_unchecked(&self) -> bool {
         self.is_unchecked && self.peers.values().any(|state| !state.pending.is_empty())
-    }
-
-    /// Whether an exchange with `peer` is pending.
-    pub fn has_pending_with(&self, peer: NodeId) -> bool {
-        self.peers.get(&peer).is_some_and(|state| !state.pending.is_empty())
     }
 
     /// Whether exchanges may be bringing writes that the streams have left out, key by key.

@@ -484,6 +484,11 @@ impl Node {
             }
             Message::Barrier { id, target } => self.repair.on_barrier(peer, id, target),
             Message::BarrierPassed { id } => self.repair.on_barrier_passed(peer, id),
+            Message::KnownWritesRequest => {
+                let body = &self.repair.known_writes(peer).encode();
+                batch.to(peer).send(&Message::KnownWrites { body });
+            }
+            Message::KnownWrites { body } => self.repair.on_known_writes(peer, body),
             Message::GcWatermarks { body } => self.repair.on_gc_watermarks(peer, body),
             Message::PutAck { id, ok } => match self.replication.take_put_rpc(peer, id) {
                 Some(PendingRpc::Hint(sent)) => self.repair.on_hint_ack(&sent, ok),

@@ -374,14 +374,8 @@ async fn connect_at(
     let limit = shared.options.proof_timeout();
     let mut socket = negotiation::connect(&shared.identity, slot.node, at, &shared.options).await?;
     let outcome = timeout(limit, initiate_handshake(shared, me, slot, at, &mut socket)).await;
-    match outcome.unwrap_or(Err(HandshakeError::Timeout)) {
-        Ok(link) => Ok((link, socket)),
-        Err(error) => {
-            let _ =
-                timeout(CLOSE_FLUSH_TIMEOUT, handshake::send_rejection(&mut socket, &error)).await;
-            Err(DownReason::Handshake(error))
-        }
-    }
+    let link = outcome.unwrap_or(Err(HandshakeError::Timeout)).map_err(DownReason::Handshake)?;
+    Ok((link, socket))
 }
 
 /// The initiator's handshake.
@@ -394,8 +388,13 @@ async fn initiate_handshake(
 ) -> Result<ActiveLink, HandshakeError> {
     let nonce = shared.identity.nonce();
     let ours = shared.inbox.handshake_payload(slot.node);
-    let (remote, theirs) =
-        handshake::initiate(socket, &me, slot.node, LinkChannel::Data, nonce, &ours).await?;
+    let outcome =
+        handshake::initiate(socket, &me, slot.node, LinkChannel::Data, nonce, &ours).await;
+    // Later rejections are silent: the acceptor's link is up, and would read one as a frame.
+    if let Err(error) = &outcome {
+        let _ = timeout(CLOSE_FLUSH_TIMEOUT, handshake::send_rejection(socket, error)).await;
+    }
+    let (remote, theirs) = outcome?;
     if shared.addresses.record_found(slot.node, at, remote.run_id) {
         shared.inbox.on_peer_moved(slot.node, at);
     }

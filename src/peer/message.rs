@@ -79,6 +79,8 @@ mod kind {
     pub(super) const RESUME_POINTS: u8 = 37;
     pub(super) const BARRIER: u8 = 38;
     pub(super) const BARRIER_PASSED: u8 = 39;
+    pub(super) const KNOWN_WRITES_REQUEST: u8 = 40;
+    pub(super) const KNOWN_WRITES: u8 = 41;
 }
 
 /// How the receiver of a forwarded request routes it.
@@ -368,6 +370,13 @@ pub enum Message<'a> {
     BarrierPassed {
         /// The barrier's id.
         id: u64,
+    },
+    /// Asks for `KnownWrites`. Sent only to peers that know `Barrier`.
+    KnownWritesRequest,
+    /// The writes that the sender is sure to have.
+    KnownWrites {
+        /// Encoded by `anti_entropy::known_writes`.
+        body: &'a [u8],
     },
     /// The acknowledgement of a `Put`.
     PutAck {
@@ -660,6 +669,12 @@ impl<'a> Message<'a> {
             Message::BarrierPassed { id } => {
                 header_with_u64(kind::BARRIER_PASSED, id).finish(&[], out)
             }
+            Message::KnownWritesRequest => {
+                MessageHeader::new(kind::KNOWN_WRITES_REQUEST).finish(&[], out)
+            }
+            Message::KnownWrites { body } => {
+                MessageHeader::new(kind::KNOWN_WRITES).finish(body, out)
+            }
             Message::Region { body } => MessageHeader::new(kind::REGION).finish(body, out),
             Message::Meta { body } => MessageHeader::new(kind::META).finish(body, out),
             Message::Publish { kind, channel, text } => {
@@ -771,6 +786,11 @@ impl<'a> Message<'a> {
                 cursor.end()?;
                 Message::BarrierPassed { id }
             }
+            kind::KNOWN_WRITES_REQUEST => {
+                cursor.end()?;
+                Message::KnownWritesRequest
+            }
+            kind::KNOWN_WRITES => Message::KnownWrites { body: cursor.rest() },
             kind::REGION => Message::Region { body: cursor.rest() },
             kind::META => Message::Meta { body: cursor.rest() },
             kind::PUBLISH => {

@@ -36,3 +36,4 @@ mod stalls;
 pub(crate) mod support;
 mod topology;
 mod users;
+mod whole_reads;

@@ -2,8 +2,8 @@
 //! ([`crate::anti_entropy::pending_sync`]) is behind one lock, because it is rarely updated;
 //! requests read a lock-free flag per vnode.
 //!
-//! Pending exchanges repair key by key. Meanwhile a `READONLY` connection's reads of several keys go
-//! to their coordinator, which serves only once it has the writes of its predecessor.
+//! Exchanges repair a gap key by key. While any is pending, a `READONLY` connection's reads of
+//! several keys go to their coordinator, which serves only once it has the writes of its predecessor.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

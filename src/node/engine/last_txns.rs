@@ -1,4 +1,4 @@
-//! The last transactions in the WAL. A crash may have kept them from the other replicas.
+//! The last transactions in the WAL, which the other replicas may not have yet.
 
 use tracing::warn;
 
@@ -11,6 +11,11 @@ use super::Engine;
 const TAIL_SIZE: u64 = 8 << 20;
 
 impl Engine {
+    /// Whether this process may have stored a transaction of several keys.
+    pub(in crate::node) fn has_stored_txns(&self) -> bool {
+        self.log.as_ref().is_none_or(|log| log.has_txns())
+    }
+
     /// The last transactions of several keys, oldest first, each as one record. Blocks on disk I/O.
     pub(in crate::node) fn read_last_txns(&self) -> Vec<Vec<u8>> {
         let (Some(log), mut txns) = (&self.log, Vec::new()) else { return Vec::new() };

@@ -45,6 +45,7 @@ use crate::storage::store::vnode_read::VnodeRead;
 
 use super::RepairService;
 use super::commands::{DivergenceCheck, Repair};
+use super::held_entries::HeldEntries;
 use super::transfer::{EntryCost, EntryTransfer, ExchangeWork};
 use super::txn_resend::ResendState;
 
@@ -190,6 +191,7 @@ pub(super) struct ExchangeSession {
     running: Vec<ActiveExchange>,
     /// Work that is done as fast as the peer and the budget allow.
     pub(super) work_queue: VecDeque<ExchangeWork>,
+    pub(super) held: HeldEntries,
     pub(super) entry_cost: EntryCost,
     /// Large entries queued for comparison by ranges.
     range_sync_queue: VecDeque<(VnodeId, Option<u32>, u64)>,
@@ -204,6 +206,7 @@ impl ExchangeSession {
             link,
             running: Vec::new(),
             work_queue: VecDeque::new(),
+            held: HeldEntries::default(),
             entry_cost: EntryCost::default(),
             range_sync_queue: VecDeque::new(),
             number: fastrand::u32(..),
@@ -235,8 +238,23 @@ impl ExchangeSession {
         let is_it = |active: &ActiveExchange| active.vnode == vnode && !active.is_dry_run();
         if let Some(at) = self.running.iter().position(is_it) {
             let number = self.running.swap_remove(at).exchange.number();
-            self.work_queue.retain(|work| work.own_number() != Some(number));
+            self.cancel_work(|other| other == Some(number));
         }
+    }
+
+    /// Drops the queued work of the exchanges whose number matches.
+    fn cancel_work(&mut self, is_cancelled: impl Fn(Option<u32>) -> bool) {
+        self.work_queue.retain(|work| !is_cancelled(work.own_number()));
+        self.held.cancel(is_cancelled);
+    }
+
+    fn is_busy(&self) -> bool {
+        !self.work_queue.is_empty() || self.held.has_ready()
+    }
+
+    /// Whether there is work that only the rate limits can hold back.
+    fn has_work(&self) -> bool {
+        self.held.has_ready() || !self.work_queue.is_empty() && !self.held.is_full()
     }
 }
 
@@ -284,15 +302,16 @@ impl RepairService {
         (last_completed > 0).then_some(UnixMs(last_completed))
     }
 
-    /// Spawns an exchange task for each peer without one. A member that reuses a member index
-    /// inherits its task.
+    /// Spawns the exchange and resend tasks of each peer without them. A member that reuses a member
+    /// index inherits its tasks.
     pub(in crate::node) fn spawn_exchanges(self: &Arc<RepairService>) {
         for peer in self.cluster.peers() {
             if self.exchanges.mailbox(peer).has_task.swap(true, Ordering::AcqRel) {
                 continue;
             }
-            let repair = self.clone();
+            let (repair, resender) = (self.clone(), self.clone());
             spawn(async move { repair.exchange_loop(peer).await });
+            spawn(async move { resender.resend_loop(peer).await });
         }
     }
 
@@ -352,12 +371,13 @@ impl RepairService {
 
     /// Cancels the local exchanges of vnodes that are no longer shared with the peer.
     fn cancel_unshared(self: &Arc<RepairService>, session: &mut ExchangeSession) {
-        let gone = |active: &ActiveExchange| !self.is_shared(active.vnode, session.peer);
+        let peer = session.peer;
+        let gone = |active: &ActiveExchange| !self.is_shared(active.vnode, peer);
         while let Some(at) = session.running.iter().position(gone) {
             let active = session.running.swap_remove(at);
             let number = Some(active.exchange.number());
-            session.work_queue.retain(|work| work.own_number() != number);
-            self.abandon_exchanges(session.peer, &mut vec![active]);
+            session.cancel_work(|other| other == number);
+            self.abandon_exchanges(peer, &mut vec![active]);
         }
     }
 
@@ -378,9 +398,6 @@ impl RepairService {
             if mailbox.link_lost.swap(false, Ordering::AcqRel) || link_changed {
                 self.end_session(peer, session.take());
                 session = link.map(|link| ExchangeSession::new(peer, link));
-                if let Some(session) = &mut session {
-                    self.queue_resend(session).await;
-                }
             }
             let Some(session) = &mut session else {
                 self.fail_dry_runs(peer);
@@ -400,6 +417,7 @@ impl RepairService {
     /// Does one piece of due work on a link. Returns whether there was any.
     async fn step(self: &Arc<RepairService>, session: &mut ExchangeSession) -> bool {
         let mailbox = self.exchanges.mailbox(session.peer);
+        self.start_barrier(session);
         let request = mailbox.entry_requests.lock().pop_front();
         if let Some((id, key)) = request {
             // A request that came over a newer link waits for that link's session.
@@ -432,7 +450,7 @@ impl RepairService {
             let peer = self.cluster.routes.node(session.peer);
             debug!(%peer, "exchanges are stalled; restarting them");
             self.abandon_exchanges(session.peer, &mut session.running);
-            session.work_queue.clear();
+            session.cancel_work(|_| true);
             session.range_sync_queue.clear();
         }
         if let Some((vnode, own_number, hash)) = session.range_sync_queue.pop_front() {
@@ -443,7 +461,7 @@ impl RepairService {
             self.begin_exchange(session, vnode, reason).await;
             return true;
         }
-        if !session.work_queue.is_empty() && self.exchange_wait(session).is_none() {
+        if session.has_work() && self.exchange_wait(session).is_none() {
             self.run_next_work(session).await;
             return true;
         }
@@ -456,7 +474,7 @@ impl RepairService {
         let mut max_wait = IDLE_POLL_INTERVAL;
         let due = self.exchanges.schedule.lock().due_at(self.cluster.routes.node(session.peer));
         let open = session.has_capacity(false)
-            && session.work_queue.is_empty()
+            && !session.is_busy()
             && self.replication.can_exchange(session.peer);
         if let Some(due) = due.filter(|_| open) {
             // At least 1 ms: the vnode that is due may be locked.
@@ -471,7 +489,7 @@ impl RepairService {
             max_wait = max_wait.min(Duration::from_millis(backoff_end.since(now)));
         }
 
-        if !session.work_queue.is_empty() {
+        if session.has_work() {
             max_wait = max_wait.min(self.exchange_wait(session).unwrap_or_default());
         }
         max_wait
@@ -487,9 +505,7 @@ impl RepairService {
         }
         // An exchange started while work is queued would only wait, and block other exchanges of
         // its vnode.
-        if !session.has_capacity(false)
-            || !session.work_queue.is_empty()
-            || !self.replication.can_exchange(peer)
+        if !session.has_capacity(false) || session.is_busy() || !self.replication.can_exchange(peer)
         {
             return None;
         }
@@ -745,7 +761,7 @@ impl RepairService {
                 }
                 Effect::SendEntries(hashes) => {
                     let then = effects.drain(..).collect();
-                    let shipment = EntryTransfer { vnode, own_number, hashes, sent: 0, then };
+                    let shipment = EntryTransfer { vnode, own_number, hashes, read: 0, then };
                     session.work_queue.push_back(ExchangeWork::Transfer(shipment));
                 }
                 Effect::SyncRanges(hash) => {

@@ -8,6 +8,7 @@ pub(super) mod exchange;
 pub(super) mod expiry;
 pub mod gc_watermark;
 pub(super) mod handoff;
+mod held_entries;
 pub(super) mod part_transfer;
 pub(super) mod peer_state;
 mod range_sync;

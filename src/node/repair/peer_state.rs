@@ -63,8 +63,8 @@ impl RepairService {
         link: &Arc<Outbox>,
     ) {
         self.update_pending_sync(|pending, _| pending.on_link_up(self.cluster.routes.node(peer)));
-        self.exchanges.mailbox(peer).resend.on_link_up(handshake.is_lossy);
         self.replication.begin_stream(peer, handshake, link);
+        self.exchanges.mailbox(peer).resend.on_link_up(handshake.is_lossy);
         self.replication.update_peer_formats(&self.engine);
         self.start_exchanges_with(peer);
         self.check_caught_up(peer);
@@ -72,6 +72,8 @@ impl RepairService {
 
     /// Handles the loss of the link to `peer`.
     pub(in crate::node) fn end_stream(&self, peer: MemberIndex) {
+        // First, because barriers wait for the peer only as long as it is linked.
+        self.resend_after_loss(peer);
         self.replication.end_stream(peer);
         self.replication.update_peer_formats(&self.engine);
         let now = self.cluster.monotonic_now();
@@ -135,7 +137,6 @@ impl RepairService {
             let node = self.cluster.routes.node(peer);
             self.update_pending_sync_for(0..0, |pending, _| pending.on_delivered(node));
             self.update_peer_state(peer, PeerStateMachine::on_caught_up);
-            self.exchanges.mailbox(peer).resend.on_caught_up();
         }
     }
 

@@ -344,8 +344,8 @@ impl RepairService {
             );
             Some(record)
         });
-        self.wait_for_streams(session, vnode).await;
-        if !self.commit_before_sending(vnode).await {
+        self.pass_barrier(session, vnode).await;
+        if !self.commit_before_sending([vnode]).await {
             return Err(());
         }
         let Some(record) = record else { return Ok(false) };

@@ -24,15 +24,16 @@ use crate::handoff::rate_control;
 use crate::node::common::clock;
 use crate::node::replication::pending_rpc::{PendingRpc, SentEntries};
 use crate::peer::message::{Message as Frame, PUT_FROM_EXCHANGE, PUT_NO_ACK};
+use crate::peer::outbox::Outbox;
 use crate::peer::state::DownReason;
-use crate::runtime::task::spawn_blocking;
+use crate::runtime::task::{spawn, spawn_blocking};
 use crate::runtime::time::{Instant, sleep};
 use crate::storage::store::cold_read::ColdRecord;
 use crate::value::entry::Entry;
 
 use super::RepairService;
 use super::exchange::ExchangeSession;
-use super::txn_resend::TxnRecords;
+use super::held_entries::{HeldOutput, HeldStep};
 
 /// No work is done while this much is queued on the link, which client traffic shares.
 const LINK_SHARE_BYTES: usize = 1 << 20;
@@ -75,8 +76,6 @@ pub(super) enum ExchangeWork {
     Compare { vnode: VnodeId, message: Message },
     /// Reports keys whose tombstones are purged here, behind the streams that may have their deletes.
     Remove { vnode: VnodeId, own_number: Option<u32>, message: Message, then: Vec<Effect> },
-    /// [Resends](super::txn_resend) transactions, of which so many have been sent.
-    Resend { txns: TxnRecords, sent: usize },
 }
 
 impl ExchangeWork {
@@ -86,7 +85,7 @@ impl ExchangeWork {
             ExchangeWork::Transfer(EntryTransfer { own_number, .. })
             | ExchangeWork::Remove { own_number, .. }
             | ExchangeWork::List { own_number, .. } => *own_number,
-            ExchangeWork::Compare { .. } | ExchangeWork::Resend { .. } => None,
+            ExchangeWork::Compare { .. } => None,
         }
     }
 }
@@ -98,10 +97,27 @@ pub(super) struct EntryTransfer {
     /// The number of the local exchange; `None` if the peer started it.
     pub(in crate::node) own_number: Option<u32>,
     pub(super) hashes: Vec<u64>,
-    /// How many of them have been sent.
-    pub(super) sent: usize,
+    /// How many of them have been read.
+    pub(super) read: usize,
     /// The effects to apply after the last entry.
     pub(super) then: Vec<Effect>,
+}
+
+/// Entries that were read together.
+pub(super) struct EntryBatch {
+    /// The vnode's GC watermark at that time.
+    watermark: Watermark,
+    records: RecordBuffer,
+    very_large: Vec<(Vec<u8>, Entry)>,
+    /// The keys that have been purged since they were listed.
+    purged: Vec<u64>,
+}
+
+impl EntryBatch {
+    /// Its bytes; more than any limit if it has a very large entry.
+    pub(super) fn size(&self) -> usize {
+        if self.very_large.is_empty() { self.records.bytes.len() } else { usize::MAX }
+    }
 }
 
 /// Moving average of the cost of a session's entries.
@@ -130,20 +146,26 @@ impl EntryCost {
 impl RepairService {
     /// How long to wait before more work may be done; `None` for no wait.
     pub(super) fn exchange_wait(&self, session: &ExchangeSession) -> Option<Duration> {
-        let wait = self.exchanges.budget.lock().wait_ms(self.exchanges.now());
-        let rate_limiter = self.replication.rate_limiter(session.peer);
         if self.is_urgent(session.peer) {
             let purged = self.metrics.removals_forgotten.value();
+            let rate_limiter = self.replication.rate_limiter(session.peer);
             rate_limiter.keep_pace(purged, ENTRIES_PER_DELETE * session.entry_cost.0);
         }
+        self.transfer_wait(session.peer, &session.link)
+    }
+
+    /// How long to wait before more may be sent to `peer`; `None` for no wait.
+    pub(super) fn transfer_wait(&self, peer: MemberIndex, link: &Outbox) -> Option<Duration> {
+        let wait = self.exchanges.budget.lock().wait_ms(self.exchanges.now());
+        let rate_limiter = self.replication.rate_limiter(peer);
         if wait > 0 {
             Some(Duration::from_millis(wait))
-        } else if session.link.queued_bytes() > LINK_SHARE_BYTES {
+        } else if link.queued_bytes() > LINK_SHARE_BYTES {
             Some(LINK_POLL_INTERVAL)
         } else if rate_limiter.allowance() == 0 {
             Some(rate_limiter.wait_time())
         } else if self.cluster.routes.is_moving() {
-            self.cpu_pause(session.peer)
+            self.cpu_pause(peer)
         } else {
             // No CPU pause: few exchanges are due at once, and the longer they take, the more
             // tombstones accumulate.
@@ -151,10 +173,13 @@ impl RepairService {
         }
     }
 
-    /// Does part of the first queued piece of work.
+    /// Sends held entries, or does part of the first queued piece of work.
     pub(super) async fn run_next_work(self: &Arc<RepairService>, session: &mut ExchangeSession) {
+        if let Some(step) = session.held.pop_ready() {
+            return self.send_held(session, step).await;
+        }
         match session.work_queue.pop_front() {
-            Some(ExchangeWork::Transfer(transfer)) => self.transfer_some(session, transfer).await,
+            Some(ExchangeWork::Transfer(transfer)) => self.read_some(session, transfer).await,
             Some(ExchangeWork::List { vnode, own_number, scope, span }) => {
                 let list = self.list_keys(session.peer, vnode, scope, span);
                 let mut effects = Vec::new();
@@ -167,11 +192,9 @@ impl RepairService {
                 self.compare_keys(session, vnode, &message)
             }
             Some(ExchangeWork::Remove { vnode, own_number, message, then }) => {
-                self.wait_for_streams(session, vnode).await;
-                self.send_exchange_message(session, vnode, &message);
-                self.apply_exchange_effects(session, vnode, own_number, then);
+                let (output, then) = (HeldOutput::Removals(message), Some(then));
+                self.hold(session, HeldStep { vnode, own_number, output, then });
             }
-            Some(ExchangeWork::Resend { txns, sent }) => self.resend_some(session, txns, sent),
             None => {}
         }
     }
@@ -190,32 +213,68 @@ impl RepairService {
         self.apply_exchange_effects(session, vnode, None, effects);
     }
 
-    /// Sends some entries, and after the last one applies the effects that follow.
-    async fn transfer_some(
-        self: &Arc<RepairService>,
-        session: &mut ExchangeSession,
-        mut transfer: EntryTransfer,
-    ) {
+    /// Reads some entries, and holds them for a barrier.
+    async fn read_some(&self, session: &mut ExchangeSession, mut transfer: EntryTransfer) {
+        let EntryTransfer { vnode, own_number, .. } = transfer;
         let allowance = self.replication.rate_limiter(session.peer).allowance();
         let count = session.entry_cost.entries_within(allowance);
-        let upto = transfer.hashes.len().min(transfer.sent + count);
-        let some = &transfer.hashes[transfer.sent..upto];
-        if !self.send_entries(session, transfer.vnode, some).await {
+        let upto = transfer.hashes.len().min(transfer.read + count);
+        let some = &transfer.hashes[transfer.read..upto];
+        let Some(entries) = self.read_entries(session.peer, vnode, some).await else {
             // Without them the exchange would be incomplete.
             return session.link.close(DownReason::Aborted);
+        };
+        transfer.read = upto;
+        let mut then = None;
+        match upto < transfer.hashes.len() {
+            true => session.work_queue.push_front(ExchangeWork::Transfer(transfer)),
+            false => then = Some(transfer.then),
         }
-        transfer.sent = upto;
-        session.last_sent = self.exchanges.now();
-        self.renew_exchange_lock(session.peer, transfer.vnode);
-        if upto < transfer.hashes.len() {
-            return session.work_queue.push_front(ExchangeWork::Transfer(transfer));
+        let output = HeldOutput::Entries(entries);
+        self.hold(session, HeldStep { vnode, own_number, output, then });
+    }
+
+    fn hold(&self, session: &mut ExchangeSession, step: HeldStep) {
+        session.held.push(step, self.needs_barrier(session.peer));
+    }
+
+    /// Starts the barrier that the held entries wait for, if one is due.
+    pub(super) fn start_barrier(self: &Arc<RepairService>, session: &mut ExchangeSession) {
+        let Some((vnodes, on_passed)) = session.held.next_barrier() else { return };
+        let (repair, peer, link) = (self.clone(), session.peer, session.link.clone());
+        spawn(async move {
+            repair.wait_for_streams(peer, &vnodes, || !link.is_closed()).await;
+            on_passed();
+            repair.exchanges.mailbox(peer).wake();
+        });
+    }
+
+    /// Waits for a barrier in the session's own task.
+    pub(super) async fn pass_barrier(&self, session: &ExchangeSession, vnode: VnodeId) {
+        let mailbox = self.exchanges.mailbox(session.peer);
+        // The peer acknowledges a dependent record only after this task has answered.
+        let may_wait = || !session.link.is_closed() && !mailbox.has_entry_requests();
+        if self.needs_barrier(session.peer) {
+            self.wait_for_streams(session.peer, &[vnode], may_wait).await;
         }
-        let EntryTransfer { vnode, own_number, mut then, .. } = transfer;
-        // A responder keeps no state, so it has no exchange to update.
-        if let Some(active) = session.active(own_number) {
-            active.exchange.on_entries_sent(&mut then);
+    }
+
+    async fn send_held(self: &Arc<RepairService>, session: &mut ExchangeSession, step: HeldStep) {
+        let HeldStep { vnode, own_number, output, mut then } = step;
+        match output {
+            HeldOutput::Removals(message) => self.send_exchange_message(session, vnode, &message),
+            HeldOutput::Entries(entries) => {
+                if !self.send_batch(session, vnode, entries).await {
+                    return session.link.close(DownReason::Aborted);
+                }
+                self.renew_exchange_lock(session.peer, vnode);
+                // A responder keeps no state, so it has no exchange to update.
+                if let Some((then, active)) = then.as_mut().zip(session.active(own_number)) {
+                    active.exchange.on_entries_sent(then);
+                }
+            }
         }
-        self.apply_exchange_effects(session, vnode, own_number, then);
+        self.apply_exchange_effects(session, vnode, own_number, then.unwrap_or_default());
     }
 
     /// Answers the peer's request `id` for the entry of `key`.
@@ -241,7 +300,11 @@ impl RepairService {
         vnode: VnodeId,
         hashes: &[u64],
     ) -> bool {
-        self.read_and_send(session, vnode, hashes, true).await
+        let Some(entries) = self.read_entries(session.peer, vnode, hashes).await else {
+            return false;
+        };
+        self.pass_barrier(session, vnode).await;
+        self.send_batch(session, vnode, entries).await
     }
 
     /// The same for entries that may overtake the streams.
@@ -251,16 +314,19 @@ impl RepairService {
         vnode: VnodeId,
         hashes: &[u64],
     ) -> bool {
-        self.read_and_send(session, vnode, hashes, false).await
+        match self.read_entries(session.peer, vnode, hashes).await {
+            Some(entries) => self.send_batch(session, vnode, entries).await,
+            None => false,
+        }
     }
 
-    async fn read_and_send(
+    /// Reads the entries with these key hashes; `None` if the disk has failed.
+    async fn read_entries(
         &self,
-        session: &mut ExchangeSession,
+        peer: MemberIndex,
         vnode: VnodeId,
         hashes: &[u64],
-        follows_streams: bool,
-    ) -> bool {
+    ) -> Option<EntryBatch> {
         let mut records = RecordBuffer::default();
         let mut gather = |record: &[u8]| match record.len() > FORWARD_SIZE_MAX {
             false => records.push(record),
@@ -271,15 +337,15 @@ impl RepairService {
             ),
         };
         let (reads_parts, mut very_large) =
-            (self.replication.reads_partial_values(session.peer), Vec::new());
+            (self.replication.reads_partial_values(peer), Vec::new());
         let mut take = |key: &[u8], entry: &Entry| {
             let is_taken = reads_parts && entry.needs_parts();
             very_large.extend(is_taken.then(|| (key.to_vec(), entry.clone())));
             is_taken
         };
-        let (watermark, mut purged, cold) = self.charge_cpu(vnode, TRANSFER_COST, || {
+        let (watermark, purged, cold) = self.charge_cpu(vnode, TRANSFER_COST, || {
             self.engine.store.read(vnode, clock::now(), |keys| {
-                let watermark = self.watermark_for(session.peer, vnode);
+                let watermark = self.watermark_for(peer, vnode);
                 let is_purged = |hash: &u64| watermark.has_authors() && !keys.has_entry(*hash);
                 let purged: Vec<u64> = hashes.iter().copied().filter(is_purged).collect();
                 (watermark, purged, keys.records_of(hashes, &mut take, &mut gather))
@@ -292,18 +358,26 @@ impl RepairService {
                     // If the exchange ended without it, a watermark would declare it deleted.
                     error!(vnode = vnode.0, %why, "cannot read a record from disk; the exchange starts again");
                     sleep(READ_RETRY_DELAY).await;
-                    return false;
+                    return None;
                 }
             }
         }
-        if follows_streams {
-            self.wait_for_streams(session, vnode).await;
-        }
-        if !self.commit_before_sending(vnode).await {
+        Some(EntryBatch { watermark, records, very_large, purged })
+    }
+
+    /// Returns whether the entries were queued on the link.
+    async fn send_batch(
+        &self,
+        session: &mut ExchangeSession,
+        vnode: VnodeId,
+        entries: EntryBatch,
+    ) -> bool {
+        let EntryBatch { watermark, records, very_large, mut purged } = entries;
+        if !self.commit_before_sending([vnode]).await {
             return false;
         }
         if !purged.is_empty() {
-            // They had entries when they were listed. No exchange has the number 0.
+            // No exchange has the number 0.
             purged.sort_unstable();
             let body = ExchangeBody::Collected(watermark.clone(), purged);
             self.send_exchange_message(session, vnode, &Message { exchange: 0, body });
@@ -313,38 +387,40 @@ impl RepairService {
                 return false;
             }
         }
-        records.ends.is_empty() || self.send_records(session, vnode, &watermark, &records)
+        session.entry_cost.record(records.ends.len(), records.cost());
+        records.is_empty()
+            || self.send_records((session.peer, &session.link), vnode, &watermark, &records)
     }
 
-    /// Sends records within the rate limits. Returns whether they were queued on the link.
+    /// Sends records, and charges the rate limits. Returns whether they were queued on the link.
     pub(super) fn send_records(
         &self,
-        session: &mut ExchangeSession,
+        (peer, link): (MemberIndex, &Outbox),
         vnode: VnodeId,
         watermark: &Watermark,
         records: &RecordBuffer,
     ) -> bool {
-        let count = records.ends.len();
-        let cost = rate_control::cost(count, records.bytes.len());
-        let number = self.register_transfer(session.peer, vnode, cost);
+        let number = self.register_transfer(peer, vnode, records.cost());
         let frames = records.frames(vnode, watermark, number);
-        self.metrics.exchange_entries_sent.add(count as u64);
+        self.metrics.exchange_entries_sent.add(records.ends.len() as u64);
         self.metrics.exchange_bytes_sent.add(frames.len() as u64);
         self.exchanges.budget.lock().spend(frames.len());
-        self.replication.rate_limiter(session.peer).on_sent(cost);
-        session.entry_cost.record(count, cost);
-        session.link.append(&frames, 0).is_ok()
+        self.replication.rate_limiter(peer).on_sent(records.cost());
+        link.append(&frames, 0).is_ok()
     }
 
-    /// Waits until what was read of `vnode` is in the WAL. Returns whether it may be sent.
-    pub(super) async fn commit_before_sending(&self, vnode: VnodeId) -> bool {
+    /// Waits until what was read of `vnodes` is in the WAL. Returns whether it may be sent.
+    pub(super) async fn commit_before_sending(
+        &self,
+        vnodes: impl IntoIterator<Item = VnodeId>,
+    ) -> bool {
         // Do not wait for an unwritable WAL: the peer knows that this node is not quorum-eligible,
         // and closing the link each time would leave the node isolated with stale values.
         if self.engine.is_ignoring_changes() {
             return true;
         }
         let mut batch = self.executor.batch();
-        self.engine.require_commit(&mut batch, vnode);
+        vnodes.into_iter().for_each(|vnode| self.engine.require_commit(&mut batch, vnode));
         self.executor.commit_batch(&mut batch).await.is_ok()
     }
 
@@ -418,6 +494,14 @@ impl RecordBuffer {
     pub(super) fn push(&mut self, record: &[u8]) {
         self.bytes.extend_from_slice(record);
         self.ends.push(self.bytes.len());
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.ends.is_empty()
+    }
+
+    fn cost(&self) -> usize {
+        rate_control::cost(self.ends.len(), self.bytes.len())
     }
 
     /// Encodes the records as frames that carry the sender's GC watermark `watermark`. The last is

@@ -400,6 +400,7 @@ async fn link_rejected_by_handler_is_retried() {
         };
         let failed = LinkEvent::Unreachable(B, DownReason::Handshake(error));
         assert!(events_a.has(|event| *event == failed));
+        assert!(!events_b.has(|it| matches!(it, LinkEvent::Down(_, DownReason::Malformed(_)))));
         events_a.assert_alternates(B);
         events_b.assert_alternates(A);
     }

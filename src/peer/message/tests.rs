@@ -82,6 +82,8 @@ impl OwnedTestMessage {
             kind::RESUME_POINTS => Message::ResumePoints { body: bytes },
             kind::BARRIER => Message::Barrier { id, target: NodeId(self.vnode) },
             kind::BARRIER_PASSED => Message::BarrierPassed { id },
+            kind::KNOWN_WRITES_REQUEST => Message::KnownWritesRequest,
+            kind::KNOWN_WRITES => Message::KnownWrites { body: bytes },
             kind::REGION => Message::Region { body: bytes },
             kind::AUTHOR_PROGRESS => Message::AuthorProgress { body: bytes },
             kind::FORK => Message::Fork { fork: id, is_new: a & 1 == 1 },

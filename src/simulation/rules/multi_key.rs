@@ -150,12 +150,17 @@ fn exchange_shows_a_lagging_replica_no_part_of_an_mset() {
     });
 }
 
+/// Two regions that both coordinate: n1 in `eu`, and n4 in `us`.
+fn start_home_any(args: &str) -> Cluster {
+    let options = Options::new(6, 3, 1, 2).together().regions("eu eu eu us us us");
+    Cluster::with(options.args(&format!("--vnodes 16 --home any --uncertain-closes no {args}")))
+}
+
 /// The coordinator in `us` lags in the stream from `eu`, and its neighbours do not.
 #[test]
 fn exchange_shows_another_regions_coordinator_no_part_of_an_mset() {
     simulate(|| {
-        let options = Options::new(6, 3, 1, 2).together().regions("eu eu eu us us us");
-        let cluster = &Cluster::with(options.args("--vnodes 16 --home any --exchange-interval 1"));
+        let cluster = &start_home_any("--exchange-interval 1");
         let mut reader = cluster.client(4);
         for (old, new) in [("a", "b"), ("c", "d"), ("e", "f")] {
             run(cluster, 1, &on_keys("MSET", old));
@@ -167,6 +172,37 @@ fn exchange_shows_another_regions_coordinator_no_part_of_an_mset() {
             cluster.heal();
             await_whole(&mut reader, new);
         }
+    });
+}
+
+/// No link to `us` is new, and nothing there waits for a failover.
+#[test]
+fn other_region_gets_the_last_mset_of_a_dead_coordinator_whole() {
+    simulate(|| {
+        let (cluster, value) = (&mut start_home_any("--exchange-interval 0"), long_value());
+        run(cluster, 1, &on_keys("MSET", "old"));
+        settle();
+        cluster.stall(&[1], &[4, 5, 6]);
+        run(cluster, 1, &on_keys("MSET", &value));
+        cluster.partition(&[1], &[4, 5, 6]);
+        cluster.throttle(4, SLOW_RATE);
+        cluster.kill(1);
+        await_whole(&mut cluster.client(4), &value);
+    });
+}
+
+/// A failover must not wait for megabytes that every replica has.
+#[test]
+fn transactions_that_a_peer_has_are_not_resent() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        (0..20).for_each(|nth| drop(run(cluster, 1, &on_keys("MSET", &nth.to_string()))));
+        settle();
+        crash_during_mset(cluster, &[3], "new");
+        await_whole(&mut cluster.client(3), "new");
+        let log = cluster.log_text(2);
+        let resend = log.lines().find(|line| line.contains("resending")).expect("a resend");
+        assert!(["count=1", "count=2"].iter().any(|count| resend.ends_with(count)), "{resend}");
     });
 }
 

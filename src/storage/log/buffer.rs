@@ -69,6 +69,8 @@ pub(super) struct LaneBuffer {
     pub(super) previous_len: Option<u64>,
     /// Bytes appended since the lane started.
     pub(super) total: u64,
+    /// Whether those include a transaction of several frames.
+    pub(super) has_txns: bool,
     /// In the log of a group, the changes since the last seal: see [`super::entries`].
     pub(super) open_entry: Option<BytesMut>,
 }
@@ -147,6 +149,7 @@ impl LaneBuffer {
         self.append_marks();
         let size = u64::from(prewritten.len()) + frames.len() as u64;
         self.append_mark(&segment::txn_mark(size));
+        self.has_txns |= !frames.is_empty();
         let (segment, offset) = (self.segment, self.offset);
         let position = LogPosition { segment, offset: offset + self.complete_len as u32 };
         assert_eq!(

@@ -394,7 +394,13 @@ impl Lane {
             head + frames.len()
         });
         buffer.record_change(frames.len());
+        buffer.has_txns |= head > 0;
         (LogPosition { offset: place.offset + head as u32, ..place }, buffer.end())
+    }
+
+    /// Whether a transaction of several frames has been appended since the lane started.
+    pub(super) fn has_txns(&self) -> bool {
+        self.buffer.lock().has_txns
     }
 
     /// Appends the end marker, which lets recovery detect the truncation of a closed log.

@@ -8,6 +8,11 @@ use super::scan::{FrameScanner, LaneIdentity, ScanItem};
 use super::segment::read_txn_mark;
 
 impl Log {
+    /// Whether a transaction of several records has been appended since the log started.
+    pub fn has_txns(&self) -> bool {
+        self.core.lanes.iter().any(|lane| lane.has_txns())
+    }
+
     /// Calls `visit` with the State and Join records of each intact transaction that ends in the
     /// last `size` written bytes of its lane, oldest first. Blocks on disk I/O.
     ///

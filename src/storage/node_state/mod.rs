@@ -547,13 +547,13 @@ impl NodeState {
     }
 
     /// Records a clean shutdown: everything is synced and nothing more will change, so the next
-    /// process continues this incarnation. It inherits the lasting actor if `has_used_it`: that has
-    /// shown that no other start had it.
+    /// process continues this incarnation. It inherits the lasting actor if `passes_actor_on`: this
+    /// process has shown that no other start had it, and has compared with all replicas.
     ///
     /// # Errors
     /// The directory cannot be written. The next process starts a new incarnation.
-    pub(crate) fn record_clean_shutdown(&self, has_used_it: bool) -> io::Result<()> {
-        self.update(|state| (state.clean, state.passes_actor_on) = (true, has_used_it))
+    pub(crate) fn record_clean_shutdown(&self, passes_actor_on: bool) -> io::Result<()> {
+        self.update(|state| (state.clean, state.passes_actor_on) = (true, passes_actor_on))
     }
 
     fn with_state<T>(&self, look: impl FnOnce(&NodeStateFile) -> T) -> T {

@@ -101,9 +101,10 @@ impl LostDisksRun<'_> {
         }
         self.write_for(Duration::from_secs(1));
         for _ in 0..self.rng.usize(1..=4) {
-            match self.snapshots.is_empty() || self.rng.u8(..3) > 0 {
-                true => self.change_nodes(false)?,
-                false => self.roll_back()?,
+            match self.rng.u8(..4) {
+                0 if !self.snapshots.is_empty() => self.roll_back()?,
+                1 => self.roll_back_one()?,
+                _ => self.change_nodes(false)?,
             }
             let short = Duration::from_millis(self.rng.u64(..1_500));
             let duration = if self.rng.u8(..3) == 0 { short } else { LONG_PHASE };
@@ -149,6 +150,27 @@ impl LostDisksRun<'_> {
             eventually("the node has loaded", WITHIN, || self.nodes.request(id, "TIME"))?;
         }
         self.totals.add("rollbacks", 1);
+        Ok(())
+    }
+
+    /// Returns one node to a copy or snapshot of its running self, which its peers cannot tell from
+    /// a crash.
+    fn roll_back_one(&mut self) -> Result<(), String> {
+        let Some(&id) = self.rng.choice(&self.running) else { return Ok(()) };
+        self.nodes.signal(id, Signal::STOP);
+        let earlier = match self.is_linear || self.rng.bool() {
+            true => self.nodes.testbed.copy_dir(id),
+            false => self.nodes.testbed.snapshot_dir(id),
+        };
+        self.nodes.signal(id, Signal::CONT);
+        self.write_for(Duration::from_secs(1));
+        self.nodes.stop(id, Signal::KILL)?;
+        self.nodes.log(&format!("n{id} alone returns to what it had a second ago"));
+        self.saved.entry(id).or_default().push(self.nodes.testbed.take_dir(id));
+        self.nodes.testbed.put_dir(id, earlier);
+        self.nodes.launch(id)?;
+        eventually("the node has loaded", WITHIN, || self.nodes.request(id, "TIME"))?;
+        self.totals.add("rollbacks of one node", 1);
         Ok(())
     }
 

@@ -1,0 +1,155 @@
+//! Reads of several keys at every node, while nodes crash and links lag. No reply may show a part of
+//! an MSET. `rules::multi_key` has the set situations.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use fastrand::Rng;
+
+use crate::harness::{StopOnDrop, Totals};
+use crate::platform::thread;
+use crate::support::client::{Client, Value};
+use crate::support::cluster::{Cluster, Options};
+
+use super::seeds::simulate_setups;
+
+/// Each MSET writes the keys of one group. The groups take turns, so a write stays for seconds.
+const GROUPS: usize = 48;
+const GROUP_SIZE: usize = 3;
+const WRITE_INTERVAL: Duration = Duration::from_millis(50);
+
+const FAULTS: usize = 5;
+
+/// In bytes per second: a little more than the clients need, so that a backlog takes its time.
+const SLOW_RATE: u64 = 100_000;
+
+#[derive(Clone, Copy)]
+struct Setup {
+    name: &'static str,
+    r: usize,
+    /// With two regions. All writes come from the first.
+    home: Option<&'static str>,
+}
+
+const SETUPS: [Setup; 4] = [
+    Setup { name: "eventual", r: 1, home: None },
+    Setup { name: "home-any", r: 1, home: Some("any") },
+    Setup { name: "quorum", r: 2, home: None },
+    Setup { name: "home-eu", r: 1, home: Some("eu") },
+];
+
+impl fmt::Display for Setup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name)
+    }
+}
+
+fn keys_of(group: usize) -> impl Iterator<Item = String> {
+    (0..GROUP_SIZE).map(move |nth| format!("{group}:{nth}"))
+}
+
+/// Sends a pipeline, and returns its last reply. Connects first if need be.
+fn request(client: &mut Option<Client>, at: SocketAddr, all: Vec<Vec<String>>) -> Option<Value> {
+    let mut connected = client.take().or_else(|| Client::connect(at).ok())?;
+    let reply = connected.pipeline(all).ok()?.pop();
+    *client = Some(connected);
+    reply
+}
+
+fn write_groups(nodes: &[SocketAddr], mut rng: Rng, is_over: &AtomicBool) {
+    let mut client = None;
+    for nth in (0..).take_while(|_| !is_over.load(Ordering::SeqCst)) {
+        let mut mset = vec!["MSET".to_owned()];
+        mset.extend(keys_of(nth % GROUPS).flat_map(|key| [key, nth.to_string()]));
+        // No reader asks for this key. It makes the write take its time on a slow link.
+        let padding = String::from_iter((0..1_000).map(|_| rng.alphanumeric()));
+        mset.extend([format!("padding:{}", nth % GROUPS), padding]);
+        request(&mut client, nodes[rng.usize(..nodes.len())], vec![mset]);
+        thread::sleep(WRITE_INTERVAL);
+    }
+}
+
+/// Reads all groups again and again, in turn by each kind of request that must see one instant.
+fn read_groups(node: usize, at: SocketAddr, is_over: &AtomicBool, totals: &Totals) {
+    let (keys, mut client) = (Vec::from_iter((0..GROUPS).flat_map(keys_of)), None);
+    let word = |word: &str| vec![word.to_owned()];
+    let mget = [word("MGET"), keys].concat();
+    let kinds = [
+        vec![word("READWRITE"), mget.clone()],
+        vec![word("READONLY"), mget.clone()],
+        vec![word("READWRITE"), word("MULTI"), mget, word("EXEC")],
+    ];
+    for kind in kinds.iter().cycle().take_while(|_| !is_over.load(Ordering::SeqCst)) {
+        if let Some(Value::Array(mut values)) = request(&mut client, at, kind.clone()) {
+            if let [Value::Array(inner)] = &mut values[..] {
+                values = std::mem::take(inner);
+            }
+            for group in values.chunks_exact(GROUP_SIZE) {
+                let how = [&kind[0][0], &kind[1][0]];
+                assert!(group.iter().all(|it| *it == group[0]), "n{node}, {how:?}: {group:?}");
+            }
+            totals.add("replies judged", 1);
+        }
+        thread::sleep(Duration::from_millis(40));
+    }
+}
+
+fn inject_fault(cluster: &mut Cluster, size: usize, rng: &mut Rng) {
+    let pause = |rng: &mut Rng, max_ms| thread::sleep(Duration::from_millis(rng.u64(..max_ms)));
+    // The first node of a region coordinates.
+    let victim = if rng.bool() { 1 } else { rng.usize(1..=size) };
+    let slow = rng.usize(1..=size);
+    cluster.throttle(slow, if rng.bool() { SLOW_RATE } else { 0 });
+    for _ in 0..rng.usize(1..=2) {
+        let lagging = Vec::from_iter((1..=size).filter(|&it| it != victim && rng.bool()));
+        cluster.stall(&[victim], &lagging);
+        pause(rng, 500);
+        match rng.u8(..4) {
+            0 => {
+                cluster.heal();
+                cluster.terminate(victim);
+            }
+            _ => {
+                cluster.partition(&[victim], &lagging);
+                cluster.kill(victim);
+                cluster.heal();
+            }
+        }
+        pause(rng, 6_000);
+        cluster.launch(victim);
+        pause(rng, 3_000);
+    }
+    cluster.throttle(slow, 0);
+    cluster.await_node(victim);
+    cluster.await_settled();
+}
+
+fn run(setup: Setup, seed: u64, totals: &Totals) {
+    let (mut rng, size) = (Rng::with_seed(seed), if setup.home.is_some() { 6 } else { 3 });
+    let mut options = Options::new(size, 3, setup.r, 2).together();
+    let mut args = "--vnodes 16 --layout together --exchange-interval 2".to_owned();
+    if let Some(home) = setup.home {
+        options = options.regions("eu eu eu us us us");
+        args += &format!(" --home {home}");
+    }
+    let (cluster, is_over) = (&mut Cluster::with(options.args(&args)), &AtomicBool::new(false));
+    let nodes = &Vec::from_iter((1..=size).map(|node| cluster.address(node)));
+    thread::scope(|scope| {
+        let (_stop, writer_rng) = (StopOnDrop(is_over), rng.fork());
+        scope.spawn(move || write_groups(&nodes[..3], writer_rng, is_over));
+        for (node, &at) in (1..).zip(nodes) {
+            scope.spawn(move || read_groups(node, at, is_over, totals));
+        }
+        (0..FAULTS).for_each(|_| inject_fault(cluster, size, &mut rng));
+    });
+}
+
+#[test]
+fn no_read_sees_a_part_of_an_mset() {
+    simulate_setups(&SETUPS, SETUPS.len() as u64, |setup, seed, totals| {
+        run(setup, seed, totals);
+        Ok(())
+    });
+}
