@@ -34,6 +34,7 @@ use gc_watermark::GcDriverState;
 use handoff::HandoffState;
 use readiness::ReadinessLog;
 use stream_barrier::StreamBarriers;
+use txn_resend::SharedTail;
 
 /// The background work that makes replicas converge and this node quorum-eligible.
 pub struct RepairService {
@@ -44,6 +45,7 @@ pub struct RepairService {
     metrics: Arc<Metrics>,
     pub(super) exchanges: ExchangeState,
     barriers: StreamBarriers,
+    tail: SharedTail,
     hints: HandoffState,
     gc: GcDriverState,
     /// Maximum bytes of hints stored for unreachable replicas.
@@ -70,6 +72,7 @@ impl RepairService {
             metrics: executor.metrics.clone(),
             exchanges: ExchangeState::new(cluster.id(), interval_ms, rate),
             barriers: StreamBarriers::default(),
+            tail: SharedTail::default(),
             hints: HandoffState::default(),
             gc: GcDriverState::new(cluster),
             hints_max: options.hints_max,

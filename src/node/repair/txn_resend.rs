@@ -14,7 +14,8 @@
 //! for that.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 
 use tokio::sync::Notify;
 use tracing::{error, info};
@@ -44,6 +45,14 @@ const BATCH_COST: usize = 16 << 10;
 
 /// Transactions, each encoded as one record.
 type TxnRecords = Arc<Vec<Vec<u8>>>;
+
+/// The tail of the WAL, read once for all the peers that a lost link has made due.
+#[derive(Debug, Default)]
+pub(super) struct SharedTail {
+    lost_links: AtomicU64,
+    /// With the number of links that had been lost before it was read.
+    last_read: tokio::sync::Mutex<(u64, Weak<Vec<Vec<u8>>>)>,
+}
 
 /// What a peer may have to be resent.
 #[derive(Debug, Default)]
@@ -95,6 +104,7 @@ impl RepairService {
     /// Has the last transactions sent to each peer but `lost`, whose stream is about to end.
     pub(super) fn resend_after_loss(&self, lost: MemberIndex) {
         if self.engine.has_stored_txns() {
+            self.tail.lost_links.fetch_add(1, Ordering::AcqRel);
             for peer in self.cluster.peers().filter(|&peer| peer != lost) {
                 let state = &self.exchanges.mailbox(peer).resend;
                 state.due.lock().lost_links += 1;
@@ -128,10 +138,8 @@ impl RepairService {
         due: &DueResend,
     ) -> Option<()> {
         let mut txns = Vec::from_iter(due.before_crash.clone());
-        let shared = Vec::from_iter(self.cluster.shared_vnodes(peer));
-        if due.lost_links > 0 && self.commit_before_sending(shared).await {
-            let engine = self.engine.clone();
-            txns.extend(spawn_blocking(move || Arc::new(engine.read_last_txns())).await);
+        if due.lost_links > 0 {
+            txns.extend(self.read_tail().await);
         }
         if txns.iter().all(|txns| txns.is_empty()) {
             return Some(());
@@ -150,6 +158,21 @@ impl RepairService {
             self.wait_for_replies(&[peer], node, || true).await;
         }
         (!link.is_closed()).then_some(())
+    }
+
+    /// The last transactions in the WAL; `None` if it has failed.
+    async fn read_tail(&self) -> Option<TxnRecords> {
+        let lost_links = self.tail.lost_links.load(Ordering::Acquire);
+        let mut last_read = self.tail.last_read.lock().await;
+        if let Some(txns) = last_read.1.upgrade().filter(|_| last_read.0 >= lost_links) {
+            return Some(txns);
+        }
+        let vnodes = Vec::from_iter(self.cluster.replica_vnodes());
+        self.commit_before_sending(vnodes).await.then_some(())?;
+        let engine = self.engine.clone();
+        let txns = Arc::new(spawn_blocking(move || engine.read_last_txns()).await.ok()?);
+        *last_read = (lost_links, Arc::downgrade(&txns));
+        Some(txns)
     }
 
     async fn request_known_writes(&self, peer: MemberIndex, link: &Outbox) -> Option<KnownWrites> {
@@ -182,12 +205,14 @@ impl RepairService {
     /// Whether `peer` may lack a part of `txn`. Its own write is the newest in each record.
     fn may_lack(&self, peer: MemberIndex, known: &KnownWrites, txn: &[u8]) -> bool {
         let records = decode_txn(txn).and_then(Result::ok).unwrap_or_default();
-        records.into_iter().filter_map(|record| decode(record).ok()).any(|(key, record)| {
-            let vnode = self.cluster.vnode_of(key);
+        let is_unknown = |record| {
+            let vnode = self.cluster.vnode_of(decode_key(record).ok()?);
+            self.is_shared(vnode, peer).then_some(())?;
+            let (_, record) = decode(record).ok()?;
             let older = Watermark::from(Hlc(record.hlc_max().0.saturating_sub(1)));
-            self.is_shared(vnode, peer)
-                && record.has_write_by(&known.of(vnode).union(&older), |_| true)
-        })
+            Some(record.has_write_by(&known.of(vnode).union(&older), |_| true))
+        };
+        records.into_iter().any(|record| is_unknown(record) == Some(true))
     }
 
     /// Sends `txns` within the rate limits, and returns their vnodes.
