@@ -2,12 +2,21 @@
 
 use crate::simulation::seeds::simulate;
 use crate::support::client::Value;
+use crate::support::cluster::Cluster;
 use crate::support::poll::until;
 
 use super::{EVENTUAL, WITHIN, drop_backlogs, run, settle, start};
 
 /// Beside them, n4 and n5 are fallback replicas.
 const REPLICAS: [usize; 3] = [1, 2, 3];
+
+fn await_hints(cluster: &Cluster, count: &str) {
+    until("the fallback replicas have so many hints", WITHIN, || {
+        let hints = [4, 5].map(|node| cluster.client(node).info("peers", "hints_keys"));
+        let hints = hints.map(|count| count.expect("INFO"));
+        if hints == [count; 2] { Ok(()) } else { Err(format!("{hints:?}")) }
+    });
+}
 
 #[test]
 fn hint_outlives_the_first_replica_that_has_received_it() {
@@ -34,13 +43,11 @@ fn second_increment_on_a_fallback_keeps_the_first() {
             REPLICAS.into_iter().for_each(|node| cluster.kill(node));
             settle();
             run(cluster, 4, "INCR counter");
+            // They are counted at intervals, so the first zero would prove nothing.
+            await_hints(cluster, "1");
             REPLICAS.into_iter().for_each(|node| cluster.launch(node));
             cluster.await_all();
-            until("the hints are delivered", WITHIN, || {
-                let hints = [4, 5].map(|node| cluster.client(node).info("peers", "hints_keys"));
-                let hints = hints.map(|count| count.expect("INFO"));
-                if hints == ["0"; 2] { Ok(()) } else { Err(format!("{hints:?}")) }
-            });
+            await_hints(cluster, "0");
             assert_eq!(run(cluster, 1, "GET counter"), Value::bulk(count));
         }
     });
