@@ -244,7 +244,7 @@ impl Node {
         });
         self.repair.begin_recovery(losses);
         self.repair.recover_if_new()?;
-        self.repair.resend_after_crash();
+        self.repair.resend_after_start();
         self.directory_check.on_start(losses.log_end)?;
         spawn(self.directory_check.clone().review_loop());
         let topology = self.cluster.topology();
@@ -265,6 +265,8 @@ impl Node {
         self.spawn_gossip();
         self.linear.spawn_keepalives();
         self.repair.spawn_exchanges();
+        let repair = self.repair.clone();
+        spawn(async move { repair.writer_change_loop().await });
         spawn(self.regions.clone().run());
         let repair = self.repair.clone();
         spawn(async move { repair.handoff_loop().await });

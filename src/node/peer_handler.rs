@@ -429,14 +429,13 @@ impl Node {
             self.replication.record_reply(peer, batch.monotonic);
         }
         match *message {
-            Message::Rep { vnode, record } => self.executor.receiver.merge_replicated(
-                batch,
-                (peer, number),
-                vnode,
-                record,
-                &reader.waiting,
-            ),
+            Message::Rep { vnode, record } => {
+                self.cluster.on_replicated_write(peer, vnode);
+                let receiver = &self.executor.receiver;
+                receiver.merge_replicated(batch, (peer, number), vnode, record, &reader.waiting);
+            }
             Message::RepDeferred { vnode, size } => {
+                self.cluster.on_replicated_write(peer, vnode);
                 self.on_record_start(reader, (peer, number), vnode, size as usize)
             }
             Message::RepPart { bytes } => self.on_record_part(reader, peer, bytes),
@@ -482,7 +481,9 @@ impl Node {
             Message::ResumePoints { body } => {
                 reader.is_void = !self.directory_check.on_resume_points(peer, body);
             }
-            Message::Barrier { id, target } => self.repair.on_barrier(peer, id, target),
+            Message::Barrier { id, target, is_link_new } => {
+                self.repair.on_barrier(peer, id, target, is_link_new)
+            }
             Message::BarrierPassed { id } => self.repair.on_barrier_passed(peer, id),
             Message::KnownWritesRequest => {
                 let body = &self.repair.known_writes(peer).encode();

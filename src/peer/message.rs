@@ -365,6 +365,8 @@ pub enum Message<'a> {
         id: u64,
         /// The third node.
         target: NodeId,
+        /// Whether the sender's link to it is new, so that the receiver may be about to have one.
+        is_link_new: bool,
     },
     /// The reply to a `Barrier`.
     BarrierPassed {
@@ -663,8 +665,9 @@ impl<'a> Message<'a> {
             Message::ResumePoints { body } => {
                 MessageHeader::new(kind::RESUME_POINTS).finish(body, out)
             }
-            Message::Barrier { id, target } => {
-                header_with_u64(kind::BARRIER, id).finish(&target.0.to_le_bytes(), out)
+            Message::Barrier { id, target, is_link_new } => {
+                let [low, high] = target.0.to_le_bytes();
+                header_with_u64(kind::BARRIER, id).finish(&[low, high, is_link_new.into()], out)
             }
             Message::BarrierPassed { id } => {
                 header_with_u64(kind::BARRIER_PASSED, id).finish(&[], out)
@@ -778,8 +781,9 @@ impl<'a> Message<'a> {
             kind::RESUME_POINTS => Message::ResumePoints { body: cursor.rest() },
             kind::BARRIER => {
                 let (id, target) = (cursor.u64()?, NodeId(cursor.u16()?));
+                let is_link_new = cursor.u8()? != 0;
                 cursor.end()?;
-                Message::Barrier { id, target }
+                Message::Barrier { id, target, is_link_new }
             }
             kind::BARRIER_PASSED => {
                 let id = cursor.u64()?;

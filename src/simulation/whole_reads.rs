@@ -108,8 +108,8 @@ fn inject_fault(cluster: &mut Cluster, size: usize, rng: &mut Rng) {
         pause(rng, 500);
         match rng.u8(..4) {
             0 => {
-                cluster.heal();
                 cluster.terminate(victim);
+                cluster.heal();
             }
             _ => {
                 cluster.partition(&[victim], &lagging);
@@ -117,7 +117,8 @@ fn inject_fault(cluster: &mut Cluster, size: usize, rng: &mut Rng) {
                 cluster.heal();
             }
         }
-        pause(rng, 6_000);
+        let absence_max_ms = if rng.bool() { 6_000 } else { 100 };
+        pause(rng, absence_max_ms);
         cluster.launch(victim);
         pause(rng, 3_000);
     }

@@ -21,7 +21,6 @@ use crate::linear::message::{GroupRpc, MemberPhase, ReplicaStatus};
 use crate::linear::rules::Rule;
 use crate::raft::config::RaftConfig;
 use crate::raft::log::{LogId, LogIndex, Term};
-use crate::raft::message::{Message, RaftRpc};
 use crate::raft::progress::FollowerProgress;
 
 use super::{Effect, Environment, LanePhase, Replica};
@@ -257,8 +256,7 @@ impl<T> Replica<T> {
             (self.amnesia, self.may_diverge) = (None, false);
             self.drive(env, |raft, now, out| raft.force_leadership(term, now, out));
         } else {
-            let newer = Message { term, body: RaftRpc::StaleTerm };
-            self.drive(env, |raft, now, out| raft.on_message(me, newer, now, out));
+            self.adopt_term(me, term, env);
             self.create(RaftConfig::of([me]), env);
         }
     }

@@ -6,7 +6,6 @@
 
 use crate::linear::message::MemberPhase;
 use crate::raft::log::LogId;
-use crate::raft::message::{Message, RaftRpc};
 
 use super::{Environment, LanePhase, Replica};
 
@@ -41,8 +40,7 @@ impl<T> Replica<T> {
         if self.abandon_history(term, env) {
             return;
         }
-        let (me, newer) = (self.options.me, Message { term, body: RaftRpc::StaleTerm });
-        self.drive(env, |raft, now, out| raft.on_message(me, newer, now, out));
+        self.adopt_term(self.options.me, term, env);
         self.drive(env, |raft, now, out| raft.abstain(now, out));
         (self.amnesia, self.copy_floor) = (None, self.copy_floor.max(newest));
     }

@@ -475,8 +475,7 @@ impl<T> Replica<T> {
             // A lane is replaced only by a copy.
             RaftRpc::InstallSnapshot { .. } => return,
             RaftRpc::Append { .. } if self.leadership.is_some() && message.term > self.term() => {
-                let newer = raft::Message { term: message.term, body: RaftRpc::StaleTerm };
-                self.drive(env, |raft, now, out| raft.on_message(from, newer, now, out));
+                self.adopt_term(from, message.term, env);
                 return self.on_raft_message(from, message, amnesia, env);
             }
             RaftRpc::Append { ref entries, prev, .. } => {
@@ -724,6 +723,12 @@ impl<T> Replica<T> {
         let (may_diverge, is_on_copy) = (self.may_diverge, self.copy_floor.is_some());
         let state = ReplicaState { hard_state, has_amnesia, may_diverge, is_on_copy };
         self.effects.push(Effect::Persist(state));
+    }
+
+    /// Becomes a follower in `term` if that is newer, as after a message from `from`.
+    fn adopt_term(&mut self, from: NodeId, term: Term, env: &mut Environment<'_>) {
+        let newer = raft::Message { term, body: RaftRpc::StaleTerm };
+        self.drive(env, |raft, now, out| raft.on_message(from, newer, now, out));
     }
 
     /// Feeds an input to Raft and handles the resulting effects.

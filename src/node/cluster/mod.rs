@@ -19,6 +19,7 @@ mod layout;
 pub mod members;
 mod regions;
 pub(super) mod unsettled;
+mod writer_changes;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -2,8 +2,10 @@
 //! ([`crate::anti_entropy::pending_sync`]) is behind one lock, because it is rarely updated;
 //! requests read a lock-free flag per vnode.
 //!
-//! Exchanges repair a gap key by key. While any is pending, a `READONLY` connection's reads of
-//! several keys go to their coordinator, which serves only once it has the writes of its predecessor.
+//! A replica may have a part of a transaction while it is unsettled, under repair,
+//! [out of order](super::writer_changes), or without a link to another replica. A `READONLY`
+//! connection's reads of several keys then go to their coordinator, which serves only once it has
+//! the writes of its predecessor.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -12,17 +14,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use crate::anti_entropy::ownership::{Ownership, RemoteReplicas, VnodeQuorums};
 use crate::anti_entropy::pending_sync::{Effect, PendingSync};
 use crate::anti_entropy::recovery::{ABSENCE_TIMEOUT_MS, Recovery};
-use crate::base::id::{NodeId, VnodeId};
+use crate::base::id::{MemberIndex, NodeId, VnodeId};
 use crate::coordinator::admission::RequestTraits;
 use crate::coordinator::contract_table::ContractTable;
 use crate::coordinator::replica_set::Coordination;
 use crate::coordinator::routing_table::RoutingTable;
 use crate::node::common::Request;
+use crate::ring::layout::Layout;
 use crate::ring::slot::vnode_capacity;
 use crate::ring::topology::{MigrationStage, Topology};
 use crate::runtime::lock::Mutex;
 
 use super::Cluster;
+use super::writer_changes::WriterChanges;
 
 /// The pending-sync state machine and a per-vnode copy of its result.
 #[derive(Debug)]
@@ -30,6 +34,7 @@ pub(in crate::node) struct UnsettledVnodes {
     pending: Mutex<PendingSync>,
     vnodes: Box<[AtomicBool]>,
     is_under_repair: AtomicBool,
+    pub(in crate::node) writers: WriterChanges,
 }
 
 /// Computes which vnodes this node stores, and with which peers.
@@ -116,8 +121,13 @@ impl UnsettledVnodes {
             PendingSync::new(peers, other_replicas, quorums, Recovery::new(timeout_ms, absent));
         pending.set_non_serving(joining, non_serving);
         let is_unsettled = |vnode| AtomicBool::new(pending.is_unsettled(VnodeId(vnode)));
-        let vnodes = (0..vnode_capacity(routes.main_vnodes())).map(is_unsettled).collect();
-        UnsettledVnodes { pending: Mutex::new(pending), vnodes, is_under_repair: false.into() }
+        let capacity = vnode_capacity(routes.main_vnodes());
+        UnsettledVnodes {
+            vnodes: (0..capacity).map(is_unsettled).collect(),
+            pending: Mutex::new(pending),
+            is_under_repair: false.into(),
+            writers: WriterChanges::new(capacity),
+        }
     }
 
     /// Whether `vnode` is waiting for a peer or needs an exchange.
@@ -162,11 +172,40 @@ impl Cluster {
         &self,
         request: &Request<'_>,
     ) -> RequestTraits<impl Fn() -> bool> {
-        let may_see_part = || {
-            self.unsettled.is_under_repair.load(Ordering::Acquire)
-                && request.key_indexes().nth(1).is_some()
+        RequestTraits {
+            readonly: request.readonly && !self.may_see_part(request),
+            ..request.traits()
+        }
+    }
+
+    /// Whether a read at this replica could see a part of a transaction.
+    fn may_see_part(&self, request: &Request<'_>) -> bool {
+        let (unsettled, routes) = (&self.unsettled, &self.routes);
+        request.key_indexes().nth(1).is_some_and(|second| {
+            let vnode = self.vnode_of(request.args[second]);
+            // It may still coordinate for the others, whose exchanges then bring its writes.
+            let is_unlinked = |member| !routes.reachability(member).is_linked();
+            unsettled.is_under_repair.load(Ordering::Acquire)
+                || unsettled.writers.is_out_of_order()
+                || unsettled.contains(vnode)
+                || routes.keepers(vnode).any(is_unlinked)
+        })
+    }
+
+    /// Records that a write of `peer` to `vnode` is about to be merged.
+    #[inline]
+    pub(in crate::node) fn on_replicated_write(&self, peer: MemberIndex, vnode: VnodeId) {
+        let routes = &self.routes;
+        // With `HOME any`, the regions take turns all the time.
+        if vnode.0 >= routes.vnodes() || routes.is_remote(peer) && routes.is_home_any(vnode) {
+            return;
+        }
+        let group = match self.key_placement().ring_at(vnode) {
+            Some(ring) if ring.layout() == Layout::Together => VnodeId(ring.vnodes().start),
+            None if routes.is_together() => VnodeId(0),
+            _ => vnode,
         };
-        RequestTraits { readonly: request.readonly && !may_see_part(), ..request.traits() }
+        self.unsettled.writers.on_write(group, peer);
     }
 
     /// The number of vnodes that need an exchange before this node can serve them alone.

@@ -188,9 +188,6 @@ impl Engine {
             }
             settled => settled?,
         }
-        if !past.clean {
-            *self.txns_before_crash.lock() = self.read_last_txns();
-        }
         // Only now, because compaction may remove the evidence of the damage.
         self.begin_compaction()?;
         Ok(losses)

@@ -147,8 +147,6 @@ pub struct Engine {
     pub(super) is_ignoring_changes: AtomicBool,
     /// Whether the end of a data loss is being persisted.
     pub(super) is_clearing_loss: AtomicBool,
-    /// The transactions that the WAL ended with after a crash, until repair takes them.
-    pub(super) txns_before_crash: Mutex<Vec<Vec<u8>>>,
     metrics: Arc<Metrics>,
     segment_size: u32,
     /// When the node was created.
@@ -189,7 +187,6 @@ impl Engine {
             node_state,
             is_ignoring_changes: AtomicBool::new(false),
             is_clearing_loss: AtomicBool::new(false),
-            txns_before_crash: Mutex::default(),
             metrics: metrics.clone(),
             segment_size,
             started: now(),

@@ -63,8 +63,10 @@ impl RepairService {
         link: &Arc<Outbox>,
     ) {
         self.update_pending_sync(|pending, _| pending.on_link_up(self.cluster.routes.node(peer)));
+        self.barriers.on_link_up(self.cluster.routes.node(peer));
         self.replication.begin_stream(peer, handshake, link);
-        self.exchanges.mailbox(peer).resend.on_link_up(handshake.is_lossy);
+        self.resend_on_link(peer, handshake.is_lossy);
+        self.cluster.unsettled.writers.on_change();
         self.replication.update_peer_formats(&self.engine);
         self.start_exchanges_with(peer);
         self.check_caught_up(peer);

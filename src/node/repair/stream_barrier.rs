@@ -12,7 +12,7 @@
 //! No replica is awaited without a link: its loss has made a [resend](super::txn_resend) due. No
 //! wait has a timeout while its link is up, since a slow link is where entries would overtake.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -30,7 +30,8 @@ use super::RepairService;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// How long a third replica waits for its link to the peer, as when it has just started.
+/// How long a third replica waits for its link to the peer. After a start or a partition, links come
+/// up one by one.
 const LINK_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// The barriers that this node waits for.
@@ -39,6 +40,13 @@ pub(super) struct StreamBarriers {
     last_id: AtomicU64,
     /// Each with the member that was asked.
     unanswered: Mutex<BTreeSet<(MemberIndex, u64)>>,
+    linked_at: Mutex<BTreeMap<NodeId, Instant>>,
+}
+
+impl StreamBarriers {
+    pub(super) fn on_link_up(&self, peer: NodeId) {
+        self.linked_at.lock().insert(peer, Instant::now());
+    }
 }
 
 impl RepairService {
@@ -72,6 +80,17 @@ impl RepairService {
         self.wait_for_resend(peer, may_wait).await;
     }
 
+    /// After each change of a writer, waits until the peers' streams so far have arrived here.
+    pub(in crate::node) async fn writer_change_loop(&self) {
+        let writers = &self.cluster.unsettled.writers;
+        loop {
+            let change = writers.next().await;
+            let peers = Vec::from_iter(self.cluster.peers());
+            self.wait_for_replies(&peers, self.cluster.id(), || true).await;
+            writers.on_confirmed(change);
+        }
+    }
+
     /// Sends a barrier to each of `members`, and waits until it has replied or its link is gone.
     pub(super) async fn wait_for_replies(
         &self,
@@ -79,14 +98,16 @@ impl RepairService {
         target: NodeId,
         may_wait: impl Fn() -> bool,
     ) {
-        let StreamBarriers { last_id, unanswered } = &self.barriers;
+        let StreamBarriers { last_id, unanswered, linked_at } = &self.barriers;
+        let is_link_new =
+            linked_at.lock().get(&target).is_some_and(|at| at.elapsed() < LINK_WAIT_MAX);
         let id = last_id.fetch_add(1, Ordering::Relaxed);
         let ask = |&member: &MemberIndex| {
             let link = self.replication.outbox(member)?;
             self.replication.supports(member, Capability::MultiKey).then_some(())?;
             unanswered.lock().insert((member, id));
             // It fails only if the link is closing.
-            let _ = link.send(&Message::Barrier { id, target });
+            let _ = link.send(&Message::Barrier { id, target, is_link_new });
             Some((member, link))
         };
         let asked = Vec::from_iter(members.iter().filter_map(ask));
@@ -134,6 +155,7 @@ impl RepairService {
         peer: MemberIndex,
         id: u64,
         target: NodeId,
+        is_link_new: bool,
     ) {
         let Some(link) = self.replication.outbox(peer) else { return };
         let (repair, deadline) = (self.clone(), Instant::now() + LINK_WAIT_MAX);
@@ -142,10 +164,8 @@ impl RepairService {
         spawn(async move {
             if let Some(target) = target {
                 let RepairService { replication, cluster, .. } = &*repair;
-                let may_connect = || {
-                    Instant::now() < deadline
-                        && !(cluster.has_declared_dead(target) && cluster.is_contacted(target))
-                };
+                let is_gone = || cluster.has_declared_dead(target) && cluster.is_contacted(target);
+                let may_connect = || Instant::now() < deadline && (is_link_new || !is_gone());
                 let may_wait =
                     || !link.is_closed() && (replication.is_linked(target) || may_connect());
                 repair.wait_for_acks(target, ReplicationStream::appended, may_wait).await;

@@ -1,8 +1,8 @@
-//! Resends the last transactions in the WAL when the stream that brought them has ended.
+//! Resends the last transactions in the WAL when no stream may bring them.
 //!
-//! A lost author's last transactions may be on only some replicas. An exchange would repair those
-//! key by key, and a reader could see a part. So each node that has them first sends them whole:
-//! after its own crash, and after it has lost the link to a third node.
+//! An exchange would repair those key by key, and a reader could see a part. So each node that has
+//! them first sends them whole: when its own stream resumes with a gap, and when it has lost the
+//! link to a third node, whose last transactions may be on only some replicas.
 //!
 //! ```text
 //!   sender ── KnownWritesRequest ──────────────────► peer
@@ -31,6 +31,7 @@ use crate::node::common::clock;
 use crate::peer::message::Message;
 use crate::peer::outbox::Outbox;
 use crate::peer::state::DownReason;
+use crate::peer::stream::ReplicationStream;
 use crate::runtime::lock::Mutex;
 use crate::runtime::task::{spawn_blocking, yield_now};
 use crate::runtime::time::sleep;
@@ -46,85 +47,77 @@ const BATCH_COST: usize = 16 << 10;
 /// Transactions, each encoded as one record.
 type TxnRecords = Arc<Vec<Vec<u8>>>;
 
-/// The tail of the WAL, read once for all the peers that a lost link has made due.
+/// The tail of the WAL, read once for all the peers that one event has made due.
 #[derive(Debug, Default)]
 pub(super) struct SharedTail {
-    lost_links: AtomicU64,
-    /// With the number of links that had been lost before it was read.
+    /// Numbers the events that make a resend due.
+    last_event: AtomicU64,
+    /// With the last event before it was read.
     last_read: tokio::sync::Mutex<(u64, Weak<Vec<Vec<u8>>>)>,
 }
 
 /// What a peer may have to be resent.
 #[derive(Debug, Default)]
 pub(super) struct ResendState {
-    due: Mutex<DueResend>,
+    /// The last event that has made a resend due, and the last that has had one.
+    due: AtomicU64,
+    done: AtomicU64,
     known: Mutex<Option<KnownWrites>>,
     wake: Notify,
-}
-
-#[derive(Clone, Debug, Default)]
-struct DueResend {
-    /// The last transactions before this node crashed. Later writes displace them in the WAL.
-    before_crash: Option<TxnRecords>,
-    /// The number of links to third nodes that were lost since the last resend began.
-    lost_links: u64,
 }
 
 impl ResendState {
     /// Whether the peer may lack transactions that no stream will bring.
     pub(super) fn is_due(&self) -> bool {
-        let due = self.due.lock();
-        due.before_crash.is_some() || due.lost_links > 0
-    }
-
-    /// A peer that has lost data lacks more than a resend could bring, and has no readers.
-    pub(super) fn on_link_up(&self, is_lossy: bool) {
-        if is_lossy {
-            *self.due.lock() = DueResend::default();
-        }
-        self.wake.notify_one();
-    }
-
-    fn on_resent(&self, resent: &DueResend) {
-        let mut due = self.due.lock();
-        due.before_crash = None;
-        due.lost_links = due.lost_links.saturating_sub(resent.lost_links);
+        self.done.load(Ordering::Acquire) < self.due.load(Ordering::Acquire)
     }
 }
 
 impl RepairService {
-    /// Has the transactions that the WAL ended with after a crash sent to each peer.
-    pub(in crate::node) fn resend_after_crash(&self) {
-        let txns = Arc::new(std::mem::take(&mut *self.engine.txns_before_crash.lock()));
-        for peer in self.cluster.peers().filter(|_| !txns.is_empty()) {
-            self.exchanges.mailbox(peer).resend.due.lock().before_crash = Some(txns.clone());
+    fn make_resend_due(&self, peers: impl Iterator<Item = MemberIndex>) {
+        let event = self.tail.last_event.fetch_add(1, Ordering::AcqRel) + 1;
+        for state in peers.map(|peer| &self.exchanges.mailbox(peer).resend) {
+            state.due.fetch_max(event, Ordering::AcqRel);
+            state.wake.notify_one();
         }
     }
 
-    /// Has the last transactions sent to each peer but `lost`, whose stream is about to end.
+    /// All streams start with a gap, and a barrier may come before the link to its target.
+    pub(in crate::node) fn resend_after_start(&self) {
+        self.make_resend_due(self.cluster.peers());
+    }
+
+    /// The stream of `lost` is about to end.
     pub(super) fn resend_after_loss(&self, lost: MemberIndex) {
         if self.engine.has_stored_txns() {
-            self.tail.lost_links.fetch_add(1, Ordering::AcqRel);
-            for peer in self.cluster.peers().filter(|&peer| peer != lost) {
-                let state = &self.exchanges.mailbox(peer).resend;
-                state.due.lock().lost_links += 1;
-                state.wake.notify_one();
-            }
+            self.make_resend_due(self.cluster.peers().filter(|&peer| peer != lost));
         }
+    }
+
+    /// The stream to `peer` has resumed. A peer that `is_lossy` lacks more than a resend could
+    /// bring, and has no readers.
+    pub(super) fn resend_on_link(&self, peer: MemberIndex, is_lossy: bool) {
+        let state = &self.exchanges.mailbox(peer).resend;
+        if is_lossy {
+            state.done.fetch_max(state.due.load(Ordering::Acquire), Ordering::AcqRel);
+        } else if self.replication.read_stream(peer, ReplicationStream::has_gap) == Some(true) {
+            self.make_resend_due([peer].into_iter());
+        }
+        state.wake.notify_one();
     }
 
     pub(super) async fn resend_loop(self: &Arc<RepairService>, peer: MemberIndex) {
         let state = &self.exchanges.mailbox(peer).resend;
         loop {
             state.wake.notified().await;
-            let due = state.due.lock().clone();
+            let event = state.due.load(Ordering::Acquire);
             let Some(link) = self.replication.outbox(peer).filter(|_| state.is_due()) else {
                 continue;
             };
             let is_resent = !self.replication.supports(peer, Capability::MultiKey)
-                || self.resend(peer, &link, &due).await.is_some();
+                || self.resend(peer, &link, event).await.is_some();
             match is_resent {
-                true => state.on_resent(&due),
+                true => _ = state.done.fetch_max(event, Ordering::AcqRel),
                 false => link.close(DownReason::Aborted),
             }
         }
@@ -135,19 +128,14 @@ impl RepairService {
         self: &Arc<RepairService>,
         peer: MemberIndex,
         link: &Arc<Outbox>,
-        due: &DueResend,
+        event: u64,
     ) -> Option<()> {
-        let mut txns = Vec::from_iter(due.before_crash.clone());
-        if due.lost_links > 0 {
-            txns.extend(self.read_tail().await);
-        }
-        if txns.iter().all(|txns| txns.is_empty()) {
+        let Some(txns) = self.read_tail(event).await.filter(|txns| !txns.is_empty()) else {
             return Some(());
-        }
+        };
         let (known, repair) = (self.request_known_writes(peer, link).await?, self.clone());
         let missing = spawn_blocking(move || {
-            let all = txns.iter().flat_map(|txns| txns.iter());
-            Vec::from_iter(all.filter(|txn| repair.may_lack(peer, &known, txn)).cloned())
+            Vec::from_iter(txns.iter().filter(|txn| repair.may_lack(peer, &known, txn)).cloned())
         });
         let missing = missing.await.ok()?;
         if !missing.is_empty() {
@@ -160,18 +148,18 @@ impl RepairService {
         (!link.is_closed()).then_some(())
     }
 
-    /// The last transactions in the WAL; `None` if it has failed.
-    async fn read_tail(&self) -> Option<TxnRecords> {
-        let lost_links = self.tail.lost_links.load(Ordering::Acquire);
+    /// The last transactions in the WAL, read after `event`; `None` if the WAL has failed.
+    async fn read_tail(&self, event: u64) -> Option<TxnRecords> {
         let mut last_read = self.tail.last_read.lock().await;
-        if let Some(txns) = last_read.1.upgrade().filter(|_| last_read.0 >= lost_links) {
+        if let Some(txns) = last_read.1.upgrade().filter(|_| last_read.0 >= event) {
             return Some(txns);
         }
+        let last_event = self.tail.last_event.load(Ordering::Acquire);
         let vnodes = Vec::from_iter(self.cluster.replica_vnodes());
         self.commit_before_sending(vnodes).await.then_some(())?;
         let engine = self.engine.clone();
         let txns = Arc::new(spawn_blocking(move || engine.read_last_txns()).await.ok()?);
-        *last_read = (lost_links, Arc::downgrade(&txns));
+        *last_read = (last_event, Arc::downgrade(&txns));
         Some(txns)
     }
 

@@ -95,7 +95,7 @@ fn parse_topology_ops(mut args: &[&[u8]]) -> Result<Vec<TopologyOp>, String> {
             [arg, node, weight, rest @ ..] if is_keyword(arg, "weight") => {
                 let weight = parse_i64(weight).ok().and_then(|weight| u32::try_from(weight).ok());
                 let weight = weight.filter(|weight| *weight <= 1_000);
-                let weight = weight.ok_or("ERR a weight is a number from 0 to 1000")?;
+                let weight = weight.ok_or("ERR a weight is a whole number from 0 to 1000")?;
                 (TopologyOp::Weight(parse_node_id(node)?, weight), rest)
             }
             [arg, node, name, rest @ ..] if is_keyword(arg, "zone") => {

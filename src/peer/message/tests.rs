@@ -80,7 +80,9 @@ impl OwnedTestMessage {
                 Message::PutWithWatermark { id, vnode, gc_watermark: &[7; 20], record: bytes }
             }
             kind::RESUME_POINTS => Message::ResumePoints { body: bytes },
-            kind::BARRIER => Message::Barrier { id, target: NodeId(self.vnode) },
+            kind::BARRIER => {
+                Message::Barrier { id, target: NodeId(self.vnode), is_link_new: a & 1 == 1 }
+            }
             kind::BARRIER_PASSED => Message::BarrierPassed { id },
             kind::KNOWN_WRITES_REQUEST => Message::KnownWritesRequest,
             kind::KNOWN_WRITES => Message::KnownWrites { body: bytes },

@@ -3,13 +3,17 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use rustix::process::Signal;
+
 use crate::harness::StopOnDrop;
 use crate::platform::{Instant, thread};
 use crate::simulation::seeds::simulate;
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
 
-use super::{EVENTUAL, QUORUM, WITHIN, await_equal, run, settle, start, try_run};
+use super::{
+    EVENTUAL, QUORUM, WITHIN, await_equal, drop_backlogs, run, run_each, settle, start, try_run,
+};
 
 const KEYS: usize = 100;
 
@@ -214,6 +218,80 @@ fn replica_that_has_missed_the_last_mset_of_its_coordinator_shows_no_part_of_it(
         crash_during_mset(cluster, &[3], &value);
         cluster.throttle(2, SLOW_RATE);
         await_whole(&mut reader, &value);
+    });
+}
+
+/// No node resends it, because later writes have displaced it in the WAL's tail.
+#[test]
+fn replica_shows_no_part_of_an_mset_from_a_dropped_backlog() {
+    simulate(|| {
+        let (cluster, value) = (&start(3, EVENTUAL, "--stream-backlog-size 1mb"), long_value());
+        let mut reader = read_only_client(cluster, 3);
+        run(cluster, 1, &on_keys("KV.QUORUM W 3 MSET", "old"));
+        cluster.partition(&[3], &[1, 2]);
+        settle();
+        run(cluster, 1, &on_keys("MSET", &value));
+        let mut rng = fastrand::Rng::with_seed(1);
+        let filler = String::from_iter((0..50_000).map(|_| rng.alphanumeric()));
+        run_each(cluster, 1, 0..200, &format!("SET filler {filler}"));
+        cluster.throttle(3, SLOW_RATE);
+        cluster.heal();
+        await_whole(&mut reader, &value);
+    });
+}
+
+/// One key has the token. n3 gets the second move from n2 before the first from n1.
+#[test]
+fn replica_shows_no_part_of_a_transfer_that_the_next_coordinator_overtakes() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        let mut reader = read_only_client(cluster, 3);
+        run(cluster, 1, "KV.QUORUM W 3 MSET a 1 b 0 c 0");
+        cluster.stall(&[1], &[3]);
+        run(cluster, 1, "MSET a 0 b 1");
+        cluster.signal(1, Signal::TERM);
+        thread::sleep(Duration::from_millis(2));
+        let mut writer = cluster.client(2);
+        writer.send(&["MSET", "b", "0", "c", "1"]).expect("it is sent");
+        for _ in 0..500 {
+            if let Value::Array(all) = reader.run("MGET a b c").expect("a reply") {
+                assert_eq!(all.iter().filter(|it| **it == Value::bulk("1")).count(), 1, "{all:?}");
+            }
+            thread::sleep(Duration::from_millis(1));
+        }
+    });
+}
+
+/// n1 goes on for n2, whose exchanges bring its writes to n3.
+#[test]
+fn replica_without_a_link_to_its_coordinator_shows_no_part_of_an_mset() {
+    simulate(|| {
+        let (cluster, value) = (&start(3, EVENTUAL, ""), long_value());
+        let mut reader = read_only_client(cluster, 3);
+        run(cluster, 1, &on_keys("KV.QUORUM W 3 MSET", "old"));
+        cluster.partition(&[1], &[3]);
+        settle();
+        run(cluster, 1, &on_keys("MSET", &value));
+        cluster.throttle(3, SLOW_RATE);
+        run(cluster, 2, "KV.REPAIR");
+        await_whole(&mut reader, &value);
+    });
+}
+
+#[test]
+fn mset_that_a_clean_restart_has_left_in_no_stream_arrives_whole() {
+    simulate(|| {
+        let (cluster, value) = (&mut start_home_any("--exchange-interval 0"), long_value());
+        run(cluster, 1, &on_keys("MSET", "old"));
+        settle();
+        cluster.partition(&[1, 2, 3], &[4, 5, 6]);
+        run(cluster, 1, &on_keys("MSET", &value));
+        drop_backlogs(cluster, 1);
+        settle();
+        cluster.heal();
+        cluster.partition(&[2, 3], &[4, 5, 6]);
+        cluster.throttle(4, SLOW_RATE);
+        await_whole(&mut cluster.client(4), &value);
     });
 }
 
