@@ -266,14 +266,13 @@ fn replica_shows_no_part_of_a_transfer_that_the_next_coordinator_overtakes() {
 #[test]
 fn replica_without_a_link_to_its_coordinator_shows_no_part_of_an_mset() {
     simulate(|| {
-        let (cluster, value) = (&start(3, EVENTUAL, ""), long_value());
-        let mut reader = read_only_client(cluster, 3);
+        let args = "--vnodes 64 --layout together --exchange-interval 1";
+        let cluster = &Cluster::with(Options::new(3, 3, 1, 2).together().args(args));
+        let (mut reader, value) = (read_only_client(cluster, 3), long_value());
         run(cluster, 1, &on_keys("KV.QUORUM W 3 MSET", "old"));
         cluster.partition(&[1], &[3]);
         settle();
         run(cluster, 1, &on_keys("MSET", &value));
-        cluster.throttle(3, SLOW_RATE);
-        run(cluster, 2, "KV.REPAIR");
         await_whole(&mut reader, &value);
     });
 }
