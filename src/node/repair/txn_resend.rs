@@ -218,7 +218,7 @@ impl RepairService {
             let (mut records, mut cost) = (RecordBuffer::default(), 0);
             while let Some(txn) = txns.next_if(|_| cost < BATCH_COST) {
                 cost += rate_control::cost(1, txn.len());
-                self.stored_part(peer, txn, &mut vnodes).inspect(|part| records.push(part));
+                self.shared_part(peer, txn, &mut vnodes).inspect(|part| records.push(part));
             }
             if let Some(&vnode) = vnodes.first().filter(|_| !records.is_empty()) {
                 self.send_records((peer, link), vnode, &Watermark::NONE, &records).then_some(())?;
@@ -228,9 +228,11 @@ impl RepairService {
         Some(vnodes)
     }
 
-    /// The part of a transaction that `peer` replicates, whose vnodes are added to `vnodes`. A key
-    /// without even a tombstone here is left out, because no exchange would remove it again.
-    fn stored_part(
+    /// The part of a transaction that `peer` replicates, whose vnodes are added to `vnodes`.
+    ///
+    /// A key without even a tombstone here is included only under author watermarks. The peer may
+    /// then lack its writes, and the next exchange conveys its removal.
+    fn shared_part(
         &self,
         peer: MemberIndex,
         txn: &[u8],
@@ -241,10 +243,11 @@ impl RepairService {
         records.retain(|record| {
             let Ok(key) = decode_key(record) else { return false };
             let (vnode, hash) = (self.cluster.vnode_of(key), store.seed().hash_key(key));
-            let is_stored = self.is_shared(vnode, peer)
-                && store.read(vnode, clock::now(), |keys| keys.has_entry(hash));
-            vnodes.extend(is_stored.then_some(vnode));
-            is_stored
+            let is_included = self.is_shared(vnode, peer)
+                && (store.read(vnode, clock::now(), |keys| keys.has_entry(hash))
+                    || self.watermark_for(peer, vnode).has_authors());
+            vnodes.extend(is_included.then_some(vnode));
+            is_included
         });
         encode_txn(&mut part, records.iter().copied());
         (!records.is_empty() && part.len() <= FORWARD_SIZE_MAX).then_some(part)

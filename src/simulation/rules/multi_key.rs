@@ -195,6 +195,31 @@ fn other_region_gets_the_last_mset_of_a_dead_coordinator_whole() {
     });
 }
 
+/// n2 purges the tombstones vnode by vnode, while it resends what came before them.
+#[test]
+fn resent_transactions_stay_whole_after_their_keys_are_purged() {
+    simulate(|| {
+        let (cluster, value) = (&mut start_home_any("--exchange-interval 0"), long_value());
+        run(cluster, 1, &on_keys("MSET", "old"));
+        settle();
+        cluster.stall(&[1], &[4, 5, 6]);
+        (0..3).for_each(|nth| drop(run(cluster, 1, &on_keys("MSET", &format!("{value}{nth}")))));
+        run(cluster, 1, &on_keys("DEL", ""));
+        thread::sleep(Duration::from_millis(500));
+        cluster.partition(&[1], &[4, 5, 6]);
+        cluster.throttle(4, SLOW_RATE / 2);
+        cluster.kill(1);
+        let mut reader = cluster.client(4);
+        let mut count = || reader.run(&on_keys("EXISTS", "")).expect("a reply");
+        for _ in 0..1_000 {
+            let count = count();
+            assert!([0, KEYS as i64].map(Value::Integer).contains(&count), "{count:?}");
+            thread::sleep(Duration::from_millis(20));
+        }
+        assert_eq!(count(), Value::Integer(0));
+    });
+}
+
 /// A failover must not wait for megabytes that every replica has.
 #[test]
 fn transactions_that_a_peer_has_are_not_resent() {
