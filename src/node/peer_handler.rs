@@ -484,7 +484,9 @@ impl Node {
             Message::Barrier { id, target, is_link_new } => {
                 self.repair.on_barrier(peer, id, target, is_link_new)
             }
-            Message::BarrierPassed { id } => self.repair.on_barrier_passed(peer, id),
+            Message::BarrierPassed { id, is_cut_off } => {
+                self.repair.on_barrier_passed(peer, id, is_cut_off)
+            }
             Message::KnownWritesRequest => {
                 let body = &self.repair.known_writes(peer).encode();
                 batch.to(peer).send(&Message::KnownWrites { body });
@@ -742,6 +744,9 @@ impl Node {
         let merged = self.executor.receiver.merge_direct(batch, vnode, record, peer_watermark);
         if merged.is_orphan {
             self.repair.schedule_propagation(vnode);
+        }
+        if merged.is_new_txn {
+            self.repair.on_txn_outside_stream(peer, vnode);
         }
         if id & PUT_FROM_EXCHANGE != 0 {
             self.repair.on_entry_received(peer, record.len());

@@ -372,6 +372,8 @@ pub enum Message<'a> {
     BarrierPassed {
         /// The barrier's id.
         id: u64,
+        /// Whether the third node may lack some of the stream, for want of a link.
+        is_cut_off: bool,
     },
     /// Asks for `KnownWrites`. Sent only to peers that know `Barrier`.
     KnownWritesRequest,
@@ -669,8 +671,8 @@ impl<'a> Message<'a> {
                 let [low, high] = target.0.to_le_bytes();
                 header_with_u64(kind::BARRIER, id).finish(&[low, high, is_link_new.into()], out)
             }
-            Message::BarrierPassed { id } => {
-                header_with_u64(kind::BARRIER_PASSED, id).finish(&[], out)
+            Message::BarrierPassed { id, is_cut_off } => {
+                header_with_u64(kind::BARRIER_PASSED, id).finish(&[is_cut_off.into()], out)
             }
             Message::KnownWritesRequest => {
                 MessageHeader::new(kind::KNOWN_WRITES_REQUEST).finish(&[], out)
@@ -786,9 +788,9 @@ impl<'a> Message<'a> {
                 Message::Barrier { id, target, is_link_new }
             }
             kind::BARRIER_PASSED => {
-                let id = cursor.u64()?;
+                let (id, is_cut_off) = (cursor.u64()?, cursor.u8()? != 0);
                 cursor.end()?;
-                Message::BarrierPassed { id }
+                Message::BarrierPassed { id, is_cut_off }
             }
             kind::KNOWN_WRITES_REQUEST => {
                 cursor.end()?;

@@ -37,7 +37,9 @@ use super::frame;
 use super::message::Message;
 use super::rate_limiter::PeerRateLimiter;
 use super::state::DownReason;
-use super::stream::{BacklogLimits, ReplicationLag, ReplicationStream, ResumeInfo, SendBuffers};
+use super::stream::{
+    BacklogLimits, HoldMark, ReplicationLag, ReplicationStream, ResumeInfo, SendBuffers,
+};
 
 /// Why frames were rejected. They will not be sent on this link.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -264,6 +266,13 @@ impl Outbox {
     /// be short.
     pub fn with_stream<T>(&self, action: impl FnOnce(&mut ReplicationStream) -> T) -> Option<T> {
         self.queue.lock().stream.as_mut().map(action)
+    }
+
+    /// See [`ReplicationStream::release`].
+    pub fn release_stream(&self, mark: HoldMark) {
+        let mut queue = self.queue.lock();
+        queue.stream.iter_mut().for_each(|stream| stream.release(mark));
+        self.wake(queue);
     }
 
     /// Appends encoded `frames`, `change_count` of which are [`Message::Rep`]s. Returns the stream

@@ -28,7 +28,7 @@
 //! changes are always sent whole.
 //!
 //! **A stream to another region falls behind** when its [window](super::send_window) is full: it
-//! goes back to resuming on the same link.
+//! goes back to resuming on the same link. So does a stream that is [held](ReplicationStream::hold).
 //!
 //! Invariant: every change is acknowledged by the peer, or retained, or the stream has a *gap*. A
 //! gap persists across links and peer restarts, until the peer reports that it has run anti-entropy
@@ -122,6 +122,13 @@ pub struct ResumeInfo {
     pub bytes: usize,
 }
 
+/// The holds and changes of a stream up to one instant.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct HoldMark {
+    holds: u64,
+    appended: u64,
+}
+
 /// How far a peer is behind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ReplicationLag {
@@ -182,6 +189,9 @@ pub struct ReplicationStream {
     behind_since: MonotonicMs,
     /// Only for a peer in another region.
     window: Option<SendWindow>,
+    /// The changes after this number are not sent yet.
+    held_after: Option<u64>,
+    holds: u64,
 }
 
 impl ReplicationStream {
@@ -216,6 +226,8 @@ impl ReplicationStream {
             time_samples: VecDeque::new(),
             behind_since: MonotonicMs(0),
             window: None,
+            held_after: None,
+            holds: 0,
         }
     }
 
@@ -312,15 +324,35 @@ impl ReplicationStream {
         self.window.map_or(RESUME_WINDOW_BYTES, |window| window.bytes())
     }
 
-    /// Call before appending changes. If the window is full, they will queue behind it, and later
-    /// frames of other kinds will overtake them.
+    /// Keeps back the changes that are appended from now on, until [`ReplicationStream::release`].
+    pub fn hold(&mut self) {
+        self.held_after.get_or_insert(self.appended);
+        self.holds += 1;
+    }
+
+    /// What a later [`ReplicationStream::release`] is about.
+    pub const fn hold_mark(&self) -> HoldMark {
+        HoldMark { holds: self.holds, appended: self.appended }
+    }
+
+    /// Ends the holds up to `mark`. A later one keeps back only the changes after it, so frequent
+    /// holds cannot stop the stream.
+    pub fn release(&mut self, mark: HoldMark) {
+        let still_held = self.held_after.filter(|_| self.holds > mark.holds);
+        self.held_after = still_held.map(|after| after.max(mark.appended));
+    }
+
+    fn is_held_after(&self, change: u64) -> bool {
+        self.held_after.is_some_and(|after| change >= after)
+    }
+
+    /// Call before appending changes. If the window is full or the stream is held, they will queue,
+    /// and later frames of other kinds will overtake them.
     #[inline]
     pub fn check_window(&mut self) {
-        if self
-            .window
-            .is_some_and(|window| self.unacked_bytes() + self.in_flight_bytes > window.bytes())
-            && self.is_live()
-        {
+        let is_full =
+            |window: SendWindow| self.unacked_bytes() + self.in_flight_bytes > window.bytes();
+        if (self.held_after.is_some() || self.window.is_some_and(is_full)) && self.is_live() {
             self.fall_behind();
         }
     }
@@ -581,8 +613,8 @@ impl ReplicationStream {
     /// changes; usually 0.
     pub fn acknowledge(&mut self, upto: u64) -> u64 {
         self.part_bytes_in_flight = 0;
-        let passes = self.acked < self.skipped && self.skipped <= upto;
-        let skipped = if passes { self.skipped } else { 0 };
+        // An acknowledgement before the last drop may still count past an earlier one.
+        let skipped = if self.acked < self.skipped { self.skipped.min(upto) } else { 0 };
         self.acked = self.acked.max(upto.min(self.appended));
         let before = (self.retained_bytes, self.in_flight_bytes);
         while self.retained.front().is_some_and(|first| first.last <= self.acked) {
@@ -625,8 +657,9 @@ impl ReplicationStream {
         if self.gap.is_none() {
             self.behind_since = oldest;
         }
-        let is_resuming = matches!(self.phase, StreamPhase::Resuming { .. });
-        let backlog = if is_resuming { self.unacked_bytes().max(self.in_flight_bytes) } else { 0 };
+        // A held backlog says nothing about the link.
+        let backlog =
+            if self.is_resending() { self.unacked_bytes().max(self.in_flight_bytes) } else { 0 };
         if self.window.as_mut().is_some_and(|window| window.on_tick(now, backlog)) {
             self.drop_backlog();
         }
@@ -718,8 +751,11 @@ impl ReplicationStream {
 
     /// Whether a larger allowance would release more data at once.
     pub fn waits_for_allowance(&self) -> bool {
-        matches!(self.phase, StreamPhase::Resuming { .. })
-            && self.in_flight_bytes < self.window_bytes()
+        self.is_resending() && self.in_flight_bytes < self.window_bytes()
+    }
+
+    fn is_resending(&self) -> bool {
+        matches!(self.phase, StreamPhase::Resuming { next, .. } if !self.is_held_after(next.before))
     }
 
     fn resend(&mut self, allowance: usize, out: &mut SendBuffers) {
@@ -730,7 +766,8 @@ impl ReplicationStream {
         let window_left = self.window_bytes().saturating_sub(self.in_flight_bytes);
         let limit = CHUNK_SIZE.min(window_left);
         let (mut resend, mut spent) = (BytesMut::new(), 0);
-        while resend.len() < limit && spent < allowance && self.ensure_piece(next.piece) {
+        let mut has_room = limit > 0 && allowance > 0 && !self.is_held_after(next.before);
+        while has_room && self.ensure_piece(next.piece) {
             let piece = &self.retained[(next.piece - self.pieces_released) as usize];
             let mut rest = &piece.bytes[next.offset..];
             for frame in FrameIter::new(&mut rest).filter(|frame| is_rep(frame)) {
@@ -739,7 +776,9 @@ impl ReplicationStream {
                     resend.extend_from_slice(frame);
                     spent += rate_control::cost(1, frame.len());
                 }
-                if resend.len() >= limit || spent >= allowance {
+                has_room =
+                    resend.len() < limit && spent < allowance && !self.is_held_after(next.before);
+                if !has_room {
                     break;
                 }
             }

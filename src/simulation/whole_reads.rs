@@ -1,5 +1,5 @@
-//! Reads of several keys at every node, while nodes crash and links lag. No reply may show a part of
-//! an MSET. `rules::multi_key` has the set situations.
+//! Reads of several keys at every node, while nodes crash and links lag or are cut. No reply may show
+//! a part of an MSET or of a transfer. `rules::multi_key` has the set situations.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -20,7 +20,10 @@ const GROUPS: usize = 48;
 const GROUP_SIZE: usize = 3;
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
 
-const FAULTS: usize = 5;
+/// Transfers move amounts between these, so their sum stays 0. Unlike MSETs, they overlap in part.
+const ACCOUNTS: usize = 12;
+
+const FAULTS: usize = 6;
 
 /// In bytes per second: a little more than the clients need, so that a backlog takes its time.
 const SLOW_RATE: u64 = 100_000;
@@ -66,14 +69,26 @@ fn write_groups(nodes: &[SocketAddr], mut rng: Rng, is_over: &AtomicBool) {
         // No reader asks for this key. It makes the write take its time on a slow link.
         let padding = String::from_iter((0..1_000).map(|_| rng.alphanumeric()));
         mset.extend([format!("padding:{}", nth % GROUPS), padding]);
-        request(&mut client, nodes[rng.usize(..nodes.len())], vec![mset]);
+        let [from, to] = [(); 2].map(|()| format!("account:{}", rng.usize(..ACCOUNTS)));
+        let transfer = format!("MULTI,DECRBY {from} {nth},INCRBY {to} {nth},EXEC");
+        let transfer = transfer.split(',').map(|it| it.split(' ').map(str::to_owned).collect());
+        let pipeline = [mset].into_iter().chain(transfer).collect();
+        request(&mut client, nodes[rng.usize(..nodes.len())], pipeline);
         thread::sleep(WRITE_INTERVAL);
+    }
+}
+
+fn balance(account: &Value) -> i64 {
+    match account {
+        Value::Bulk(text) => String::from_utf8_lossy(text).parse().expect("a number"),
+        _ => 0,
     }
 }
 
 /// Reads all groups again and again, in turn by each kind of request that must see one instant.
 fn read_groups(node: usize, at: SocketAddr, is_over: &AtomicBool, totals: &Totals) {
-    let (keys, mut client) = (Vec::from_iter((0..GROUPS).flat_map(keys_of)), None);
+    let accounts = (0..ACCOUNTS).map(|nth| format!("account:{nth}"));
+    let (keys, mut client) = (Vec::from_iter(accounts.chain((0..GROUPS).flat_map(keys_of))), None);
     let word = |word: &str| vec![word.to_owned()];
     let mget = [word("MGET"), keys].concat();
     let kinds = [
@@ -86,8 +101,10 @@ fn read_groups(node: usize, at: SocketAddr, is_over: &AtomicBool, totals: &Total
             if let [Value::Array(inner)] = &mut values[..] {
                 values = std::mem::take(inner);
             }
-            for group in values.chunks_exact(GROUP_SIZE) {
-                let how = [&kind[0][0], &kind[1][0]];
+            let Some((accounts, groups)) = values.split_at_checked(ACCOUNTS) else { continue };
+            let how = [&kind[0][0], &kind[1][0]];
+            assert_eq!(accounts.iter().map(balance).sum::<i64>(), 0, "n{node}, {how:?}");
+            for group in groups.chunks_exact(GROUP_SIZE) {
                 assert!(group.iter().all(|it| *it == group[0]), "n{node}, {how:?}: {group:?}");
             }
             totals.add("replies judged", 1);
@@ -96,7 +113,17 @@ fn read_groups(node: usize, at: SocketAddr, is_over: &AtomicBool, totals: &Total
     }
 }
 
-fn inject_fault(cluster: &mut Cluster, size: usize, rng: &mut Rng) {
+/// Cuts some of the coordinator's links, but never so that a second node takes its writes.
+fn cut_links(cluster: &Cluster, size: usize, rng: &mut Rng) {
+    let first = if size > 3 && rng.u8(..4) > 0 { 4 } else { rng.usize(2..=size) };
+    let others = (5..=size).filter(|_| first == 4 && rng.bool());
+    cluster.partition(&[1], &Vec::from_iter(others.chain([first])));
+    thread::sleep(Duration::from_millis(rng.u64(1_000..12_000)));
+    cluster.heal();
+    cluster.await_settled();
+}
+
+fn restart_node(cluster: &mut Cluster, size: usize, rng: &mut Rng) {
     let pause = |rng: &mut Rng, max_ms| thread::sleep(Duration::from_millis(rng.u64(..max_ms)));
     // The first node of a region coordinates.
     let victim = if rng.bool() { 1 } else { rng.usize(1..=size) };
@@ -143,7 +170,12 @@ fn run(setup: Setup, seed: u64, totals: &Totals) {
         for (node, &at) in (1..).zip(nodes) {
             scope.spawn(move || read_groups(node, at, is_over, totals));
         }
-        (0..FAULTS).for_each(|_| inject_fault(cluster, size, &mut rng));
+        for nth in 0..FAULTS {
+            match nth % 3 {
+                1 => cut_links(cluster, size, &mut rng),
+                _ => restart_node(cluster, size, &mut rng),
+            }
+        }
     });
 }
 

@@ -19,7 +19,7 @@ mod layout;
 pub mod members;
 mod regions;
 pub(super) mod unsettled;
-mod writer_changes;
+pub(super) mod writer_changes;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -20,7 +20,7 @@ use crate::coordinator::contract_table::ContractTable;
 use crate::coordinator::replica_set::Coordination;
 use crate::coordinator::routing_table::RoutingTable;
 use crate::node::common::Request;
-use crate::ring::layout::Layout;
+use crate::ring::keyspace_ring::first_vnode;
 use crate::ring::slot::vnode_capacity;
 use crate::ring::topology::{MigrationStage, Topology};
 use crate::runtime::lock::Mutex;
@@ -200,12 +200,14 @@ impl Cluster {
         if vnode.0 >= routes.vnodes() || routes.is_remote(peer) && routes.is_home_any(vnode) {
             return;
         }
-        let group = match self.key_placement().ring_at(vnode) {
-            Some(ring) if ring.layout() == Layout::Together => VnodeId(ring.vnodes().start),
-            None if routes.is_together() => VnodeId(0),
-            _ => vnode,
-        };
-        self.unsettled.writers.on_write(group, peer);
+        self.unsettled.writers.on_write(self.writer_group(vnode), peer);
+    }
+
+    /// The first of the vnodes that have the same coordinator as `vnode`.
+    #[inline]
+    pub(in crate::node) fn writer_group(&self, vnode: VnodeId) -> VnodeId {
+        let first = || VnodeId(first_vnode(self.key_placement().ring_at(vnode)));
+        if self.is_together_at(vnode) { first() } else { vnode }
     }
 
     /// The number of vnodes that need an exchange before this node can serve them alone.

@@ -3,6 +3,9 @@
 //! Streams are not ordered among each other. So a new coordinator's write may arrive before its
 //! predecessor's last transactions, and carry their effect on one key alone. The replica is *out of
 //! order* from then on, until each peer has confirmed that its stream so far has arrived.
+//!
+//! That leaves the readers to the coordinator. Another region has its own, so there the new writer
+//! keeps the order: it holds its streams until it has resent the last transactions.
 
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 
@@ -38,6 +41,22 @@ impl WriterChanges {
         let last = &self.last_writers[group.index()];
         if last.load(Ordering::Relaxed) != peer && last.swap(peer, Ordering::Relaxed) != NO_WRITER {
             self.on_change();
+        }
+    }
+
+    /// Call before a write of this node is replicated. `on_first` runs if it follows another
+    /// node's or a start, and before any thread goes on.
+    #[inline]
+    pub(in crate::node) fn on_own_write(
+        &self,
+        group: VnodeId,
+        me: MemberIndex,
+        on_first: impl FnOnce(),
+    ) {
+        let last = &self.last_writers[group.index()];
+        if last.load(Ordering::Acquire) != me {
+            on_first();
+            last.store(me, Ordering::Release);
         }
     }
 

@@ -2,6 +2,7 @@
 
 use tracing::warn;
 
+use crate::storage::log::tail::{TailCursor, TxnEnd};
 use crate::value::record::{decode_key, encode_txn};
 use crate::value::state_part::StatePart;
 
@@ -10,27 +11,43 @@ use super::Engine;
 /// How much of each lane is searched: several times what a client may have in flight.
 const TAIL_SIZE: u64 = 8 << 20;
 
+/// The last transactions of several keys between two cursors, each as one record.
+#[derive(Debug)]
+pub(in crate::node) struct LastTxns {
+    pub(in crate::node) from: TailCursor,
+    pub(in crate::node) upto: TailCursor,
+    txns: Vec<(TxnEnd, Vec<u8>)>,
+}
+
+impl LastTxns {
+    /// Those after `cursor`, oldest first.
+    pub(in crate::node) fn after(&self, cursor: &TailCursor) -> impl Iterator<Item = &Vec<u8>> {
+        self.txns.iter().filter(|(end, _)| !cursor.has_passed(*end)).map(|(_, txn)| txn)
+    }
+}
+
 impl Engine {
     /// Whether this process may have stored a transaction of several keys.
     pub(in crate::node) fn has_stored_txns(&self) -> bool {
         self.log.as_ref().is_none_or(|log| log.has_txns())
     }
 
-    /// The last transactions of several keys, oldest first, each as one record. Blocks on disk I/O.
-    pub(in crate::node) fn read_last_txns(&self) -> Vec<Vec<u8>> {
-        let (Some(log), mut txns) = (&self.log, Vec::new()) else { return Vec::new() };
-        let read = log.read_last_txns(TAIL_SIZE, |records| {
+    /// Reads the last transactions after `from`. Blocks on disk I/O.
+    pub(in crate::node) fn read_last_txns(&self, from: TailCursor) -> LastTxns {
+        let mut last = LastTxns { upto: from.clone(), from, txns: Vec::new() };
+        let Some(log) = &self.log else { return last };
+        let read = log.read_last_txns(TAIL_SIZE, &mut last.upto, |end, records| {
             let records = records.iter().copied().filter(|record| !StatePart::is_one(record));
             let mut keys = records.clone().filter_map(|record| decode_key(record).ok());
             if keys.next().is_some_and(|first| keys.any(|key| key != first)) {
                 let mut txn = Vec::new();
                 encode_txn(&mut txn, records);
-                txns.push(txn);
+                last.txns.push((end, txn));
             }
         });
         if let Err(why) = read {
             warn!(%why, "cannot read the last transactions from the WAL; they are repaired key by key");
         }
-        txns
+        last
     }
 }

@@ -10,7 +10,7 @@ mod attached;
 mod cold_read;
 pub(super) mod data_loss;
 pub mod jobs;
-mod last_txns;
+pub(super) mod last_txns;
 mod maintenance;
 mod usage;
 

@@ -45,9 +45,9 @@ use crate::storage::store::vnode_read::VnodeRead;
 
 use super::RepairService;
 use super::commands::{DivergenceCheck, Repair};
-use super::held_entries::HeldEntries;
+use super::held_entries::{HeldEntries, HeldOutput, HeldStep};
 use super::transfer::{EntryCost, EntryTransfer, ExchangeWork};
-use super::txn_resend::ResendState;
+use super::txn_resend::TxnResender;
 
 /// Exchanges restart if their peer is silent for this long. Longer than any wait that a budget
 /// causes.
@@ -72,7 +72,6 @@ pub(in crate::node) struct ExchangeMailbox {
     dry_runs: Mutex<VecDeque<(VnodeId, Arc<DivergenceCheck>)>>,
     /// The ids and keys of the peer's requests for whole entries.
     entry_requests: Mutex<VecDeque<(u64, Vec<u8>)>>,
-    pub(super) resend: ResendState,
     link_lost: AtomicBool,
     /// Whether the task has been spawned.
     has_task: AtomicBool,
@@ -309,9 +308,9 @@ impl RepairService {
             if self.exchanges.mailbox(peer).has_task.swap(true, Ordering::AcqRel) {
                 continue;
             }
-            let (repair, resender) = (self.clone(), self.clone());
+            let (repair, resender) = (self.clone(), TxnResender::new(self, peer));
             spawn(async move { repair.exchange_loop(peer).await });
-            spawn(async move { resender.resend_loop(peer).await });
+            spawn(resender.run());
         }
     }
 
@@ -738,9 +737,14 @@ impl RepairService {
         while let Some(effect) = effects.pop_front() {
             match effect {
                 Effect::Send(message) if message.may_overtake_deletes() => {
-                    let then = effects.drain(..).collect();
-                    let work = ExchangeWork::Remove { vnode, own_number, message, then };
-                    session.work_queue.push_back(work);
+                    let (output, then) =
+                        (HeldOutput::Removals(message), Some(effects.drain(..).collect()));
+                    session.work_queue.push_back(ExchangeWork::Remove(HeldStep {
+                        vnode,
+                        own_number,
+                        output,
+                        then,
+                    }));
                 }
                 Effect::Send(message) => self.send_exchange_message(session, vnode, &message),
                 Effect::ListKeys { scope: ExchangeScope::DryRun, span } => {

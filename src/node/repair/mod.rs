@@ -34,7 +34,7 @@ use gc_watermark::GcDriverState;
 use handoff::HandoffState;
 use readiness::ReadinessLog;
 use stream_barrier::StreamBarriers;
-use txn_resend::SharedTail;
+use txn_resend::SharedResendState;
 
 /// The background work that makes replicas converge and this node quorum-eligible.
 pub struct RepairService {
@@ -45,7 +45,7 @@ pub struct RepairService {
     metrics: Arc<Metrics>,
     pub(super) exchanges: ExchangeState,
     barriers: StreamBarriers,
-    tail: SharedTail,
+    resends: SharedResendState,
     hints: HandoffState,
     gc: GcDriverState,
     /// Maximum bytes of hints stored for unreachable replicas.
@@ -72,7 +72,7 @@ impl RepairService {
             metrics: executor.metrics.clone(),
             exchanges: ExchangeState::new(cluster.id(), interval_ms, rate),
             barriers: StreamBarriers::default(),
-            tail: SharedTail::default(),
+            resends: SharedResendState::default(),
             hints: HandoffState::default(),
             gc: GcDriverState::new(cluster),
             hints_max: options.hints_max,

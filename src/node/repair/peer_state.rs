@@ -63,7 +63,6 @@ impl RepairService {
         link: &Arc<Outbox>,
     ) {
         self.update_pending_sync(|pending, _| pending.on_link_up(self.cluster.routes.node(peer)));
-        self.barriers.on_link_up(self.cluster.routes.node(peer));
         self.replication.begin_stream(peer, handshake, link);
         self.resend_on_link(peer, handshake.is_lossy);
         self.cluster.unsettled.writers.on_change();

@@ -9,8 +9,9 @@
 //!   sender ── its own resend, then the entries ────────────────────────────────► peer
 //! ```
 //!
-//! No replica is awaited without a link: its loss has made a [resend](super::txn_resend) due. No
-//! wait has a timeout while its link is up, since a slow link is where entries would overtake.
+//! No replica is awaited without a link: its loss has made a [resend](super::txn_resend) due. If a
+//! replica has no link to the peer, the sender *relays* its transactions, by a resend too. No wait
+//! has a timeout while its link is up, since a slow link is where entries would overtake.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,7 +29,7 @@ use crate::runtime::time::{Instant, sleep};
 
 use super::RepairService;
 
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// How long a third replica waits for its link to the peer. After a start or a partition, links come
 /// up one by one.
@@ -38,23 +39,11 @@ const LINK_WAIT_MAX: Duration = Duration::from_secs(3);
 #[derive(Debug, Default)]
 pub(super) struct StreamBarriers {
     last_id: AtomicU64,
-    /// Each with the member that was asked.
-    unanswered: Mutex<BTreeSet<(MemberIndex, u64)>>,
-    linked_at: Mutex<BTreeMap<NodeId, Instant>>,
-}
-
-impl StreamBarriers {
-    pub(super) fn on_link_up(&self, peer: NodeId) {
-        self.linked_at.lock().insert(peer, Instant::now());
-    }
+    /// By id and the member that was asked: whether it is cut off from the target, once it has replied.
+    replies: Mutex<BTreeMap<(u64, MemberIndex), Option<bool>>>,
 }
 
 impl RepairService {
-    /// Whether entries must wait for the streams. A node without transactions has no part of one.
-    pub(super) fn needs_barrier(&self, peer: MemberIndex) -> bool {
-        self.engine.has_stored_txns() || self.exchanges.mailbox(peer).resend.is_due()
-    }
-
     /// Waits until `peer` has the transactions in `vnodes` that this node has so far.
     pub(super) async fn wait_for_streams(
         &self,
@@ -73,10 +62,16 @@ impl RepairService {
         }
         let third = senders.iter().copied().filter(|&it| it != peer && it != routes.me());
         let third = Vec::from_iter(third);
-        tokio::join!(
+        let (is_any_cut_off, _) = tokio::join!(
             self.wait_for_replies(&third, routes.node(peer), &may_wait),
             self.wait_for_acks(peer, ReplicationStream::last_overtaken, &may_wait),
         );
+        // An author that cannot be asked may have reached this node through a relay, and not the peer.
+        let resend = self.replication.pending_resend(peer);
+        let has_unasked = third.iter().any(|&member| !self.replication.is_linked(member));
+        if resend.take_new_txns() && has_unasked || is_any_cut_off {
+            resend.request_relay();
+        }
         self.wait_for_resend(peer, may_wait).await;
     }
 
@@ -92,20 +87,22 @@ impl RepairService {
     }
 
     /// Sends a barrier to each of `members`, and waits until it has replied or its link is gone.
+    /// Returns whether any is cut off from `target`.
     pub(super) async fn wait_for_replies(
         &self,
         members: &[MemberIndex],
         target: NodeId,
         may_wait: impl Fn() -> bool,
-    ) {
-        let StreamBarriers { last_id, unanswered, linked_at } = &self.barriers;
-        let is_link_new =
-            linked_at.lock().get(&target).is_some_and(|at| at.elapsed() < LINK_WAIT_MAX);
+    ) -> bool {
+        let StreamBarriers { last_id, replies } = &self.barriers;
+        let linked_at =
+            self.cluster.routes.index(target).and_then(|it| self.replication.linked_at(it));
+        let is_link_new = linked_at.is_some_and(|at| at.elapsed() < LINK_WAIT_MAX);
         let id = last_id.fetch_add(1, Ordering::Relaxed);
         let ask = |&member: &MemberIndex| {
             let link = self.replication.outbox(member)?;
             self.replication.supports(member, Capability::MultiKey).then_some(())?;
-            unanswered.lock().insert((member, id));
+            replies.lock().insert((id, member), None);
             // It fails only if the link is closing.
             let _ = link.send(&Message::Barrier { id, target, is_link_new });
             Some((member, link))
@@ -113,30 +110,31 @@ impl RepairService {
         let asked = Vec::from_iter(members.iter().filter_map(ask));
         let is_awaited = |(member, link): &(MemberIndex, Arc<Outbox>)| {
             self.replication.outbox(*member).is_some_and(|it| Arc::ptr_eq(&it, link))
-                && unanswered.lock().contains(&(*member, id))
+                && replies.lock().get(&(id, *member)) == Some(&None)
         };
-        while asked.iter().any(is_awaited) && may_wait() {
-            sleep(POLL_INTERVAL).await;
-        }
-        unanswered.lock().retain(|&(_, other)| other != id);
+        wait_until(|| !asked.iter().any(is_awaited), may_wait).await;
+        let replies =
+            asked.iter().filter_map(|(member, _)| replies.lock().remove(&(id, *member))?);
+        Vec::from_iter(replies).contains(&true)
     }
 
-    async fn wait_for_resend(&self, peer: MemberIndex, may_wait: impl Fn() -> bool) {
-        while self.exchanges.mailbox(peer).resend.is_due() && may_wait() {
-            sleep(POLL_INTERVAL).await;
-        }
+    /// Waits for the resends that `peer` is owed so far. Returns whether it has them.
+    async fn wait_for_resend(&self, peer: MemberIndex, may_wait: impl Fn() -> bool) -> bool {
+        let resend = self.replication.pending_resend(peer);
+        let request = resend.last_request();
+        wait_until(|| resend.is_answered(request), may_wait).await
     }
 
     /// Waits until `peer` has acknowledged this node's stream up to the position that `goal` finds
-    /// in it.
+    /// in it. Returns whether it has.
     async fn wait_for_acks(
         &self,
         peer: MemberIndex,
         goal: fn(&ReplicationStream) -> u64,
         may_wait: impl Fn() -> bool,
-    ) {
+    ) -> bool {
         self.executor.wait_for_earlier_batches().await;
-        let Some(goal) = self.replication.read_stream(peer, goal) else { return };
+        let Some(goal) = self.replication.read_stream(peer, goal) else { return true };
         let is_behind = |stream: &ReplicationStream| {
             // Writes outrun the link to that region. Only exchanges bring them, and must not starve.
             let is_overloaded = self.cluster.routes.is_async(peer)
@@ -144,9 +142,7 @@ impl RepairService {
                 && stream.backlogs_dropped() > 0;
             stream.acked() < goal && !is_overloaded
         };
-        while self.replication.read_stream(peer, is_behind) == Some(true) && may_wait() {
-            sleep(POLL_INTERVAL).await;
-        }
+        wait_until(|| self.replication.read_stream(peer, is_behind) != Some(true), may_wait).await
     }
 
     /// Answers `peer` once `target` has this node's stream so far, and what it resends.
@@ -162,20 +158,38 @@ impl RepairService {
         let routes = &self.cluster.routes;
         let target = routes.index(target).filter(|&target| target != routes.me());
         spawn(async move {
+            let mut is_cut_off = false;
             if let Some(target) = target {
                 let RepairService { replication, cluster, .. } = &*repair;
                 let is_gone = || cluster.has_declared_dead(target) && cluster.is_contacted(target);
                 let may_connect = || Instant::now() < deadline && (is_link_new || !is_gone());
                 let may_wait =
                     || !link.is_closed() && (replication.is_linked(target) || may_connect());
-                repair.wait_for_acks(target, ReplicationStream::appended, may_wait).await;
-                repair.wait_for_resend(target, may_wait).await;
+                is_cut_off =
+                    !repair.wait_for_acks(target, ReplicationStream::appended, may_wait).await;
+                is_cut_off |= !repair.wait_for_resend(target, may_wait).await;
             }
-            let _ = link.send(&Message::BarrierPassed { id });
+            let _ = link.send(&Message::BarrierPassed { id, is_cut_off });
         });
     }
 
-    pub(in crate::node) fn on_barrier_passed(&self, member: MemberIndex, id: u64) {
-        self.barriers.unanswered.lock().remove(&(member, id));
+    pub(in crate::node) fn on_barrier_passed(
+        &self,
+        member: MemberIndex,
+        id: u64,
+        is_cut_off: bool,
+    ) {
+        self.barriers.replies.lock().entry((id, member)).and_modify(|it| *it = Some(is_cut_off));
     }
+}
+
+/// Polls until `is_done`, or until waiting is not allowed. Returns whether it is done.
+pub(super) async fn wait_until(is_done: impl Fn() -> bool, may_wait: impl Fn() -> bool) -> bool {
+    while !is_done() {
+        if !may_wait() {
+            return false;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    true
 }

@@ -66,7 +66,6 @@ const TRANSFER_COST: u32 = 6;
 const ACK_TIMEOUT_MS: u64 = 30_000;
 
 /// A queued piece of rate-limited exchange work.
-#[derive(Debug)]
 pub(super) enum ExchangeWork {
     /// Sends entries.
     Transfer(EntryTransfer),
@@ -75,7 +74,7 @@ pub(super) enum ExchangeWork {
     /// Compares the keys that the peer has listed.
     Compare { vnode: VnodeId, message: Message },
     /// Reports keys whose tombstones are purged here, behind the streams that may have their deletes.
-    Remove { vnode: VnodeId, own_number: Option<u32>, message: Message, then: Vec<Effect> },
+    Remove(HeldStep),
 }
 
 impl ExchangeWork {
@@ -83,7 +82,7 @@ impl ExchangeWork {
     pub(in crate::node) fn own_number(&self) -> Option<u32> {
         match self {
             ExchangeWork::Transfer(EntryTransfer { own_number, .. })
-            | ExchangeWork::Remove { own_number, .. }
+            | ExchangeWork::Remove(HeldStep { own_number, .. })
             | ExchangeWork::List { own_number, .. } => *own_number,
             ExchangeWork::Compare { .. } => None,
         }
@@ -191,10 +190,7 @@ impl RepairService {
             Some(ExchangeWork::Compare { vnode, message }) => {
                 self.compare_keys(session, vnode, &message)
             }
-            Some(ExchangeWork::Remove { vnode, own_number, message, then }) => {
-                let (output, then) = (HeldOutput::Removals(message), Some(then));
-                self.hold(session, HeldStep { vnode, own_number, output, then });
-            }
+            Some(ExchangeWork::Remove(step)) => self.hold(session, step),
             None => {}
         }
     }
@@ -235,7 +231,7 @@ impl RepairService {
     }
 
     fn hold(&self, session: &mut ExchangeSession, step: HeldStep) {
-        session.held.push(step, self.needs_barrier(session.peer));
+        session.held.push(step, self.replication.may_lack_txns(session.peer, &self.engine));
     }
 
     /// Starts the barrier that the held entries wait for, if one is due.
@@ -254,7 +250,7 @@ impl RepairService {
         let mailbox = self.exchanges.mailbox(session.peer);
         // The peer acknowledges a dependent record only after this task has answered.
         let may_wait = || !session.link.is_closed() && !mailbox.has_entry_requests();
-        if self.needs_barrier(session.peer) {
+        if self.replication.may_lack_txns(session.peer, &self.engine) {
             self.wait_for_streams(session.peer, &[vnode], may_wait).await;
         }
     }

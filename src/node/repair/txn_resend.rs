@@ -1,8 +1,13 @@
-//! Resends the last transactions in the WAL when no stream may bring them.
+//! Resends the last transactions in the WAL when no stream may bring them in time.
 //!
-//! An exchange would repair those key by key, and a reader could see a part. So each node that has
-//! them first sends them whole: when its own stream resumes with a gap, and when it has lost the
-//! link to a third node, whose last transactions may be on only some replicas.
+//! An exchange would repair those key by key, and a reader could see a part. So a node that has them
+//! first sends them whole:
+//!
+//! - when its own stream resumes with a gap;
+//! - when it has lost the link to a third node, whose last transactions may be on only some replicas;
+//! - before its entries, while a third node has no link to the peer (a *relay*);
+//! - before its first writes as a [new coordinator](crate::node::cluster::writer_changes), to another
+//!   region.
 //!
 //! ```text
 //!   sender ── KnownWritesRequest ──────────────────► peer
@@ -10,15 +15,16 @@
 //!   sender ── the other transactions, a Barrier ───► peer
 //! ```
 //!
-//! Invariant: a resend is due until the peer has merged it. [Barriers](super::stream_barrier) wait
-//! for that.
+//! Invariants: a resend is due until the peer has merged it, and [barriers](super::stream_barrier)
+//! wait for that. A transaction is resent at most once on a link.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
-use tokio::sync::Notify;
-use tracing::{error, info};
+use tracing::{debug, error, info};
 
 use crate::anti_entropy::known_writes::KnownWrites;
 use crate::base::id::{MemberIndex, VnodeId};
@@ -28,149 +34,232 @@ use crate::causality::watermark::Watermark;
 use crate::handoff::rate_control;
 use crate::node::cluster::capabilities::Capability;
 use crate::node::common::clock;
+use crate::node::engine::last_txns::LastTxns;
+use crate::node::replication::pending_resend::ResendJob;
 use crate::peer::message::Message;
 use crate::peer::outbox::Outbox;
 use crate::peer::state::DownReason;
 use crate::peer::stream::ReplicationStream;
 use crate::runtime::lock::Mutex;
 use crate::runtime::task::{spawn_blocking, yield_now};
-use crate::runtime::time::sleep;
+use crate::runtime::time::{sleep, timeout};
+use crate::storage::log::tail::TailCursor;
 use crate::value::record::{decode, decode_key, decode_txn, encode_txn};
 
 use super::RepairService;
-use super::stream_barrier::POLL_INTERVAL;
+use super::stream_barrier::wait_until;
 use super::transfer::RecordBuffer;
 
 /// Transactions are sent in batches of about this cost, so that requests do not queue behind them.
 const BATCH_COST: usize = 16 << 10;
 
-/// Transactions, each encoded as one record.
-type TxnRecords = Arc<Vec<Vec<u8>>>;
+/// The exchanges that follow relays wait for a pause this long. They cause the next relays, so
+/// without it some would always be pending.
+const RELAY_PAUSE: Duration = Duration::from_secs(1);
 
-/// The tail of the WAL, read once for all the peers that one event has made due.
+/// What the resenders of all peers share.
 #[derive(Debug, Default)]
-pub(super) struct SharedTail {
-    /// Numbers the events that make a resend due.
-    last_event: AtomicU64,
-    /// With the last event before it was read.
-    last_read: tokio::sync::Mutex<(u64, Weak<Vec<Vec<u8>>>)>,
+pub(super) struct SharedResendState {
+    /// Counts the reads of the WAL that have begun.
+    reads: AtomicU64,
+    last_read: tokio::sync::Mutex<TailRead>,
+    /// The replies that have not been taken yet.
+    known_writes: Mutex<BTreeMap<MemberIndex, KnownWrites>>,
 }
 
-/// What a peer may have to be resent.
+/// A read of the WAL. One event makes a resend due for all peers, and they share the read.
 #[derive(Debug, Default)]
-pub(super) struct ResendState {
-    /// The last event that has made a resend due, and the last that has had one.
-    due: AtomicU64,
-    done: AtomicU64,
-    known: Mutex<Option<KnownWrites>>,
-    wake: Notify,
+struct TailRead {
+    number: u64,
+    txns: Weak<LastTxns>,
+    /// Whether the whole tail had no transaction.
+    is_empty: bool,
 }
 
-impl ResendState {
-    /// Whether the peer may lack transactions that no stream will bring.
-    pub(super) fn is_due(&self) -> bool {
-        self.done.load(Ordering::Acquire) < self.due.load(Ordering::Acquire)
+/// The task that resends to one peer.
+pub(super) struct TxnResender {
+    repair: Arc<RepairService>,
+    peer: MemberIndex,
+    /// The link of the last resend, and how far the WAL has been resent on it.
+    progress: Option<(Weak<Outbox>, TailCursor)>,
+    /// The vnodes of resent transactions. Their keys may have been removed since, which only an
+    /// exchange conveys.
+    vnodes_to_compare: BTreeSet<VnodeId>,
+}
+
+impl TxnResender {
+    pub(super) fn new(repair: &Arc<RepairService>, peer: MemberIndex) -> TxnResender {
+        let repair = repair.clone();
+        TxnResender { repair, peer, progress: None, vnodes_to_compare: BTreeSet::new() }
+    }
+
+    pub(super) async fn run(mut self) {
+        let (replication, peer) = (self.repair.replication.clone(), self.peer);
+        let pending = replication.pending_resend(peer);
+        loop {
+            if self.vnodes_to_compare.is_empty() {
+                pending.changed().await;
+            } else if timeout(RELAY_PAUSE, pending.changed()).await.is_err() {
+                self.schedule_exchanges();
+            }
+            let Some((job, link)) = pending.due().zip(replication.outbox(peer)) else { continue };
+            let Some(mark) = link.with_stream(|stream| stream.hold_mark()) else { continue };
+            let is_needed = !job.is_waived && replication.supports(peer, Capability::MultiKey);
+            if is_needed && self.resend(job, &link).await.is_none() {
+                link.close(DownReason::Aborted);
+                continue;
+            }
+            if !job.is_relay {
+                self.schedule_exchanges();
+            }
+            replication.release_stream(peer, mark);
+            pending.finish(job);
+        }
+    }
+
+    fn schedule_exchanges(&mut self) {
+        let vnodes = mem::take(&mut self.vnodes_to_compare);
+        if !vnodes.is_empty() {
+            let node = self.repair.cluster.routes.node(self.peer);
+            self.repair.update_pending_sync(|pending, out| pending.on_resent(node, &vnodes, out));
+        }
+    }
+
+    /// Returns `None` if the link has failed.
+    async fn resend(&mut self, job: ResendJob, link: &Arc<Outbox>) -> Option<()> {
+        let (repair, peer, this_link) = (self.repair.clone(), self.peer, Arc::downgrade(link));
+        let progress = self.progress.take().filter(|(it, _)| it.ptr_eq(&this_link));
+        let from = progress.map(|(_, cursor)| cursor).unwrap_or_default();
+        let Some(txns) = self.read_tail(&from).await else { return Some(()) };
+        self.progress = Some((this_link, txns.upto.clone()));
+        if txns.after(&from).next().is_none() {
+            return Some(());
+        }
+        let known = self.request_known_writes(link).await?;
+        let missing = spawn_blocking(move || {
+            let is_missing = |txn: &&Vec<u8>| repair.may_lack(peer, &known, txn);
+            Vec::from_iter(txns.after(&from).filter(is_missing).cloned())
+        });
+        let missing = missing.await.ok()?;
+        if !missing.is_empty() {
+            let (node, count) = (self.repair.cluster.routes.node(peer), missing.len());
+            match job.is_relay {
+                true => {
+                    debug!(peer = %node, count, "relaying transactions of a node without a link to a peer")
+                }
+                false => {
+                    info!(peer = %node, count, "resending the last transactions, which a peer may have missed")
+                }
+            }
+            self.send_txns(link, &missing).await?;
+            self.repair.wait_for_replies(&[peer], node, || true).await;
+        }
+        (!link.is_closed()).then_some(())
+    }
+
+    /// The last transactions in the WAL as of now, at least those after `from`; `None` if there are
+    /// none, or the WAL has failed.
+    async fn read_tail(&self, from: &TailCursor) -> Option<Arc<LastTxns>> {
+        let RepairService { engine, cluster, resends, .. } = &*self.repair;
+        let earlier_reads = resends.reads.load(Ordering::Acquire);
+        let mut last_read = resends.last_read.lock().await;
+        if last_read.is_empty && !engine.has_stored_txns() {
+            return None;
+        }
+        let recent = last_read.txns.upgrade().filter(|_| last_read.number > earlier_reads);
+        if let Some(txns) = recent.filter(|txns| from.has_reached(&txns.from)) {
+            return Some(txns);
+        }
+        let number = resends.reads.fetch_add(1, Ordering::AcqRel) + 1;
+        let vnodes = Vec::from_iter(cluster.replica_vnodes());
+        self.repair.commit_before_sending(vnodes).await.then_some(())?;
+        let (engine, start) = (engine.clone(), from.clone());
+        let txns = Arc::new(spawn_blocking(move || engine.read_last_txns(start)).await.ok()?);
+        let is_empty = *from == TailCursor::default() && txns.after(from).next().is_none();
+        *last_read = TailRead { number, txns: Arc::downgrade(&txns), is_empty };
+        Some(txns)
+    }
+
+    async fn request_known_writes(&self, link: &Outbox) -> Option<KnownWrites> {
+        let replies = &self.repair.resends.known_writes;
+        replies.lock().remove(&self.peer);
+        link.send(&Message::KnownWritesRequest).ok()?;
+        wait_until(|| replies.lock().contains_key(&self.peer), || !link.is_closed()).await;
+        replies.lock().remove(&self.peer)
+    }
+
+    /// Sends `txns` within the rate limits.
+    async fn send_txns(&mut self, link: &Outbox, txns: &[Vec<u8>]) -> Option<()> {
+        let (repair, peer, mut txns) = (self.repair.clone(), self.peer, txns.iter().peekable());
+        while txns.peek().is_some() {
+            while let Some(wait) = repair.transfer_wait(peer, link).filter(|_| !link.is_closed()) {
+                sleep(wait).await;
+            }
+            let (mut records, mut cost) = (RecordBuffer::default(), 0);
+            while let Some(txn) = txns.next_if(|_| cost < BATCH_COST) {
+                cost += rate_control::cost(1, txn.len());
+                self.shared_part(txn).inspect(|part| records.push(part));
+            }
+            if let Some(&vnode) = self.vnodes_to_compare.first().filter(|_| !records.is_empty()) {
+                repair
+                    .send_records((peer, link), vnode, &Watermark::NONE, &records)
+                    .then_some(())?;
+            }
+            yield_now().await;
+        }
+        Some(())
+    }
+
+    /// The part of a transaction that the peer replicates.
+    ///
+    /// A key without even a tombstone here is included only under author watermarks. The peer may
+    /// then lack its writes, and the next exchange conveys its removal.
+    fn shared_part(&mut self, txn: &[u8]) -> Option<Vec<u8>> {
+        let (repair, peer, store) = (&self.repair, self.peer, &self.repair.engine.store);
+        let (mut records, mut part) = (decode_txn(txn)?.ok()?, Vec::new());
+        records.retain(|record| {
+            let Ok(key) = decode_key(record) else { return false };
+            let (vnode, hash) = (repair.cluster.vnode_of(key), store.seed().hash_key(key));
+            let is_included = repair.is_shared(vnode, peer)
+                && (store.read(vnode, clock::now(), |keys| keys.has_entry(hash))
+                    || repair.watermark_for(peer, vnode).has_authors());
+            self.vnodes_to_compare.extend(is_included.then_some(vnode));
+            is_included
+        });
+        encode_txn(&mut part, records.iter().copied());
+        (!records.is_empty() && part.len() <= FORWARD_SIZE_MAX).then_some(part)
     }
 }
 
 impl RepairService {
-    fn make_resend_due(&self, peers: impl Iterator<Item = MemberIndex>) {
-        let event = self.tail.last_event.fetch_add(1, Ordering::AcqRel) + 1;
-        for state in peers.map(|peer| &self.exchanges.mailbox(peer).resend) {
-            state.due.fetch_max(event, Ordering::AcqRel);
-            state.wake.notify_one();
-        }
-    }
-
     /// All streams start with a gap, and a barrier may come before the link to its target.
     pub(in crate::node) fn resend_after_start(&self) {
-        self.make_resend_due(self.cluster.peers());
+        self.cluster.peers().for_each(|peer| self.replication.pending_resend(peer).request());
     }
 
     /// The stream of `lost` is about to end.
     pub(super) fn resend_after_loss(&self, lost: MemberIndex) {
         if self.engine.has_stored_txns() {
-            self.make_resend_due(self.cluster.peers().filter(|&peer| peer != lost));
+            let others = self.cluster.peers().filter(|&peer| peer != lost);
+            others.for_each(|peer| self.replication.pending_resend(peer).request());
         }
     }
 
-    /// The stream to `peer` has resumed. A peer that `is_lossy` lacks more than a resend could
-    /// bring, and has no readers.
+    /// The stream to `peer` has resumed.
     pub(super) fn resend_on_link(&self, peer: MemberIndex, is_lossy: bool) {
-        let state = &self.exchanges.mailbox(peer).resend;
-        if is_lossy {
-            state.done.fetch_max(state.due.load(Ordering::Acquire), Ordering::AcqRel);
-        } else if self.replication.read_stream(peer, ReplicationStream::has_gap) == Some(true) {
-            self.make_resend_due([peer].into_iter());
-        }
-        state.wake.notify_one();
-    }
-
-    pub(super) async fn resend_loop(self: &Arc<RepairService>, peer: MemberIndex) {
-        let state = &self.exchanges.mailbox(peer).resend;
-        loop {
-            state.wake.notified().await;
-            let event = state.due.load(Ordering::Acquire);
-            let Some(link) = self.replication.outbox(peer).filter(|_| state.is_due()) else {
-                continue;
-            };
-            let is_resent = !self.replication.supports(peer, Capability::MultiKey)
-                || self.resend(peer, &link, event).await.is_some();
-            match is_resent {
-                true => _ = state.done.fetch_max(event, Ordering::AcqRel),
-                false => link.close(DownReason::Aborted),
-            }
+        let pending = self.replication.pending_resend(peer);
+        pending.on_link_up(is_lossy);
+        if !is_lossy && self.replication.read_stream(peer, ReplicationStream::has_gap) == Some(true)
+        {
+            pending.request();
         }
     }
 
-    /// Returns `None` if the link has failed.
-    async fn resend(
-        self: &Arc<RepairService>,
-        peer: MemberIndex,
-        link: &Arc<Outbox>,
-        event: u64,
-    ) -> Option<()> {
-        let Some(txns) = self.read_tail(event).await.filter(|txns| !txns.is_empty()) else {
-            return Some(());
-        };
-        let (known, repair) = (self.request_known_writes(peer, link).await?, self.clone());
-        let missing = spawn_blocking(move || {
-            Vec::from_iter(txns.iter().filter(|txn| repair.may_lack(peer, &known, txn)).cloned())
-        });
-        let missing = missing.await.ok()?;
-        if !missing.is_empty() {
-            let (node, count) = (self.cluster.routes.node(peer), missing.len());
-            info!(peer = %node, count, "resending the last transactions, which a peer may have missed");
-            let vnodes = self.send_txns(peer, link, &missing).await?;
-            self.update_pending_sync(|pending, out| pending.on_resent(node, &vnodes, out));
-            self.wait_for_replies(&[peer], node, || true).await;
-        }
-        (!link.is_closed()).then_some(())
-    }
-
-    /// The last transactions in the WAL, read after `event`; `None` if the WAL has failed.
-    async fn read_tail(&self, event: u64) -> Option<TxnRecords> {
-        let mut last_read = self.tail.last_read.lock().await;
-        if let Some(txns) = last_read.1.upgrade().filter(|_| last_read.0 >= event) {
-            return Some(txns);
-        }
-        let last_event = self.tail.last_event.load(Ordering::Acquire);
-        let vnodes = Vec::from_iter(self.cluster.replica_vnodes());
-        self.commit_before_sending(vnodes).await.then_some(())?;
-        let engine = self.engine.clone();
-        let txns = Arc::new(spawn_blocking(move || engine.read_last_txns()).await.ok()?);
-        *last_read = (last_event, Arc::downgrade(&txns));
-        Some(txns)
-    }
-
-    async fn request_known_writes(&self, peer: MemberIndex, link: &Outbox) -> Option<KnownWrites> {
-        let reply = &self.exchanges.mailbox(peer).resend.known;
-        *reply.lock() = None;
-        link.send(&Message::KnownWritesRequest).ok()?;
-        while reply.lock().is_none() && !link.is_closed() {
-            sleep(POLL_INTERVAL).await;
-        }
-        reply.lock().take()
+    /// `sender` has resent a transaction that was new to this node, and may be to the others.
+    pub(in crate::node) fn on_txn_outside_stream(&self, sender: MemberIndex, vnode: VnodeId) {
+        self.cluster.on_replicated_write(sender, vnode);
+        let others = self.cluster.peers().filter(|&peer| peer != sender);
+        others.for_each(|peer| self.replication.pending_resend(peer).on_txn_outside_stream());
     }
 
     /// The writes to the vnodes shared with `peer` that this node is sure to have.
@@ -187,7 +276,7 @@ impl RepairService {
             error!(%why, "cannot decode which writes a peer has; it is resent all recent ones");
             KnownWrites::default()
         });
-        *self.exchanges.mailbox(peer).resend.known.lock() = Some(known);
+        self.resends.known_writes.lock().insert(peer, known);
     }
 
     /// Whether `peer` may lack a part of `txn`. Its own write is the newest in each record.
@@ -201,55 +290,5 @@ impl RepairService {
             Some(record.has_write_by(&known.of(vnode).union(&older), |_| true))
         };
         records.into_iter().any(|record| is_unknown(record) == Some(true))
-    }
-
-    /// Sends `txns` within the rate limits, and returns their vnodes.
-    async fn send_txns(
-        &self,
-        peer: MemberIndex,
-        link: &Outbox,
-        txns: &[Vec<u8>],
-    ) -> Option<BTreeSet<VnodeId>> {
-        let (mut txns, mut vnodes) = (txns.iter().peekable(), BTreeSet::new());
-        while txns.peek().is_some() {
-            while let Some(wait) = self.transfer_wait(peer, link).filter(|_| !link.is_closed()) {
-                sleep(wait).await;
-            }
-            let (mut records, mut cost) = (RecordBuffer::default(), 0);
-            while let Some(txn) = txns.next_if(|_| cost < BATCH_COST) {
-                cost += rate_control::cost(1, txn.len());
-                self.shared_part(peer, txn, &mut vnodes).inspect(|part| records.push(part));
-            }
-            if let Some(&vnode) = vnodes.first().filter(|_| !records.is_empty()) {
-                self.send_records((peer, link), vnode, &Watermark::NONE, &records).then_some(())?;
-            }
-            yield_now().await;
-        }
-        Some(vnodes)
-    }
-
-    /// The part of a transaction that `peer` replicates, whose vnodes are added to `vnodes`.
-    ///
-    /// A key without even a tombstone here is included only under author watermarks. The peer may
-    /// then lack its writes, and the next exchange conveys its removal.
-    fn shared_part(
-        &self,
-        peer: MemberIndex,
-        txn: &[u8],
-        vnodes: &mut BTreeSet<VnodeId>,
-    ) -> Option<Vec<u8>> {
-        let store = &self.engine.store;
-        let (mut records, mut part) = (decode_txn(txn)?.ok()?, Vec::new());
-        records.retain(|record| {
-            let Ok(key) = decode_key(record) else { return false };
-            let (vnode, hash) = (self.cluster.vnode_of(key), store.seed().hash_key(key));
-            let is_included = self.is_shared(vnode, peer)
-                && (store.read(vnode, clock::now(), |keys| keys.has_entry(hash))
-                    || self.watermark_for(peer, vnode).has_authors());
-            vnodes.extend(is_included.then_some(vnode));
-            is_included
-        });
-        encode_txn(&mut part, records.iter().copied());
-        (!records.is_empty() && part.len() <= FORWARD_SIZE_MAX).then_some(part)
     }
 }

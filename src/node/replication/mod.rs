@@ -6,6 +6,7 @@
 pub(super) mod ack_waiters;
 pub(super) mod backpressure;
 pub(super) mod large_record;
+pub(super) mod pending_resend;
 pub(super) mod pending_rpc;
 pub(super) mod streams;
 
@@ -25,6 +26,7 @@ use crate::peer::stream::BacklogLimits;
 use crate::peer::stream_receiver::StreamReceiver;
 use crate::ring::topology::MEMBERS_MAX;
 use crate::runtime::lock::{Mutex, RwLock};
+use crate::runtime::time::Instant;
 use crate::storage::store::dependent_write::PeerFormats;
 
 use super::cluster::Cluster;
@@ -34,6 +36,7 @@ use super::common::slab::Slab;
 use super::engine::Engine;
 
 use ack_waiters::PeerStream;
+use pending_resend::PendingResend;
 use pending_rpc::PendingRpc;
 use streams::AnnouncedState;
 
@@ -45,6 +48,9 @@ struct PeerReplication {
     incoming: Mutex<StreamReceiver>,
     /// Number of links that have come up.
     link_count: AtomicU32,
+    /// When the last one came up.
+    linked_at: Mutex<Option<Instant>>,
+    resend: PendingResend,
     announced: Mutex<AnnouncedState>,
     /// The [`Capabilities`] of the peer's last handshake.
     capabilities: AtomicU64,
@@ -70,6 +76,8 @@ impl PeerReplication {
             stream: PeerStream::new(bounds),
             incoming: Mutex::default(),
             link_count: AtomicU32::new(0),
+            linked_at: Mutex::default(),
+            resend: PendingResend::default(),
             announced: Mutex::default(),
             capabilities: AtomicU64::new(Capabilities::ASSUMED.0),
             rate_limiter: Arc::default(),
@@ -233,7 +241,19 @@ impl Replication {
 
     /// Counts a new link to `peer`.
     pub(super) fn record_link_up(&self, peer: MemberIndex) {
-        self.peers[usize::from(peer)].link_count.fetch_add(1, Ordering::AcqRel);
+        let state = &self.peers[usize::from(peer)];
+        state.link_count.fetch_add(1, Ordering::AcqRel);
+        *state.linked_at.lock() = Some(Instant::now());
+    }
+
+    /// When the last link to `peer` came up.
+    pub(super) fn linked_at(&self, peer: MemberIndex) -> Option<Instant> {
+        *self.peers[usize::from(peer)].linked_at.lock()
+    }
+
+    /// The resends that `peer` is owed.
+    pub(super) fn pending_resend(&self, peer: MemberIndex) -> &PendingResend {
+        &self.peers[usize::from(peer)].resend
     }
 
     /// The number of links to `peer` that have come up.

@@ -29,7 +29,7 @@ use crate::node::cluster::handshake::HandshakeInfo;
 use crate::node::cluster::keyspace_summary::KeyspaceSummary;
 use crate::node::engine::Engine;
 use crate::peer::outbox::Outbox;
-use crate::peer::stream::{ReplicationLag, ReplicationStream, ResumeInfo};
+use crate::peer::stream::{HoldMark, ReplicationLag, ReplicationStream, ResumeInfo};
 
 use super::Replication;
 
@@ -124,6 +124,30 @@ impl Replication {
             Some(parked) => Some(read(parked)),
             None => state.outbox()?.with_stream(|stream| read(stream)),
         }
+    }
+
+    /// Holds the stream to `peer` until the last transactions have been resent.
+    pub(in crate::node) fn hold_stream_for_resend(&self, peer: MemberIndex) {
+        let state = &self.peers[usize::from(peer)];
+        match (&mut state.stream.lock().parked, state.outbox()) {
+            (Some(parked), _) => parked.hold(),
+            (None, link) => _ = link.map(|link| link.with_stream(ReplicationStream::hold)),
+        }
+        state.resend.request();
+    }
+
+    /// See [`ReplicationStream::release`].
+    pub(in crate::node) fn release_stream(&self, peer: MemberIndex, mark: HoldMark) {
+        let state = &self.peers[usize::from(peer)];
+        match (&mut state.stream.lock().parked, state.outbox()) {
+            (Some(parked), _) => parked.release(mark),
+            (None, link) => link.iter().for_each(|link| link.release_stream(mark)),
+        }
+    }
+
+    /// Whether `peer` may lack a transaction that this node has.
+    pub(in crate::node) fn may_lack_txns(&self, peer: MemberIndex, engine: &Engine) -> bool {
+        engine.has_stored_txns() || self.pending_resend(peer).due().is_some()
     }
 
     /// What the handshake announced to `peer`.

@@ -83,7 +83,7 @@ impl OwnedTestMessage {
             kind::BARRIER => {
                 Message::Barrier { id, target: NodeId(self.vnode), is_link_new: a & 1 == 1 }
             }
-            kind::BARRIER_PASSED => Message::BarrierPassed { id },
+            kind::BARRIER_PASSED => Message::BarrierPassed { id, is_cut_off: a & 1 == 1 },
             kind::KNOWN_WRITES_REQUEST => Message::KnownWritesRequest,
             kind::KNOWN_WRITES => Message::KnownWrites { body: bytes },
             kind::REGION => Message::Region { body: bytes },

@@ -64,6 +64,7 @@ struct StreamSim {
     statuses_received: BTreeSet<u64>,
     gaps: usize,
     now: MonotonicMs,
+    mark: Option<HoldMark>,
 }
 
 impl StreamSim {
@@ -86,6 +87,7 @@ impl StreamSim {
             statuses_received: BTreeSet::new(),
             gaps: 0,
             now: MonotonicMs(1),
+            mark: None,
         }
     }
 
@@ -221,6 +223,7 @@ impl StreamSim {
     }
 
     fn drain(&mut self) {
+        self.stream.release(self.stream.hold_mark());
         for _ in 0..10_000 {
             self.send(usize::MAX);
             self.receive();
@@ -502,6 +505,46 @@ fn resend_is_limited_by_window() {
 }
 
 #[test]
+fn change_dropped_before_another_is_not_reported_as_stored() {
+    let mut sim = StreamSim::new(BacklogLimits { bytes_max: 500, age_ms_max: 1_000 });
+    sim.link_up();
+    sim.stream.hold();
+    sim.append_long(1_000);
+    sim.send(usize::MAX);
+    sim.append_long(1_000);
+    assert_eq!(sim.stream.backlogs_dropped(), 2);
+    assert_eq!(sim.stream.acknowledge(1), 1);
+    assert_eq!(sim.stream.acknowledge(2), 2);
+}
+
+#[test]
+fn held_changes_are_sent_once_released_although_the_stream_is_held_again() {
+    let mut sim = new_sim();
+    sim.establish_first_link();
+    let (before, received) = (sim.stream.appended(), |sim: &mut StreamSim| {
+        (0..3).for_each(|_| sim.send(usize::MAX));
+        sim.receive();
+        sim.stream_seq
+    });
+    sim.append(2);
+    sim.stream.hold();
+    sim.append(3);
+    let mark = sim.stream.hold_mark();
+    sim.stream.hold();
+    sim.append(4);
+    assert_eq!(received(&mut sim), before + 2);
+    assert!(!sim.stream.waits_for_allowance());
+    sim.stream.release(mark);
+    assert_eq!(received(&mut sim), before + 5);
+    sim.cut();
+    sim.link_up();
+    assert_eq!(received(&mut sim), before + 5);
+    sim.stream.release(sim.stream.hold_mark());
+    assert_eq!(received(&mut sim), before + 9);
+    assert!(sim.stream.is_live());
+}
+
+#[test]
 fn live_stream_is_zero_copy_and_allocates_per_chunk() {
     let mut stream = ReplicationStream::live(BacklogLimits::default());
     let frame = rep(1);
@@ -560,6 +603,9 @@ enum SimAction {
     LoseDisk,
     ForceGap,
     Wait(u64),
+    Hold,
+    Mark,
+    Release,
 }
 
 fn step() -> impl Strategy<Value = SimAction> {
@@ -576,6 +622,9 @@ fn step() -> impl Strategy<Value = SimAction> {
         1 => Just(SimAction::LoseDisk),
         1 => Just(SimAction::ForceGap),
         2 => (1u64..200).prop_map(SimAction::Wait),
+        1 => Just(SimAction::Hold),
+        2 => Just(SimAction::Mark),
+        2 => Just(SimAction::Release),
     ]
 }
 
@@ -606,6 +655,11 @@ impl StreamSim {
             SimAction::ForceGap => {
                 self.stream.force_gap();
                 self.cut();
+            }
+            SimAction::Hold => self.stream.hold(),
+            SimAction::Mark => self.mark = Some(self.stream.hold_mark()),
+            SimAction::Release => {
+                self.mark.take().into_iter().for_each(|it| self.stream.release(it))
             }
             SimAction::Wait(ms) => {
                 self.now = MonotonicMs(self.now.0 + ms);

@@ -195,6 +195,65 @@ fn other_region_gets_the_last_mset_of_a_dead_coordinator_whole() {
     });
 }
 
+/// The nodes that n1 still reaches pass its writes on. With only n6, they go through n5 too.
+#[test]
+fn other_region_gets_whole_msets_while_links_to_their_coordinator_are_cut() {
+    simulate(|| {
+        for is_indirect in [false, true] {
+            let cluster = &start_home_any("--exchange-interval 1");
+            let mut reader = cluster.client(4);
+            run(cluster, 1, &on_keys("MSET", "old"));
+            settle();
+            cluster.partition(&[1], &[4]);
+            if is_indirect {
+                cluster.partition(&[1, 2, 3], &[4, 5]);
+                cluster.partition(&[4], &[6]);
+            }
+            settle();
+            for value in ["a", "b", "c"] {
+                run(cluster, 1, &on_keys("MSET", value));
+                await_whole(&mut reader, value);
+            }
+        }
+    });
+}
+
+/// One key has the token. n4 gets the second move from n2 before the first from n1.
+#[test]
+fn other_region_sees_no_part_of_a_transfer_that_the_next_coordinator_overtakes() {
+    simulate(|| {
+        for signal in [Signal::TERM, Signal::KILL] {
+            let cluster = &mut start_home_any("--exchange-interval 0");
+            let (mut reader, filler) = (cluster.client(4), long_value());
+            run(cluster, 1, "MSET a 1 b 0 c 0");
+            settle();
+            cluster.stall(&[1], &[4, 5, 6]);
+            cluster.throttle(4, SLOW_RATE);
+            run(cluster, 1, &on_keys("MSET", &filler));
+            run(cluster, 1, "KV.QUORUM W 3 MSET a 0 b 1");
+            cluster.signal(1, signal);
+            thread::scope(|scope| {
+                scope.spawn(|| {
+                    thread::sleep(Duration::from_millis(2));
+                    run(cluster, 2, "MSET b 0 c 1")
+                });
+                let began = Instant::now();
+                while read_token(&mut reader) != Some(2) {
+                    assert!(began.elapsed() < WITHIN, "the last move does not arrive");
+                    thread::sleep(Duration::from_millis(5));
+                }
+            });
+        }
+    });
+}
+
+/// Which of the keys `a`, `b` and `c` has the token; `None` after an error. Exactly one must.
+fn read_token(reader: &mut Client) -> Option<usize> {
+    let Value::Array(all) = reader.run("MGET a b c").expect("a reply") else { return None };
+    assert_eq!(all.iter().filter(|it| **it == Value::bulk("1")).count(), 1, "{all:?}");
+    all.iter().position(|it| *it == Value::bulk("1"))
+}
+
 /// n2 purges the tombstones vnode by vnode, while it resends what came before them.
 #[test]
 fn resent_transactions_stay_whole_after_their_keys_are_purged() {
@@ -279,9 +338,7 @@ fn replica_shows_no_part_of_a_transfer_that_the_next_coordinator_overtakes() {
         let mut writer = cluster.client(2);
         writer.send(&["MSET", "b", "0", "c", "1"]).expect("it is sent");
         for _ in 0..500 {
-            if let Value::Array(all) = reader.run("MGET a b c").expect("a reply") {
-                assert_eq!(all.iter().filter(|it| **it == Value::bulk("1")).count(), 1, "{all:?}");
-            }
+            read_token(&mut reader);
             thread::sleep(Duration::from_millis(1));
         }
     });

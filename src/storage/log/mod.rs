@@ -27,7 +27,7 @@ pub mod segment;
 mod segments;
 mod sync_watermark;
 pub mod syncer;
-mod tail;
+pub mod tail;
 pub(crate) mod timed_disk;
 
 #[cfg(test)]

@@ -1,11 +1,40 @@
 //! Reads the latest transactions back from the log.
 
+use std::collections::BTreeMap;
 use std::io;
 
 use super::Log;
 use super::frame::{FrameKind, WalFrameHeader};
+use super::position::{pack_position, unpack_position};
 use super::scan::{FrameScanner, LaneIdentity, ScanItem};
 use super::segment::read_txn_mark;
+
+/// A frame boundary in each lane. The default is the start of the log.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct TailCursor(BTreeMap<usize, u64>);
+
+/// Where a transaction ends.
+#[derive(Clone, Copy, Debug)]
+pub struct TxnEnd {
+    lane: usize,
+    position: u64,
+}
+
+impl TailCursor {
+    fn position(&self, lane: usize) -> u64 {
+        self.0.get(&lane).copied().unwrap_or_default()
+    }
+
+    /// Whether a transaction is before this cursor.
+    pub fn has_passed(&self, txn: TxnEnd) -> bool {
+        txn.position <= self.position(txn.lane)
+    }
+
+    /// Whether this cursor is at or after `other` in each lane.
+    pub fn has_reached(&self, other: &TailCursor) -> bool {
+        other.0.iter().all(|(&lane, &position)| position <= self.position(lane))
+    }
+}
 
 impl Log {
     /// Whether a transaction of several records has been appended since the log started.
@@ -13,16 +42,23 @@ impl Log {
         self.core.lanes.iter().any(|lane| lane.has_txns())
     }
 
-    /// Calls `visit` with the State and Join records of each intact transaction that ends in the
-    /// last `size` written bytes of its lane, oldest first. Blocks on disk I/O.
+    /// Calls `visit` with the State and Join records of each intact transaction after `cursor` that
+    /// ends in the last `size` written bytes of its lane, oldest first. Moves `cursor` past them.
+    /// Blocks on disk I/O.
     ///
     /// # Errors
     /// A segment cannot be read, or has been compacted meanwhile.
-    pub fn read_last_txns(&self, size: u64, mut visit: impl FnMut(&[&[u8]])) -> io::Result<()> {
+    pub fn read_last_txns(
+        &self,
+        size: u64,
+        cursor: &mut TailCursor,
+        mut visit: impl FnMut(TxnEnd, &[&[u8]]),
+    ) -> io::Result<()> {
         for (lane, state) in self.core.lanes.iter().enumerate() {
+            let from = unpack_position(cursor.position(lane));
             let numbers = Vec::from_iter(state.files.read().keys().copied());
             let (mut tail, mut left) = (Vec::new(), size);
-            for number in numbers.into_iter().rev() {
+            for number in numbers.into_iter().rev().take_while(|&number| number >= from.segment) {
                 let Some(len) = state.len_of(number).filter(|_| left > 0) else { break };
                 tail.push((number, len.saturating_sub(left)..len));
                 left = left.saturating_sub(len);
@@ -31,22 +67,27 @@ impl Log {
                 let read =
                     |offset, buffer: &mut [u8]| self.read_range(lane, number, offset, buffer);
                 let home = LaneIdentity { layout: self.layout, lane: lane as u16 };
-                let mut scanner = FrameScanner::new(home, range.end, read);
+                // Only a known boundary will do: a client's value may look like a frame.
+                let first = if number == from.segment { from.offset.into() } else { 0 };
+                let mut scanner = FrameScanner::new(home, range.end, read).starting_at(first);
                 loop {
                     let len = match scanner.next(|header| header.kind == FrameKind::Mark)? {
                         ScanItem::Frame { payload, .. } => read_txn_mark(payload),
-                        ScanItem::Corrupt { .. } => None,
+                        ScanItem::Corrupt { .. } => continue,
                         ScanItem::End => break,
                     };
                     let start = scanner.position();
-                    let is_in_tail = |len: &u64| {
-                        (range.start + 1..=range.end).contains(&start.saturating_add(*len))
-                    };
-                    if let Some(len) = len.filter(is_in_tail) {
+                    let end = start.saturating_add(len.unwrap_or_default());
+                    if end > range.end {
+                        break;
+                    }
+                    let position = pack_position(number, end as u32);
+                    if let Some(len) = len.filter(|_| end > range.start) {
                         let mut frames = vec![0; len as usize];
                         read(start, &mut frames)?;
-                        records_of(&frames).inspect(|records| visit(records));
+                        records_of(&frames).inspect(|it| visit(TxnEnd { lane, position }, it));
                     }
+                    cursor.0.insert(lane, position);
                 }
             }
         }

@@ -142,6 +142,9 @@ impl QuorumCoordinator {
         waiter: Option<AckWaiter>,
         w: u8,
     ) -> (u16, &ReplicaSet) {
+        if self.cluster.has_remote_replicas() && !batch.records.ends.is_empty() {
+            self.order_behind_last_writer(vnode);
+        }
         let (mut candidates, replicas) = (0, self.cluster.routes.replica_set(vnode));
         let first = self.cluster.routes.first_write_targets(vnode, usize::from(w.max(2) - 1));
         let (outgoing, records) = (&mut batch.outgoing, &batch.records);
@@ -172,5 +175,23 @@ impl QuorumCoordinator {
             },
         );
         (candidates, replicas)
+    }
+
+    /// Keeps a new coordinator's writes from overtaking its predecessor's transactions on their way
+    /// to another region.
+    fn order_behind_last_writer(&self, vnode: VnodeId) {
+        let (cluster, replication) = (&self.cluster, &self.replication);
+        cluster.unsettled.writers.on_own_write(
+            cluster.writer_group(vnode),
+            cluster.routes.me(),
+            || {
+                for peer in cluster.routes.keepers(vnode).filter(|&it| cluster.routes.is_async(it))
+                {
+                    if replication.may_lack_txns(peer, &self.engine) {
+                        replication.hold_stream_for_resend(peer);
+                    }
+                }
+            },
+        );
     }
 }

@@ -32,6 +32,8 @@ pub(in crate::node) struct MergeResult {
     pub(in crate::node) is_stored: bool,
     /// Whether it was new, and its author can no longer send it to the other replicas.
     pub(in crate::node) is_orphan: bool,
+    /// Whether it was a transaction, and had a new write.
+    pub(in crate::node) is_new_txn: bool,
     /// Whether it is not stored because it is, or contains, a dependent record without its base.
     pub(in crate::node) lacks_base: bool,
 }
@@ -41,8 +43,8 @@ impl MergeResult {
         let lacks_base = merged == MergeOutcome::LacksBase;
         MergeResult {
             is_stored: !lacks_base && merged != MergeOutcome::Cold,
-            is_orphan: false,
             lacks_base,
+            ..MergeResult::default()
         }
     }
 }
@@ -191,7 +193,7 @@ impl ReplicaReceiver {
             IncomingRecord { vnode, key, record, bytes }
         });
         let merged = self.merge_all(batch, &all.collect::<Vec<_>>(), &Watermark::NONE);
-        MergeResult::of(merged)
+        MergeResult { is_new_txn: merged == MergeOutcome::Changed, ..MergeResult::of(merged) }
     }
 
     /// Merges records, atomically if there are several.

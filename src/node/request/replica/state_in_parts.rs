@@ -93,6 +93,6 @@ impl Executor {
         self.commit_batch_blocking(&mut batch).ok()?;
         let is_orphan =
             merged == MergeOutcome::Changed && self.receiver.has_new_orphans(vnode, key, before);
-        Some(MergeResult { is_stored: true, is_orphan, lacks_base: false })
+        Some(MergeResult { is_stored: true, is_orphan, ..MergeResult::default() })
     }
 }

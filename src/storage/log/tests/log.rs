@@ -19,6 +19,7 @@ use crate::storage::log::segment::{
     SEGMENT_HEADER_SIZE, SegmentHeader, lane_dir, read_durable_mark, segment_name,
 };
 use crate::storage::log::syncer::LostRange;
+use crate::storage::log::tail::TailCursor;
 use crate::storage::log::{CommitPoint, Log, LogLayout, Options};
 
 const LAYOUT: LogLayout = LogLayout { vnodes: 8, lanes: 2, cluster: 77 };
@@ -80,26 +81,37 @@ fn last_transactions_are_read_whole_across_segments() {
     let dir = tempfile::tempdir().unwrap();
     let log = started_with_one_tick(Arc::new(RealDisk), dir.path(), FsyncPolicy::Everysec);
     let txns = Vec::from_iter((0..40).map(|nth| vec![payload(nth), payload(100 + nth)]));
-    for txn in &txns {
-        let mut frames = bytes::BytesMut::new();
-        for (record, kind) in txn.iter().zip([FrameKind::State, FrameKind::Join]) {
-            frame::append(&mut frames, kind, VnodeId(0), |out| out.extend_from_slice(record));
+    let append_all = |txns: &[Vec<Vec<u8>>]| {
+        for txn in txns {
+            let mut frames = bytes::BytesMut::new();
+            for (record, kind) in txn.iter().zip([FrameKind::State, FrameKind::Join]) {
+                frame::append(&mut frames, kind, VnodeId(0), |out| out.extend_from_slice(record));
+            }
+            append(&log, 0, b"no transaction");
+            log.append_txn([VnodeId(0)].into_iter(), &frames);
         }
-        append(&log, 0, b"no transaction");
-        log.append_txn([VnodeId(0)].into_iter(), &frames);
-    }
-    log.sync().unwrap();
-    let last = |size| {
-        let mut found = Vec::new();
-        let keep =
-            |records: &[&[u8]]| found.push(Vec::from_iter(records.iter().map(|it| it.to_vec())));
-        log.read_last_txns(size, keep).unwrap();
+        log.sync().unwrap();
+    };
+    let last = |size, cursor: &mut TailCursor| {
+        let (mut found, before) = (Vec::new(), cursor.clone());
+        let keep = |end, records: &[&[u8]]| {
+            assert!(!before.has_passed(end));
+            found.push(Vec::from_iter(records.iter().map(|it| it.to_vec())));
+        };
+        log.read_last_txns(size, cursor, keep).unwrap();
+        assert!(cursor.has_reached(&before));
         found
     };
-    assert_eq!(last(u64::MAX), txns);
-    assert!(last(0).is_empty());
+    let mut cursor = TailCursor::default();
+    for some in txns.chunks(7) {
+        append_all(some);
+        assert_eq!(last(u64::MAX, &mut cursor), some);
+        assert!(last(u64::MAX, &mut cursor).is_empty());
+    }
+    assert_eq!(last(u64::MAX, &mut TailCursor::default()), txns);
+    assert!(last(0, &mut TailCursor::default()).is_empty());
     for size in [100, 2_500] {
-        let found = last(size);
+        let found = last(size, &mut TailCursor::default());
         assert!(txns.ends_with(&found) && (1..txns.len()).contains(&found.len()), "{size}");
     }
 }

@@ -1,0 +1,96 @@
+//! The requests to resend the last transactions to one peer, numbered in order. A resend answers
+//! all that were made before it began.
+
+use tokio::sync::Notify;
+
+use crate::runtime::lock::Mutex;
+
+/// The resends that one peer is owed.
+#[derive(Debug, Default)]
+pub(in crate::node) struct PendingResend {
+    requests: Mutex<ResendRequests>,
+    wake: Notify,
+}
+
+#[derive(Debug, Default)]
+struct ResendRequests {
+    last: u64,
+    /// The last that was not for a relay.
+    last_event: u64,
+    last_waived: u64,
+    last_answered: u64,
+    /// Whether a transaction has come outside the streams since this was last asked.
+    has_new_txns: bool,
+}
+
+/// The requests that one resend answers.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::node) struct ResendJob {
+    last: u64,
+    /// Whether all of them are for relays.
+    pub(in crate::node) is_relay: bool,
+    /// Whether nothing needs to be sent.
+    pub(in crate::node) is_waived: bool,
+}
+
+impl PendingResend {
+    fn update(&self, change: impl FnOnce(&mut ResendRequests)) {
+        change(&mut self.requests.lock());
+        self.wake.notify_one();
+    }
+
+    /// Requests a resend because of one event: a start, a gap, a lost link or a new coordinator.
+    pub(in crate::node) fn request(&self) {
+        self.update(|requests| {
+            requests.last += 1;
+            requests.last_event = requests.last;
+        });
+    }
+
+    /// Requests a resend in place of a stream that has no link to the peer.
+    pub(in crate::node) fn request_relay(&self) {
+        self.update(|requests| requests.last += 1);
+    }
+
+    /// There is a new link. A peer that `is_lossy` lacks more than a resend could bring, and has no
+    /// readers.
+    pub(in crate::node) fn on_link_up(&self, is_lossy: bool) {
+        self.update(|requests| requests.last_waived = if is_lossy { requests.last } else { 0 });
+    }
+
+    /// This node has a new transaction that its author's stream did not bring.
+    pub(in crate::node) fn on_txn_outside_stream(&self) {
+        self.requests.lock().has_new_txns = true;
+    }
+
+    pub(in crate::node) fn take_new_txns(&self) -> bool {
+        std::mem::take(&mut self.requests.lock().has_new_txns)
+    }
+
+    /// The number of the last request, for [`PendingResend::is_answered`].
+    pub(in crate::node) fn last_request(&self) -> u64 {
+        self.requests.lock().last
+    }
+
+    pub(in crate::node) fn is_answered(&self, request: u64) -> bool {
+        self.requests.lock().last_answered >= request
+    }
+
+    /// Waits for a request or a new link.
+    pub(in crate::node) async fn changed(&self) {
+        self.wake.notified().await;
+    }
+
+    /// The resend that is due, if any.
+    pub(in crate::node) fn due(&self) -> Option<ResendJob> {
+        let ResendRequests { last, last_event, last_waived, last_answered, .. } =
+            *self.requests.lock();
+        let (is_relay, is_waived) = (last_event <= last_answered, last <= last_waived);
+        (last_answered < last).then_some(ResendJob { last, is_relay, is_waived })
+    }
+
+    /// The peer has merged the transactions of `job`.
+    pub(in crate::node) fn finish(&self, job: ResendJob) {
+        self.requests.lock().last_answered = job.last;
+    }
+}
