@@ -1,10 +1,12 @@
 #!/usr/bin/env bash
 # Plays one session by every client library of tests/clients, each as plain and as cluster client.
+# Against Kvorum nodes of its own, it first runs the matrix of libraries, modes and layouts.
 # Installs the libraries under target/clients; fails, and never skips, when one cannot be had.
 #
 #   scripts/clients.sh                     against three Kvorum nodes (KVORUM_BIN, or a debug build)
 #   scripts/clients.sh PLAIN CLUSTER       against whatever serves at these addresses (HOST:PORT)
 #   scripts/clients.sh --redis             against redis-server: is the session itself right?
+#   scripts/clients.sh --matrix            only the matrix
 #   scripts/clients.sh --install           only installs the libraries
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -36,25 +38,38 @@ install_node() {
     && cp "$from/package-lock.json" "$home/node/installed.json"
 }
 
-install redis-py install_python
+# Sets $kvorum to the binary under test.
+find_kvorum() {
+  [[ -n ${KVORUM_BIN-} ]] || cargo build --quiet
+  kvorum=${KVORUM_BIN-${CARGO_TARGET_DIR-target}/debug/kvorum}
+}
+
+run_matrix() {
+  timeout --foreground 900 "$home/python/bin/python" tests/clients/matrix/run.py "$kvorum"
+}
+
+export KVORUM_NODE_MODULES=$home/node
+install pip install_python
 install npm install_node
+[[ ${1-} != --matrix ]] || { find_kvorum; run_matrix; exit; }
 install redis-rs cargo build --locked --manifest-path tests/clients/redis-rs/Cargo.toml \
   --example session --target-dir "$home/redis-rs"
 
+is_matrix_ok=true
 case ${1-} in
   --install) exit ;;
   --redis)
     start_redis plain; plain=127.0.0.1:$STARTED
     start_redis_cluster; cluster=127.0.0.1:${REDIS_PORTS[0]} ;;
   '')
-    [[ -n ${KVORUM_BIN-} ]] || cargo build --quiet
-    start_kvorum "${KVORUM_BIN-${CARGO_TARGET_DIR-target}/debug/kvorum}" 3 1 2 3
+    find_kvorum
+    run_matrix || is_matrix_ok=false
+    start_kvorum "$kvorum" 3 1 2 3
     # Not the first: a plain client may talk to any node.
     plain=127.0.0.1:${KVORUM_PORTS[1]} cluster=127.0.0.1:${KVORUM_PORTS[2]} ;;
   *) plain=$1 cluster=${2-$1} ;;
 esac
 
-export KVORUM_NODE_MODULES=$home/node
 failed=0
 play() { timeout 120 "$@" || failed=$((failed + 1)); }
 for kind in plain cluster; do
@@ -66,3 +81,4 @@ for kind in plain cluster; do
 done
 [[ $failed == 0 ]] || die "$failed of 8 clients failed"
 echo "clients: 8 of 8 ok"
+$is_matrix_ok || die "the matrix failed: see the lines with FAILED above"

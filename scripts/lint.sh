@@ -50,7 +50,8 @@ lint_javascript() {
     npm ci --prefix scripts/lint-js --silent --no-audit --no-fund
     cp scripts/lint-js/package-lock.json "$js_tools/installed.json"
   fi
-  stage biome "$js_tools/.bin/biome" ci --error-on-warnings src/admin/console tests/console
+  stage biome "$js_tools/.bin/biome" ci --error-on-warnings src/admin/console tests/console \
+    tests/clients/matrix
   stage tsc "$js_tools/.bin/tsc" --project scripts/lint-js
 }
 
