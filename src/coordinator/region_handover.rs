@@ -18,7 +18,9 @@
 //! with a neighbour that was `Serving` throughout. Links are ordered, so of two concurrent claims
 //! each is seen before the reply that the other needs. No timeout grants the role.
 //!
-//! Both sides of a cut serve. When it heals, each keeps its clients until one has caught up.
+//! Both sides of a cut serve. When it heals, each keeps its clients until one has caught up. A side
+//! that stops before that, as when it loses its quorum, *hands back*: its clients wait until the other
+//! has their writes.
 
 use std::collections::BTreeMap;
 
@@ -124,6 +126,7 @@ pub struct RegionView<'a> {
 enum Purpose {
     Inherit,
     TakeOver,
+    HandBack,
     /// `is_preferred`: this region takes over even if the rounds never get short.
     PreCopy {
         is_preferred: bool,
@@ -143,6 +146,13 @@ pub struct HandoverAttempt {
     started_at: MonotonicMs,
 }
 
+impl HandoverAttempt {
+    /// Whether it is the `sources` that must catch up, with this node's region.
+    pub fn is_hand_back(&self) -> bool {
+        self.purpose == Purpose::HandBack
+    }
+}
+
 #[derive(Clone, Debug, Default)]
 struct VnodeHandover {
     standing: VnodeStanding,
@@ -153,6 +163,8 @@ struct VnodeHandover {
     round_ms: Option<u64>,
     /// Since when both this node and another region serve it.
     contested_since: Option<MonotonicMs>,
+    /// Whether this region has served this node's clients since another region last caught up.
+    was_served_here: bool,
 }
 
 /// A peer's standing for one vnode.
@@ -345,6 +357,10 @@ impl VnodeHandover {
                     Serving => RegionTarget::Region(OWN),
                     _ => contest.target(role, self.route.target),
                 };
+                if let Some(hand_back) = self.hand_back(contest, target) {
+                    goals.push(hand_back);
+                    target = RegionTarget::Held;
+                }
                 role
             }
         };
@@ -362,6 +378,19 @@ impl VnodeHandover {
         };
         self.standing = VnodeStanding { role, has_quorum, is_candidate, is_forwarding };
         goals
+    }
+
+    /// The catch-up that must end before requests go to `target`, if any.
+    fn hand_back(&mut self, contest: &Contest<'_>, target: RegionTarget) -> Option<Goal> {
+        // A claimant catches up by itself, and a global quorum has left no write behind.
+        let is_covered =
+            contest.own.has_global_quorums || contest.has_rival(&[Claiming, Preempting]);
+        self.was_served_here =
+            !is_covered && (self.was_served_here || target == RegionTarget::Region(OWN));
+        let is_next = |rival: &&PeerStanding<'_>| target == RegionTarget::Region(rival.region);
+        let next = contest.rivals(&[Serving]).filter(is_next).filter(|_| self.was_served_here);
+        let next = Vec::from_iter(next.map(|rival| rival.node));
+        (contest.has_written && !next.is_empty()).then_some((Purpose::HandBack, next))
     }
 
     /// The next role for a vnode that one region coordinates at a time.
@@ -473,8 +502,12 @@ impl RegionHandover {
     pub fn on_caught_up(&mut self, id: u64, now: MonotonicMs) {
         let Some(attempt) = self.attempts.remove(&id) else { return };
         let round_ms = now.since(attempt.started_at);
-        for vnode in attempt.vnodes {
+        for vnode in &attempt.vnodes {
             let state = &mut self.vnodes[vnode.index()];
+            if attempt.is_hand_back() {
+                state.was_served_here = false;
+                continue;
+            }
             let Purpose::PreCopy { is_preferred } = attempt.purpose else {
                 state.standing.role = Serving;
                 continue;

@@ -94,6 +94,8 @@ pub enum RegionMessage {
         id: u64,
         /// Whether that includes the requests that it has admitted and not yet run.
         waits_for_requests: bool,
+        /// The members of its region that the sender has no link to.
+        lost: Vec<NodeId>,
     },
     /// Requests a reply once the receiver has the writes that another region has made so far.
     CatchUpRequest {
@@ -108,6 +110,8 @@ pub enum RegionMessage {
         id: u64,
         /// The requested position, or 0.
         position: u64,
+        /// Changes whenever the sender gets a write of a `lost` member; 0 if there are none.
+        lost_writes: u64,
     },
 }
 
@@ -122,20 +126,22 @@ impl RegionMessage {
                 report.links.iter().for_each(|node| out.put_u16(node.0));
                 out.extend(report.standings.iter().map(|standing| standing.encode()));
             }
-            RegionMessage::PositionRequest { id, waits_for_requests } => {
+            RegionMessage::PositionRequest { id, waits_for_requests, ref lost } => {
                 out.put_u8(2);
                 out.put_u64(id);
                 out.put_u8(waits_for_requests.into());
+                lost.iter().for_each(|node| out.put_u16(node.0));
             }
             RegionMessage::CatchUpRequest { id, origin } => {
                 out.put_u8(3);
                 out.put_u64(id);
                 out.put_u16(origin.0);
             }
-            RegionMessage::Reply { id, position } => {
+            RegionMessage::Reply { id, position, lost_writes } => {
                 out.put_u8(4);
                 out.put_u64(id);
                 out.put_u64(position);
+                out.put_u64(lost_writes);
             }
         }
         out
@@ -154,10 +160,16 @@ impl RegionMessage {
                 RegionMessage::Report(RegionReport { has_written, is_recovering, links, standings })
             }
             2 => {
-                RegionMessage::PositionRequest { id: at.u64()?, waits_for_requests: at.u8()? != 0 }
+                let (id, waits_for_requests, mut lost) = (at.u64()?, at.u8()? != 0, Vec::new());
+                while !at.is_empty() {
+                    lost.push(NodeId(at.u16()?));
+                }
+                RegionMessage::PositionRequest { id, waits_for_requests, lost }
             }
             3 => RegionMessage::CatchUpRequest { id: at.u64()?, origin: NodeId(at.u16()?) },
-            4 => RegionMessage::Reply { id: at.u64()?, position: at.u64()? },
+            4 => {
+                RegionMessage::Reply { id: at.u64()?, position: at.u64()?, lost_writes: at.u64()? }
+            }
             _ => return Err(WireError::Malformed("kind of region message")),
         })
     }

@@ -123,6 +123,20 @@ fn cut_links(cluster: &Cluster, size: usize, rng: &mut Rng) {
     cluster.await_settled();
 }
 
+/// Cuts the regions apart, and brings their links back one by one.
+fn split_regions(cluster: &Cluster, rng: &mut Rng) {
+    let mut cut = Vec::from_iter((1..=3).flat_map(|eu| (4..=6).map(move |us| (eu, us))));
+    rng.shuffle(&mut cut);
+    let mut pause_ms = 5_000;
+    while !cut.is_empty() {
+        cut.iter().for_each(|&(eu, us)| cluster.partition(&[eu], &[us]));
+        thread::sleep(Duration::from_millis(pause_ms));
+        cluster.heal();
+        (_, pause_ms) = (cut.pop(), rng.u64(..2_500));
+    }
+    cluster.await_settled();
+}
+
 fn restart_node(cluster: &mut Cluster, size: usize, rng: &mut Rng) {
     let pause = |rng: &mut Rng, max_ms| thread::sleep(Duration::from_millis(rng.u64(..max_ms)));
     // The first node of a region coordinates.
@@ -171,8 +185,9 @@ fn run(setup: Setup, seed: u64, totals: &Totals) {
             scope.spawn(move || read_groups(node, at, is_over, totals));
         }
         for nth in 0..FAULTS {
-            match nth % 3 {
-                1 => cut_links(cluster, size, &mut rng),
+            match nth {
+                1 if setup.home.is_some() => split_regions(cluster, &mut rng),
+                1 | 4 => cut_links(cluster, size, &mut rng),
                 _ => restart_node(cluster, size, &mut rng),
             }
         }

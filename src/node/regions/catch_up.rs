@@ -6,6 +6,7 @@
 //!
 //! Later writes and later gaps do not count, so it also ends on a link that never catches up. It
 //! begins again when a link comes or goes, because a lost peer's writes are with its neighbours.
+//! That peer may go on writing for them, so they report whether they have got more of it.
 
 use std::collections::BTreeMap;
 
@@ -20,8 +21,8 @@ use super::links::RegionLinks;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum CatchUpStage {
     Reply,
-    Stream(u64),
-    Exchanges(SyncSeq),
+    Stream { position: u64, lost_writes: u64 },
+    Exchanges { since: SyncSeq, lost_writes: u64 },
     Done,
 }
 
@@ -47,9 +48,11 @@ pub(super) struct CatchUp {
 }
 
 impl CatchUp {
-    pub(super) fn on_reply(&mut self, peer: NodeId, id: u64, position: u64) {
+    pub(super) fn on_reply(&mut self, peer: NodeId, id: u64, position: u64, lost_writes: u64) {
         if id == self.request_id {
-            self.stages.entry(peer).and_modify(|stage| *stage = CatchUpStage::Stream(position));
+            self.stages
+                .entry(peer)
+                .and_modify(|stage| *stage = CatchUpStage::Stream { position, lost_writes });
         }
     }
 
@@ -65,13 +68,18 @@ impl CatchUp {
         let current = awaited.map(|&peer| Some((peer, links.id_of(peer)?))).collect();
         let Some(current): Option<Vec<_>> = current else { return false };
         if current != self.links {
-            self.begin(links, kind, current);
+            let lost = sources.iter().copied().filter(|&peer| !links.is_awaited(peer)).collect();
+            self.begin(links, kind, current, lost);
         }
         let RegionService { cluster, replication, repair, .. } = service;
         let region_of = |node| cluster.routes.index(node).map(|peer| cluster.routes.region(peer));
         for (&node, stage) in &mut self.stages {
             let Some(peer) = cluster.routes.index(node) else { return false };
-            if let CatchUpStage::Stream(position) = *stage
+            // The reply was all that a delegated catch-up waits for.
+            if matches!((kind, *stage), (CatchUpKind::Delegated(_), CatchUpStage::Stream { .. })) {
+                *stage = CatchUpStage::Done;
+            }
+            if let CatchUpStage::Stream { position, lost_writes } = *stage
                 && replication.received_from(peer) >= position
             {
                 let is_lost_neighbour = |&other: &NodeId| {
@@ -80,32 +88,45 @@ impl CatchUp {
                 };
                 let must_compare = kind == CatchUpKind::Handover
                     && (!cluster.routes.is_remote(peer) || sources.iter().any(is_lost_neighbour));
+                let has_lost_writes =
+                    lost_writes != 0 && links.compared_lost_writes.get(&node) != Some(&lost_writes);
                 let mut since = cluster.unsettled.read(|pending| pending.missed_at(node));
-                if must_compare {
+                if must_compare || has_lost_writes {
                     repair.update_pending_sync_for(0..0, |pending, out| {
                         since = pending.request_exchanges(node, vnodes, out);
                     });
                 }
-                *stage = CatchUpStage::Exchanges(since);
+                *stage = CatchUpStage::Exchanges { since, lost_writes };
             }
             // A peer that has lost data counts as lost: an exchange would last until it is refilled.
             let is_lost = cluster.routes.is_remote(peer) && links.is_recovering(node);
-            if let CatchUpStage::Exchanges(since) = *stage
+            if let CatchUpStage::Exchanges { since, lost_writes } = *stage
                 && (is_lost
                     || cluster.unsettled.read(|pending| pending.has_compared(node, vnodes, since)))
             {
+                if lost_writes != 0 && !is_lost {
+                    links.compared_lost_writes.insert(node, lost_writes);
+                }
                 *stage = CatchUpStage::Done;
             }
         }
         self.stages.values().all(|stage| *stage == CatchUpStage::Done)
     }
 
-    fn begin(&mut self, links: &mut RegionLinks, kind: CatchUpKind, peers: Vec<(NodeId, u64)>) {
+    fn begin(
+        &mut self,
+        links: &mut RegionLinks,
+        kind: CatchUpKind,
+        peers: Vec<(NodeId, u64)>,
+        lost: Vec<NodeId>,
+    ) {
         let id = links.next_id();
         let request = match kind {
-            CatchUpKind::Writes => RegionMessage::PositionRequest { id, waits_for_requests: false },
+            CatchUpKind::Writes => {
+                RegionMessage::PositionRequest { id, waits_for_requests: false, lost }
+            }
             CatchUpKind::Handover => {
-                RegionMessage::PositionRequest { id, waits_for_requests: true }
+                RegionMessage::PositionRequest { id, waits_for_requests: true, lost: Vec::new() }
             }
             CatchUpKind::Delegated(origin) => RegionMessage::CatchUpRequest { id, origin },
         };

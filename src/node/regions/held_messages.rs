@@ -46,7 +46,7 @@ struct MessageRound {
     delegated: CatchUp,
 }
 
-/// A catch-up that a neighbour has requested.
+/// A catch-up that a neighbour has requested for its messages, or another region to hand back.
 struct DelegatedCatchUp {
     requester: NodeId,
     id: u64,
@@ -121,8 +121,9 @@ impl HeldMessages {
     ) {
         let (cluster, routes) = (&service.cluster, &service.cluster.routes);
         let is_shared = |vnode: &VnodeId| routes.is_home_any(*vnode);
-        let vnodes: Vec<VnodeId> = cluster.used_vnodes().filter(is_shared).collect();
-        let coordinators = vnodes.iter().filter_map(|&vnode| routes.expected_coordinator(vnode));
+        let vnodes = Vec::from_iter(cluster.used_vnodes());
+        let shared = vnodes.iter().copied().filter(is_shared);
+        let coordinators = shared.filter_map(|vnode| routes.expected_coordinator(vnode));
         let coordinators: BTreeSet<_> = coordinators.filter(|&peer| peer != routes.me()).collect();
         let coordinators: Vec<NodeId> =
             coordinators.into_iter().map(|it| routes.node(it)).collect();
@@ -140,8 +141,10 @@ impl HeldMessages {
         self.requests.retain_mut(|request| {
             let is_done = has_writes_of(request.origin, &mut request.catch_up, links);
             if is_done {
-                links
-                    .send(request.requester, &RegionMessage::Reply { id: request.id, position: 0 });
+                links.send(
+                    request.requester,
+                    &RegionMessage::Reply { id: request.id, position: 0, lost_writes: 0 },
+                );
             }
             !is_done
         });

@@ -22,6 +22,8 @@ pub(super) struct RegionLinks {
     replication: Arc<Replication>,
     ids: BTreeMap<NodeId, u64>,
     recovering: BTreeSet<NodeId>,
+    /// For each peer, its count of the lost members' writes as of the last finished comparison.
+    pub(super) compared_lost_writes: BTreeMap<NodeId, u64>,
     last_id: u64,
     /// When this node began to connect to its peers.
     pub(super) started_at: Option<MonotonicMs>,
@@ -35,6 +37,7 @@ impl RegionLinks {
             replication,
             ids: BTreeMap::new(),
             recovering: BTreeSet::new(),
+            compared_lost_writes: BTreeMap::new(),
             last_id: 0,
             started_at: None,
         }
@@ -55,6 +58,7 @@ impl RegionLinks {
 
     pub(super) fn on_link_down(&mut self, peer: NodeId) {
         self.ids.remove(&peer);
+        self.compared_lost_writes.remove(&peer);
     }
 
     pub(super) fn id_of(&self, peer: NodeId) -> Option<u64> {

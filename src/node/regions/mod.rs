@@ -127,7 +127,11 @@ impl RegionService {
         catch_ups.retain(|id, _| handover.attempts().contains_key(id));
         let finished = handover.attempts().iter().find(|(id, attempt)| {
             let scope = (&attempt.sources[..], &attempt.vnodes[..]);
-            catch_ups.entry(**id).or_default().poll(self, links, CatchUpKind::Handover, scope)
+            let kind = match attempt.is_hand_back() {
+                true => CatchUpKind::Delegated(self.cluster.id()),
+                false => CatchUpKind::Handover,
+            };
+            catch_ups.entry(**id).or_default().poll(self, links, kind, scope)
         });
         if let Some((&id, _)) = finished {
             handover.on_caught_up(id, self.cluster.monotonic_now());
@@ -221,18 +225,18 @@ impl RegionService {
                 state.links.on_report(peer, report.is_recovering);
                 state.reports.insert(peer, report);
             }),
-            Ok(RegionMessage::PositionRequest { id, waits_for_requests }) => {
+            Ok(RegionMessage::PositionRequest { id, waits_for_requests, lost }) => {
                 let link = self.replication.link_count(from);
-                spawn(self.clone().send_position((from, link), id, waits_for_requests));
+                spawn(self.clone().send_position((from, link), id, waits_for_requests, lost));
             }
             Ok(RegionMessage::CatchUpRequest { id, origin }) => {
                 self.state.lock().held.on_request(peer, id, origin);
                 self.wake.notify_one();
             }
-            Ok(RegionMessage::Reply { id, position }) => {
+            Ok(RegionMessage::Reply { id, position, lost_writes }) => {
                 let RegionState { catch_ups, held, .. } = &mut *self.state.lock();
                 let all = catch_ups.values_mut().chain(held.catch_ups());
-                all.for_each(|catch_up| catch_up.on_reply(peer, id, position));
+                all.for_each(|catch_up| catch_up.on_reply(peer, id, position, lost_writes));
                 self.wake.notify_one();
             }
             Err(why) => {
@@ -247,7 +251,15 @@ impl RegionService {
         (peer, link): (MemberIndex, u32),
         id: u64,
         waits_for_requests: bool,
+        lost: Vec<NodeId>,
     ) {
+        let lost = Vec::from_iter(lost.into_iter().filter_map(|it| self.cluster.routes.index(it)));
+        self.repair.wait_for_replies(&lost, self.cluster.id(), || true).await;
+        let progress = |&member: &MemberIndex| {
+            let links = u64::from(self.replication.link_count(member));
+            (links << 40).wrapping_add(self.replication.received_from(member))
+        };
+        let lost_writes = lost.iter().map(progress).fold(0, u64::wrapping_add);
         if waits_for_requests {
             // A client that stayed blocked here would pop what the other region pushes.
             let mut batch = self.executor.batch();
@@ -263,7 +275,7 @@ impl RegionService {
         if let Some(position) = self.replication.appended_for(peer)
             && self.replication.link_count(peer) == link
         {
-            let reply = RegionMessage::Reply { id, position };
+            let reply = RegionMessage::Reply { id, position, lost_writes };
             self.state.lock().links.send(self.cluster.routes.node(peer), &reply);
         }
     }

@@ -412,6 +412,7 @@ impl RepairService {
         if hashes.is_empty() || self.engine.is_ignoring_changes() {
             return;
         }
+        self.on_purged_by_peer(vnode, watermark);
         let mut batch = self.executor.batch();
         self.executor.begin(&mut batch);
         let keys = self.engine.store.read(vnode, batch.now, |keys| keys.names_of(hashes));

@@ -51,24 +51,28 @@ impl RepairService {
         vnodes: &[VnodeId],
         may_wait: impl Fn() -> bool,
     ) {
-        let (routes, mut senders) = (&self.cluster.routes, BTreeSet::new());
+        let (routes, replication) = (&self.cluster.routes, &self.replication);
+        let (mut third, mut has_unasked) = (BTreeSet::new(), false);
         for &vnode in vnodes.iter().filter(|&&vnode| routes.is_serving(vnode, peer)) {
-            let is_sender = |&member: &MemberIndex| {
-                routes.is_home_any(vnode)
+            for member in routes.keepers(vnode).filter(|&it| it != peer && it != routes.me()) {
+                // A failover must not wait for a round trip to a region that writes nothing.
+                let may_write = routes.is_home_any(vnode)
                     || !routes.is_remote(member)
                     || routes.route(vnode).coordinator == Some(member)
-            };
-            senders.extend(routes.keepers(vnode).filter(is_sender));
+                    || replication.received_from(member) > 0;
+                match may_write && replication.is_linked(member) {
+                    true => _ = third.insert(member),
+                    false => has_unasked = true,
+                }
+            }
         }
-        let third = senders.iter().copied().filter(|&it| it != peer && it != routes.me());
         let third = Vec::from_iter(third);
         let (is_any_cut_off, _) = tokio::join!(
             self.wait_for_replies(&third, routes.node(peer), &may_wait),
             self.wait_for_acks(peer, ReplicationStream::last_overtaken, &may_wait),
         );
-        // An author that cannot be asked may have reached this node through a relay, and not the peer.
-        let resend = self.replication.pending_resend(peer);
-        let has_unasked = third.iter().any(|&member| !self.replication.is_linked(member));
+        // What a resend has brought here may be on its way to the peer from a member that was not asked.
+        let resend = replication.pending_resend(peer);
         if resend.take_new_txns() && has_unasked || is_any_cut_off {
             resend.request_relay();
         }
@@ -88,7 +92,7 @@ impl RepairService {
 
     /// Sends a barrier to each of `members`, and waits until it has replied or its link is gone.
     /// Returns whether any is cut off from `target`.
-    pub(super) async fn wait_for_replies(
+    pub(in crate::node) async fn wait_for_replies(
         &self,
         members: &[MemberIndex],
         target: NodeId,

@@ -44,7 +44,7 @@ use crate::runtime::lock::Mutex;
 use crate::runtime::task::{spawn_blocking, yield_now};
 use crate::runtime::time::{sleep, timeout};
 use crate::storage::log::tail::TailCursor;
-use crate::value::record::{decode, decode_key, decode_txn, encode_txn};
+use crate::value::record::{decode, decode_key, decode_txn, encode_txn, is_txn};
 
 use super::RepairService;
 use super::stream_barrier::wait_until;
@@ -65,6 +65,8 @@ pub(super) struct SharedResendState {
     last_read: tokio::sync::Mutex<TailRead>,
     /// The replies that have not been taken yet.
     known_writes: Mutex<BTreeMap<MemberIndex, KnownWrites>>,
+    /// The peers' watermarks under which this node has dropped keys without a trace.
+    purged_under: Mutex<KnownWrites>,
 }
 
 /// A read of the WAL. One event makes a resend due for all peers, and they share the read.
@@ -279,16 +281,42 @@ impl RepairService {
         self.resends.known_writes.lock().insert(peer, known);
     }
 
-    /// Whether `peer` may lack a part of `txn`. Its own write is the newest in each record.
+    /// Keys of `vnode` are about to be dropped because a peer with `watermark` lacks them.
+    pub(super) fn on_purged_by_peer(&self, vnode: VnodeId, watermark: &Watermark) {
+        let mut known = self.resends.purged_under.lock();
+        let all = known.of(vnode).union(watermark);
+        known.0.insert(vnode, all);
+    }
+
+    /// Whether `record` is a resent transaction that could bring such a key back. That peer's barrier
+    /// has delivered it already, but this node's own watermark may not cover it yet.
+    pub(in crate::node) fn is_outdated_txn(&self, record: &[u8]) -> bool {
+        is_txn(record) && {
+            let known = self.resends.purged_under.lock();
+            self.coverage(&known, record, |vnode| known.0.contains_key(&vnode)).any(|it| it)
+        }
+    }
+
+    /// Whether `peer` may lack a part of `txn`.
     fn may_lack(&self, peer: MemberIndex, known: &KnownWrites, txn: &[u8]) -> bool {
+        !self.coverage(known, txn, |vnode| self.is_shared(vnode, peer)).all(|is_covered| is_covered)
+    }
+
+    /// For each record of `txn` in a vnode that `is_relevant`, whether `known` covers its own write,
+    /// which is its newest.
+    fn coverage(
+        &self,
+        known: &KnownWrites,
+        txn: &[u8],
+        is_relevant: impl Fn(VnodeId) -> bool,
+    ) -> impl Iterator<Item = bool> {
         let records = decode_txn(txn).and_then(Result::ok).unwrap_or_default();
-        let is_unknown = |record| {
-            let vnode = self.cluster.vnode_of(decode_key(record).ok()?);
-            self.is_shared(vnode, peer).then_some(())?;
+        records.into_iter().filter_map(move |record| {
+            let vnode = Some(self.cluster.vnode_of(decode_key(record).ok()?))
+                .filter(|it| is_relevant(*it))?;
             let (_, record) = decode(record).ok()?;
             let older = Watermark::from(Hlc(record.hlc_max().0.saturating_sub(1)));
-            Some(record.has_write_by(&known.of(vnode).union(&older), |_| true))
-        };
-        records.into_iter().any(|record| is_unknown(record) == Some(true))
+            Some(!record.has_write_by(&known.of(vnode).union(&older), |_| true))
+        })
     }
 }

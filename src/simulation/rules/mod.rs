@@ -10,6 +10,7 @@ mod hints;
 mod multi_key;
 mod names;
 mod quorums;
+mod regions;
 mod surviving_copies;
 mod tombstones;
 

@@ -279,6 +279,41 @@ fn resent_transactions_stay_whole_after_their_keys_are_purged() {
     });
 }
 
+/// n2 may drop the flush markers just before the others would. n3 then drops its own on n2's word,
+/// and n1 resends the flushed MSET.
+#[test]
+fn resent_mset_does_not_come_back_after_a_flush() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        for delay_ms in (0..6_000).step_by(750) {
+            run(cluster, 1, &on_keys("KV.QUORUM W 3 MSET", "old"));
+            run(cluster, 1, "KV.QUORUM W 3 FLUSHALL");
+            thread::sleep(Duration::from_millis(delay_ms));
+            cluster.stall(&[2], &[1, 3]);
+            thread::sleep(Duration::from_millis(2_200));
+            cluster.partition(&[2], &[1, 3]);
+            [1, 3].into_iter().for_each(|node| cluster.kill(node));
+            cluster.heal();
+            cluster.restart(3);
+            settle();
+            // Only under author watermarks does n1 resend keys that it has no tombstone for.
+            cluster.partition(&[1], &[3]);
+            cluster.launch(1);
+            run_each(cluster, 2, 0..100, "SET gone:# 1");
+            run_each(cluster, 2, 0..100, "DEL gone:#");
+            settle();
+            cluster.heal();
+            let mut reader = read_only_client(cluster, 3);
+            for _ in 0..2_000 {
+                let found = reader.run(&format!("EXISTS {:0500}", 0)).expect("a reply");
+                assert_ne!(found, Value::Integer(1), "after {delay_ms} ms");
+                thread::sleep(Duration::from_millis(3));
+            }
+            cluster.await_settled();
+        }
+    });
+}
+
 /// A failover must not wait for megabytes that every replica has.
 #[test]
 fn transactions_that_a_peer_has_are_not_resent() {

@@ -163,9 +163,10 @@ impl LostDisksRun<'_> {
             false => self.nodes.testbed.snapshot_dir(id),
         };
         self.nodes.signal(id, Signal::CONT);
-        self.write_for(Duration::from_secs(1));
+        // Only a watermark that has risen since can erase the writes, if it comes before the repair.
+        self.write_for(LONG_PHASE);
         self.nodes.stop(id, Signal::KILL)?;
-        self.nodes.log(&format!("n{id} alone returns to what it had a second ago"));
+        self.nodes.log(&format!("n{id} alone returns to what it had some seconds ago"));
         self.saved.entry(id).or_default().push(self.nodes.testbed.take_dir(id));
         self.nodes.testbed.put_dir(id, earlier);
         self.nodes.launch(id)?;
