@@ -34,7 +34,7 @@ const fn parameter(name: &'static str, default: &'static str, kind: TuningKind) 
 /// All parameters. The defaults of the encoding thresholds are those that OBJECT ENCODING and PFADD
 /// use.
 pub(crate) static TUNING: &[TuningParameter] = &[
-    parameter("hash-max-listpack-entries", "128", Count(LONG_MAX)),
+    parameter("hash-max-listpack-entries", "512", Count(LONG_MAX)),
     parameter("hash-max-listpack-value", "64", Size),
     parameter("list-max-listpack-size", "-2", Signed),
     parameter("list-compress-depth", "0", Count(INT_MAX)),

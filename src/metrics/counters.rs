@@ -217,6 +217,7 @@ metrics! {
         ShardedCounter total_writes_processed: "write(2) calls on client sockets.",
         Counter total_error_replies: "Error replies sent.",
         Counter expired_keys: "Keys deleted because their TTL elapsed.",
+        Counter expired_subkeys: "Hash fields deleted because their own TTL elapsed.",
         Counter evicted_keys: "Keys deleted to stay below maxmemory.",
         ShardedCounter keyspace_hits: "Keys looked up by a read and found.",
         ShardedCounter keyspace_misses: "Keys looked up by a read and not found.",

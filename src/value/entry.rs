@@ -546,6 +546,12 @@ impl Entry {
             .filter(|_| self.visible(UnixMs(0)).is_some_and(|(kind, _)| kind == ValueKind::Hash))
     }
 
+    /// The number of stored hash fields, if the key has no TTL of its own; otherwise 0.
+    pub fn fields_without_key_ttl(&self) -> usize {
+        let has_ttl = self.meta().iter().any(|meta| meta.expire_at.is_some());
+        self.collection(ValueKind::Hash).filter(|_| !has_ttl).map_or(0, Collection::len)
+    }
+
     /// The names of fields that have expired by `now`, up to about `size` bytes in total.
     pub fn expired_fields(&self, now: UnixMs, size: usize) -> Vec<Vec<u8>> {
         self.collection(ValueKind::Hash)

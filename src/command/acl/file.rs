@@ -23,7 +23,7 @@ pub(crate) fn parse_users(text: &[u8], options: RuleOptions) -> Result<Vec<User>
             [keyword, name, ref rules @ ..] if is_keyword(keyword, "user") => {
                 match names.insert(name) {
                     true => parse_user(name, rules, options),
-                    false => Err(format!("duplicate user '{}'", name.escape_ascii())),
+                    false => Err(format!("Duplicate user '{}' found", name.escape_ascii())),
                 }
             }
             _ => Err("should start with the keyword user, followed by the user's name".to_owned()),

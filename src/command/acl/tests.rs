@@ -72,7 +72,7 @@ fn file_errors_name_the_line_and_never_quote_a_rule() {
         error("# a\r\n\r\nuser a on hunter2"),
         (3, "rule 2 of user 'a': Syntax error".into())
     );
-    assert_eq!(error("user a\nUSER a on"), (2, "duplicate user 'a'".into()));
+    assert_eq!(error("user a\nUSER a on"), (2, "Duplicate user 'a' found".into()));
     for rule in ["db=0", "DB=0,1", "resetdbs", "(db=1 +get)"] {
         assert!(
             error(&format!("user a alldbs {rule}")).1.contains("per database are not supported"),

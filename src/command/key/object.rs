@@ -38,6 +38,7 @@ pub fn object_encoding(call: &mut CommandContext<'_, '_>) {
 
 /// Redis's default element count and size limits for its compact encodings.
 const LISTPACK_COUNT_MAX: usize = 128;
+const HASH_LISTPACK_COUNT_MAX: usize = 512;
 const LISTPACK_VALUE_SIZE_MAX: usize = 64;
 const INTSET_COUNT_MAX: usize = 512;
 
@@ -62,7 +63,9 @@ fn encoding<'a>(view: &KeyView<'_>) -> Result<&'static str, CommandError<'a>> {
     let is_short = |element: Element<'_>| {
         element.name.len().max(element.value.len()) <= LISTPACK_VALUE_SIZE_MAX
     };
-    let is_small = || fields.len() <= LISTPACK_COUNT_MAX && fields.iter().all(is_short);
+    let count_max =
+        if view.kind == ValueKind::Hash { HASH_LISTPACK_COUNT_MAX } else { LISTPACK_COUNT_MAX };
+    let is_small = || fields.len() <= count_max && fields.iter().all(is_short);
     let is_integer = |element: Element<'_>| parse_strict_integer(&element.name).is_some();
     Ok(match view.kind {
         ValueKind::Set if fields.len() <= INTSET_COUNT_MAX && fields.iter().all(is_integer) => {
@@ -70,6 +73,7 @@ fn encoding<'a>(view: &KeyView<'_>) -> Result<&'static str, CommandError<'a>> {
         }
         ValueKind::List if fits_one_listpack(&fields) => "listpack",
         ValueKind::List => "quicklist",
+        _ if is_small() && fields.iter().any(|field| field.expire_at.is_some()) => "listpackex",
         _ if is_small() => "listpack",
         ValueKind::Zset => "skiplist",
         _ => "hashtable",
@@ -236,8 +240,10 @@ mod tests {
             (0..count).map(|nth| make(nth.to_string())).collect::<Vec<_>>()
         };
         let field = |name: String| Element::field(name.into_bytes(), &b"v"[..]);
-        assert_eq!(encoding_of(ValueKind::Hash, many(128, field)), "listpack");
-        assert_eq!(encoding_of(ValueKind::Hash, many(129, field)), "hashtable");
+        assert_eq!(encoding_of(ValueKind::Hash, many(512, field)), "listpack");
+        let expiring = Element { expire_at: Some(UnixMs(u64::MAX >> 16)), ..field("a".into()) };
+        assert_eq!(encoding_of(ValueKind::Hash, vec![expiring]), "listpackex");
+        assert_eq!(encoding_of(ValueKind::Hash, many(513, field)), "hashtable");
         assert_eq!(
             encoding_of(ValueKind::Hash, vec![Element::field(text(64), text(64))]),
             "listpack"

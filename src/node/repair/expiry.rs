@@ -178,7 +178,9 @@ impl Executor {
                         continue;
                     }
                     let fields_only = announces && has_expired_by_fields(locked, key);
-                    let collected = locked.expire_key(key, later, actor, &mut records.bytes);
+                    let (collected, fields) =
+                        locked.expire_key(key, later, actor, &mut records.bytes);
+                    self.metrics.expired_subkeys.add(fields as u64);
                     if announces && !seen.contains(key) {
                         notify_collected(&mut batch.events, collected, fields_only, key);
                     }

@@ -192,23 +192,25 @@ impl VnodeWrite<'_> {
 
     /// Deletes `key` if it has expired, or else one batch of its expired fields, and appends the
     /// record. The remainder is reindexed for its next expiry, or for `retry_at` if the key must be
-    /// loaded first or cannot be processed now.
+    /// loaded first or cannot be processed now. Also returns how many fields their own TTL removed.
     pub fn expire_key(
         &mut self,
         key: &[u8],
         retry_at: UnixMs,
         actor: Actor,
         out: &mut BytesMut,
-    ) -> ExpireOutcome {
+    ) -> (ExpireOutcome, usize) {
+        const NOTHING: (ExpireOutcome, usize) = (ExpireOutcome::Nothing, 0);
         let hash = self.seed().hash_key(key);
-        let Some(block) = self.find(hash, key) else { return ExpireOutcome::Nothing };
-        let outcome = if self.read().view_of(block).is_some() {
+        let Some(block) = self.find(hash, key) else { return NOTHING };
+        let (outcome, fields) = if self.read().view_of(block).is_some() {
             let names = match block.encoding() {
                 Encoding::Large(entry) => entry.expired_fields(self.now, NAMES_SIZE_MAX),
                 Encoding::Entry(bytes) => decoded(bytes).expired_fields(self.now, NAMES_SIZE_MAX),
                 Encoding::Plain(_) | Encoding::ColdPlain(_) | Encoding::ColdEntry(_) => Vec::new(),
             };
-            let change = if !names.is_empty() {
+            let fields = names.len();
+            let change = if fields > 0 {
                 Some(Mutation::edit(ValueKind::Hash, names.into_iter().map(Edit::remove)))
             } else {
                 // A delete with an empty context removes only the expired siblings.
@@ -216,18 +218,23 @@ impl VnodeWrite<'_> {
                 is_partly_expired(block, self.now).then(|| Mutation::WithContext(Box::new(seen())))
             };
             match change.map(|change| self.apply(key, &change, actor, out)) {
-                Some(Ok(_)) => ExpireOutcome::Fields,
-                Some(Err(_)) | None => ExpireOutcome::Nothing,
+                Some(Ok(_)) => (ExpireOutcome::Fields, fields),
+                Some(Err(_)) | None => NOTHING,
             }
         } else {
+            let fields = match block.encoding() {
+                Encoding::Large(entry) => entry.fields_without_key_ttl(),
+                Encoding::Entry(bytes) => decoded(bytes).fields_without_key_ttl(),
+                Encoding::Plain(_) | Encoding::ColdPlain(_) | Encoding::ColdEntry(_) => 0,
+            };
             let is_gone = self.delete_if_expired(key, actor, out);
-            if is_gone { ExpireOutcome::Key } else { ExpireOutcome::Nothing }
+            if is_gone { (ExpireOutcome::Key, fields) } else { NOTHING }
         };
         if let Some(at) = self.find(hash, key).and_then(first_expiry_of) {
             let is_stuck = outcome == ExpireOutcome::Nothing && at <= self.now;
             let at = if is_stuck { retry_at } else { at };
             self.vnode.expiry_index.add(hash, at, self.now);
         }
-        outcome
+        (outcome, fields)
     }
 }

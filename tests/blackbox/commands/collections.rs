@@ -567,3 +567,24 @@ fn long_list_is_compressed_and_keeps_its_order_from_both_ends() {
     cluster.restart(1);
     assert!(items(&mut cluster.client(1), "LRANGE jobs 0 -1") == left);
 }
+
+#[test]
+fn expired_fields_are_counted_unless_their_key_has_expired() {
+    for args in ["", "--level linear"] {
+        let cluster = Cluster::with(Options::new(1, 1, 1, 1).together().args(args));
+        let mut client = cluster.client(1);
+        for (key, expiry) in [
+            ("whole", "PEXPIRE whole 1"),
+            ("part", "HPEXPIRE part 1 FIELDS 2 a b"),
+            ("all", "HPEXPIRE all 1 FIELDS 3 a b c"),
+        ] {
+            assert_eq!(client.run(&format!("HSET {key} a 1 b 2 c 3")).unwrap(), Value::Integer(3));
+            assert_eq!(client.run(expiry).unwrap().error_code(), None);
+        }
+        until("five fields are counted", SOON, || {
+            let counts =
+                ["expired_keys", "expired_subkeys"].map(|it| client.info("stats", it).unwrap());
+            if counts == ["2", "5"] { Ok(()) } else { Err(format!("{counts:?}")) }
+        });
+    }
+}

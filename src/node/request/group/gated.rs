@@ -283,7 +283,9 @@ impl Router {
                     self.local.blocked.signal_expiry(key);
                     let at = locked.expired_at(key).filter(|_| batch.events.is_enabled());
                     batch.records.clear();
-                    let outcome = locked.expire_key(key, later, actor, &mut batch.records.bytes);
+                    let (outcome, fields) =
+                        locked.expire_key(key, later, actor, &mut batch.records.bytes);
+                    self.coordinator.metrics.expired_subkeys.add(fields as u64);
                     self.coordinator
                         .metrics
                         .expired_keys

@@ -163,7 +163,7 @@ impl ReplicaPair {
             let keys = self.ours.write(VNODE, now, |keys| keys.take_expired(now, 2));
             for key in keys {
                 let mut out = BytesMut::new();
-                let collected =
+                let (collected, _) =
                     self.ours.write(VNODE, now, |keys| keys.expire_key(&key, now, actor, &mut out));
                 if collected != ExpireOutcome::Nothing {
                     self.deliver(&out);
