@@ -6,8 +6,8 @@
 #   redis-cli -p 6381 get greeting
 #
 # The nodes are published on localhost only, on ports from 6379 up. Plain clients can use any node
-# for any key. Cluster-aware clients (such as redis-cli -c) are redirected to the host names kvorum1
-# to kvorum3. These resolve inside the network. On the host, add a line to /etc/hosts:
+# for any key. Sentinel clients, and with KVORUM_CLUSTER_ENABLED=yes cluster clients, are sent to the
+# host names kvorum1 to kvorum3. These resolve inside the network. On the host, add to /etc/hosts:
 #
 #   127.0.0.1 kvorum1 kvorum2 kvorum3 kvorum4 kvorum5
 #
@@ -51,6 +51,8 @@ x-settings: &settings
   # `spread` shards like Redis Cluster; `together` keeps all keys on three nodes, and lets one request
   # combine any of them.
   KVORUM_LAYOUT: ${KVORUM_LAYOUT:-together}
+  # With `together`, `no` looks like one standalone Redis. Cluster clients need `yes`.
+  KVORUM_CLUSTER_ENABLED: ${KVORUM_CLUSTER_ENABLED:-no}
   # Replication factor, read quorum and write quorum. With R + W > N no read is stale.
   KVORUM_N: ${KVORUM_N:-3}
   KVORUM_R: ${KVORUM_R:-1}

@@ -144,7 +144,8 @@ spec:
             - name: KVORUM_REQUIREPASS
               valueFrom: {secretKeyRef: {name: kvorum, key: password, optional: true}}
             # `spread` shards like Redis Cluster: the keys of one command need a common {hash tag}. Programs
-            # written for standalone Redis need `together`, which keeps all keys on three pods.
+            # written for standalone Redis need `together`, which keeps all keys on three pods, and
+            # KVORUM_CLUSTER_ENABLED "no".
             - name: KVORUM_LAYOUT
               value: spread
             # Choose: half to three quarters of the memory limit below.

@@ -157,6 +157,8 @@ pub struct Settings {
     pub busy_reply_threshold: Duration,
     /// Whether to close a client's connection when the coordinator of its in-flight write fails.
     pub uncertain_closes: bool,
+    /// Whether a cluster in the layout `together` answers CLUSTER.
+    pub cluster_enabled: bool,
     /// Whether DBSIZE, KEYS, SCAN and RANDOMKEY cover only the keys that this node coordinates.
     pub scan_own_slots: bool,
     /// The keyspace events to publish, unless CONFIG SET overrides them.
@@ -625,6 +627,11 @@ pub static SETTINGS: &[SettingDescriptor] = &[
              and retry; no replies -UNCERTAIN",
         read: |to, text| set(&mut to.uncertain_closes, yes_no(text)),
         print: |of| yes_or_no(of.uncertain_closes), ..CLIENTS },
+    SettingDescriptor { name: "cluster-enabled", value: "yes|no", default: Value("yes"), is_mutable: false,
+        help: "With the layout together, no makes the cluster look like one standalone Redis: CLUSTER \
+             is refused, so libraries that detect a cluster stay plain clients",
+        read: |to, text| set(&mut to.cluster_enabled, yes_no(text)),
+        print: |of| yes_or_no(of.cluster_enabled), ..CLIENTS },
     SettingDescriptor { name: "scan-own-slots", value: "yes|no", default: Value("no"),
         help: "With the layout spread, whether DBSIZE, KEYS, SCAN and RANDOMKEY cover only the \
              keys that this node coordinates, as in Redis Cluster. For clients that ask every master",

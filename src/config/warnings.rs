@@ -1,6 +1,7 @@
 //! Warnings about settings that are valid but probably unintended.
 
 use crate::base::invisible_chars::{self, strip_byte_order_mark};
+use crate::ring::layout::Layout;
 
 use super::descriptor::{SettingDescriptor, find_setting};
 use super::memory_limit::memory_limit;
@@ -17,6 +18,9 @@ impl Settings {
         let effective = contract.capped(weighted_count);
         if effective != contract && self.members.len() > 1 {
             warnings.push(format!("{contract} runs as {effective} with {weighted_count} nodes"));
+        }
+        if !self.cluster_enabled && self.layout == Layout::Spread {
+            warnings.push("cluster-enabled no has no effect in the layout spread".to_owned());
         }
         let own = self.own_member();
         let is_announced = self.announce_client.is_some() || self.announce_peer.is_some();

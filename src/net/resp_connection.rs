@@ -10,6 +10,9 @@ use crate::resp::value::RespValue;
 
 use super::blocking::BlockingStream;
 
+/// The library name by which a node knows the transfer tools.
+pub(crate) const LIBRARY_NAME: &str = "kvorum";
+
 const READ_SIZE: usize = 64 << 10;
 
 /// A connection to Redis or to a node.

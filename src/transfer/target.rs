@@ -18,7 +18,7 @@ use super::connection::{
 use super::key_scan::call_patiently;
 use super::report::{TransferReport, counted};
 use super::source::cluster_nodes;
-use crate::net::resp_connection::RespConnection;
+use crate::net::resp_connection::{LIBRARY_NAME, RespConnection};
 
 /// How long a transfer waits for an unavailable cluster, unless it is told otherwise.
 pub(super) const OUTAGE_MAX: Duration = Duration::from_secs(60);
@@ -123,7 +123,12 @@ impl TargetCluster {
                 ErrorKind::PermissionDenied,
                 "a password is needed; give it in KVORUM_CLI_PASSWORD",
             )),
-            reply => successful(reply).map(|_| connection),
+            reply => {
+                successful(reply)?;
+                // Only a node with `cluster-enabled no` needs it, so a denial is no reason to stop.
+                connection.ask(&[b"CLIENT", b"SETINFO", b"LIB-NAME", LIBRARY_NAME.as_bytes()])?;
+                Ok(connection)
+            }
         }
     }
 

@@ -207,6 +207,9 @@ impl<'a> ConfReader<'a> {
     fn finish(mut self, path: &Path, has_peers: bool) -> Result<RedisConf, ConfigError> {
         for (directive, kind) in std::mem::take(&mut self.deferred).into_values() {
             match kind {
+                _ if directive.name == "cluster-enabled" && directives::is_off(&directive.args) => {
+                    self.set(&directive.name, "no".to_owned(), directive.source());
+                }
                 _ if directives::is_off(&directive.args) => self.ignore(directive),
                 DirectiveKind::Switch(why) => return Err(directive.error(why)),
                 DirectiveKind::Replication(why) if !has_peers => return Err(directive.error(why)),
@@ -223,7 +226,12 @@ impl<'a> ConfReader<'a> {
         }
         if let Some((directive, user)) = self.default_user.take() {
             let requirepass = self.conf.settings.get("requirepass").map(|given| &*given.text);
+            let channels = self.conf.settings.get("acl-pubsub-default");
+            let lacks_channels = channels
+                .is_some_and(|it| it.text.eq_ignore_ascii_case("resetchannels"))
+                && !users::grants_all_channels(directive);
             match user.password(requirepass) {
+                _ if lacks_channels => self.add_user(directive)?,
                 Ok(Some(password)) => self.set("requirepass", password, directive.source()),
                 Ok(None) => {}
                 Err(()) => self.add_user(directive)?,

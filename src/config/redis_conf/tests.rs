@@ -133,6 +133,13 @@ fn restrictions_and_mistakes_are_refused_with_their_line_and_without_passwords()
 }
 
 #[test]
+fn cluster_enabled_no_is_the_setting() {
+    let dir = ConfDir::new();
+    assert!(dir.read("port 7000").unwrap().cluster_enabled);
+    assert!(!dir.read("cluster-enabled yes\nCLUSTER-ENABLED No").unwrap().cluster_enabled);
+}
+
+#[test]
 fn default_user_with_full_access_is_the_password() {
     let dir = ConfDir::new();
     let hash = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
@@ -144,6 +151,16 @@ fn default_user_with_full_access_is_the_password() {
     ] {
         assert_eq!(dir.read(text).unwrap().requirepass, password.map(Secret::new), "{text}");
     }
+}
+
+#[test]
+fn default_user_gets_no_channels_that_the_file_denies() {
+    let lines = |rules| {
+        let text = format!("user default on nopass {rules}\nacl-pubsub-default resetchannels");
+        ConfDir::new().read(text).unwrap().acl.lines.map(|lines| lines.reveal().to_owned())
+    };
+    assert_eq!(lines("~* +@all").as_deref(), Some("user default on nopass ~* +@all"));
+    assert_eq!(lines("~* &* +@all"), None);
 }
 
 #[test]

@@ -28,6 +28,11 @@ pub(super) fn password_hash(password: &str) -> String {
     })
 }
 
+/// Whether a `user` directive has a rule that allows all channels.
+pub(super) fn grants_all_channels(directive: &Directive) -> bool {
+    directive.args.iter().any(|rule| rule == "&*" || rule.eq_ignore_ascii_case("allchannels"))
+}
+
 impl DefaultUser {
     /// Parses a `user` directive. `None` if it is about another user, or restricts anything.
     pub(super) fn parse(directive: &Directive) -> Option<DefaultUser> {

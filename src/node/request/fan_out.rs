@@ -132,16 +132,15 @@ impl Router {
         self.scans_own_slots.store(is_on, Ordering::Relaxed);
     }
 
-    /// Which vnodes a client's request covers. One without a coordinator is always covered, so that
-    /// its keys are not left out silently.
+    /// Which vnodes a client's request covers. One without a linked coordinator is always covered, so
+    /// that its keys are not left out silently.
     fn covered_vnodes(&self, request: &Request<'_>) -> impl Fn(VnodeId) -> bool {
         let is_own_only = self.scans_own_slots.load(Ordering::Relaxed)
             && !request.writes()
             && self.cluster.layout() == Layout::Spread;
-        move |vnode| {
-            !is_own_only
-                || self.leader_or_coordinator(vnode).is_none_or(|node| node == self.cluster.id())
-        }
+        let is_left_out =
+            |node| node != self.cluster.id() && self.cluster.reachability(node).is_linked();
+        move |vnode| !is_own_only || !self.leader_or_coordinator(vnode).is_some_and(is_left_out)
     }
 
     /// Whether this node certainly serves reads of every vnode, so that none needs a route.

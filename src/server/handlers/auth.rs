@@ -15,8 +15,8 @@ use crate::server::session::admission::LOADING_ERROR;
 use crate::value::number::parse_strict_integer;
 
 use super::client::{INVALID_NAME, is_valid_name};
-use super::cluster;
 use crate::server::Server;
+use crate::server::identity::ServerIdentity;
 use crate::server::origin::ListenerRole;
 use crate::server::session::Session;
 
@@ -162,6 +162,8 @@ pub(in crate::server) fn hello(
     if !session.login.is_logged_in() {
         return out.error(NOT_AUTHENTICATED);
     }
+    let identity = ServerIdentity::of(server, &session.client);
+    let (mode, role) = (identity.mode_name(), identity.role_name());
     let mut attributes = session.client.attributes.lock();
     if let Some(name) = hello_args.name {
         attributes.name = String::from_utf8_lossy(name).into_owned();
@@ -174,11 +176,6 @@ pub(in crate::server) fn hello(
     let version = if session.protocol == Protocol::Resp3 { 3 } else { 2 };
     attributes.protocol = version;
     out.protocol = session.protocol;
-    let (mode, role) = match session.role {
-        ListenerRole::Client => (cluster::mode(server), Some("master")),
-        ListenerRole::Replica => (cluster::mode(server), Some("replica")),
-        ListenerRole::Sentinel => ("sentinel", None),
-    };
     out.map(6 + usize::from(role.is_some()));
     let text = |out: &mut Reply, name: &str, value: &str| {
         out.bulk(name.as_bytes());

@@ -12,15 +12,18 @@ use crate::node::common::clock;
 use crate::peer::state::LinkState;
 use crate::resp::reply::Reply;
 use crate::resp::value;
-use crate::ring::layout::Layout;
 use crate::ring::slot::slot_of;
 use crate::ring::topology::Topology;
 use crate::runtime::time::Instant;
 
-use super::slot_map::{ClientViewpoint, SlotMap};
 use crate::server::Server;
+use crate::server::identity::ServerIdentity;
+use crate::server::identity::member_roles::MemberRoles;
+use crate::server::identity::slot_map::{ClientViewpoint, SlotMap};
+use crate::server::identity::slot_map_cache::{SlotMapKey, SlotMapVersion};
 use crate::server::session::Session;
-use crate::server::slot_map_cache::{SlotMapKey, SlotMapVersion};
+
+const DISABLED: &str = "ERR This instance has cluster support disabled";
 
 /// Runs one of this module's commands.
 pub(in crate::server) fn run(
@@ -30,7 +33,12 @@ pub(in crate::server) fn run(
     args: &[&[u8]],
     out: &mut Reply,
 ) {
-    let node = &server.node;
+    let (node, identity) = (&server.node, ServerIdentity::of(server, &session.client));
+    // As in Valkey, replica reads need no cluster mode.
+    if !identity.is_cluster_enabled() && !matches!(command, Cluster::ReadOnly | Cluster::ReadWrite)
+    {
+        return out.error(DISABLED);
+    }
     // Read the version before the state that it covers.
     let routes = node.cluster.version();
     let topology = node.cluster.topology();
@@ -43,10 +51,18 @@ pub(in crate::server) fn run(
         client_addresses: &clients_at,
         tls_ports: session.client.is_tls.then_some(&ports),
     };
+    let master = identity.has_one_master.then(|| {
+        MemberRoles::read(server).master_for(
+            &topology,
+            node.cluster.id(),
+            session.client.address.ip(),
+        )
+    });
     let slot_map = || {
         SlotMap::new(
             &topology,
             viewpoint,
+            master,
             |vnode| node.cluster.preference_list(vnode).collect(),
             |vnode| node.executor.router.leader_or_coordinator(vnode),
             |member| node.cluster.reachability(member),
@@ -64,6 +80,7 @@ pub(in crate::server) fn run(
             protocol: out.protocol,
             local_ip: viewpoint.local_ip,
             is_tls: session.client.is_tls,
+            master,
         };
         server.slot_map_cache.write_reply(state, key, out, render);
     };
@@ -87,15 +104,6 @@ pub(in crate::server) fn run(
         Cluster::Replicas => replicas(&slot_map(), &topology, args[2], out),
         Cluster::CountKeysInSlot => write_error(count_keys(server, session, args, out), out),
         Cluster::GetKeysInSlot => write_error(list_keys(server, session, args, out), out),
-    }
-}
-
-/// The `redis_mode` reported to clients. A plain client that sees `cluster` may reject cross-slot
-/// commands by itself. CLUSTER SLOTS works in either mode.
-pub(in crate::server) fn mode(server: &Server) -> &'static str {
-    match server.node.cluster.layout() {
-        Layout::Together => "standalone",
-        Layout::Spread => "cluster",
     }
 }
 

@@ -27,6 +27,7 @@ use super::info::write_count;
 use super::persistence::SNAPSHOT_DIR;
 use crate::server::Server;
 use crate::server::fd_limit;
+use crate::server::identity::ServerIdentity;
 use crate::server::session::Session;
 
 /// Runs one of CONFIG's subcommands.
@@ -38,7 +39,10 @@ pub(in crate::server) fn run(
     out: &mut Reply,
 ) {
     match what {
-        Config::Get => get(&current_settings(server), &args[2..], out),
+        Config::Get => {
+            let cluster_enabled = ServerIdentity::of(server, &session.client).is_cluster_enabled();
+            get(&Settings { cluster_enabled, ..current_settings(server) }, &args[2..], out)
+        }
         Config::Set => match set(server, &args[2..]) {
             Ok(()) => {
                 session.settings = server.settings();
@@ -109,7 +113,6 @@ use ParameterKind::{Fixed, Immutable, Setting, Tuning};
 
 /// Redis parameters that have a fixed value in Kvorum.
 const FIXED: &[(&str, ParameterKind)] = &[
-    ("cluster-enabled", Immutable("yes")),
     ("daemonize", Immutable("no")),
     ("supervised", Immutable("no")),
     ("cluster-require-full-coverage", Fixed("no")),

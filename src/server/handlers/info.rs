@@ -30,12 +30,12 @@ use crate::runtime::host;
 use crate::runtime::time::{Instant, unix_time};
 use crate::storage::store::key_counts::KeyCounts;
 
-use super::cluster;
 use super::kv_status;
 use super::sentinel;
-use super::slot_map::replication_offset;
 use crate::server::Server;
 use crate::server::client_registry::ClientInfo;
+use crate::server::identity::ServerIdentity;
+use crate::server::identity::slot_map::replication_offset;
 use crate::server::origin::ListenerRole;
 use crate::server::stats::process;
 
@@ -60,8 +60,9 @@ pub(in crate::server) fn run(
 
 /// The text of INFO, in the role of the client's listener.
 fn report_for_client(server: &Server, client: &ClientInfo, requested: &[&[u8]]) -> String {
-    let as_master = || report(server, |name| is_requested(name, requested));
-    match client.role {
+    let identity = ServerIdentity::of(server, client);
+    let as_master = || report(server, identity, |name| is_requested(name, requested));
+    match identity.role {
         ListenerRole::Client => as_master(),
         ListenerRole::Replica => {
             as_master().replacen("role:master\r\n", &sentinel::replica_info(server, client), 1)
@@ -190,10 +191,12 @@ const NON_SCRIPT_SECTIONS: [&str; 3] = ["Quorum", "Linear", "Peers"];
 
 /// The text of INFO for a script, which holds its keys' locks meanwhile.
 pub(in crate::server) fn report_for_script(server: &Server, requested: &[&[u8]]) -> String {
-    report(server, |name| is_requested(name, requested) && !NON_SCRIPT_SECTIONS.contains(&name))
+    report(server, ServerIdentity::for_script(server), |name| {
+        is_requested(name, requested) && !NON_SCRIPT_SECTIONS.contains(&name)
+    })
 }
 
-fn report(server: &Server, is_wanted: impl Fn(&str) -> bool) -> String {
+fn report(server: &Server, identity: ServerIdentity, is_wanted: impl Fn(&str) -> bool) -> String {
     let mut text = InfoWriter::default();
     for (name, fill) in SECTIONS.iter().filter(|(name, _)| is_wanted(name)) {
         if !text.0.is_empty() {
@@ -202,6 +205,7 @@ fn report(server: &Server, is_wanted: impl Fn(&str) -> bool) -> String {
         text.0.push_str("# ");
         text.0.push_str(name);
         text.0.push_str("\r\n");
+        write_identity(name, identity, &mut text);
         fill(server, &mut text);
         let never =
             ZERO_FIELDS.iter().filter(|(section, _)| section == name).flat_map(|(_, rows)| *rows);
@@ -291,9 +295,20 @@ fn run_id(server: &Server) -> String {
     blake3::hash(process.as_bytes()).to_hex()[..40].to_owned()
 }
 
+/// The first fields of a section, if they say what kind of server this is.
+fn write_identity(section: &str, identity: ServerIdentity, text: &mut InfoWriter) {
+    match section {
+        "Server" => {
+            text.field("redis_version", REDIS_VERSION);
+            text.field("kvorum_version", env!("CARGO_PKG_VERSION"));
+            text.field("redis_mode", identity.mode_name());
+        }
+        "Cluster" => text.field("cluster_enabled", u8::from(identity.is_cluster_enabled())),
+        _ => {}
+    }
+}
+
 fn write_cluster(server: &Server, text: &mut InfoWriter) {
-    // Cluster clients are supported in either layout.
-    text.field("cluster_enabled", 1);
     text.field("cluster_layout", server.node.cluster.layout().name());
     text.field("acl_users", server.node.access.table().count());
     text.field("acl_version", server.node.access.document().version);
@@ -314,9 +329,6 @@ fn write_server(server: &Server, text: &mut InfoWriter) {
     let settings = server.settings();
     let now = clock::now();
     let uptime_s = now.0.saturating_sub(server.node.engine.started().0) / 1_000;
-    text.field("redis_version", REDIS_VERSION);
-    text.field("kvorum_version", env!("CARGO_PKG_VERSION"));
-    text.field("redis_mode", cluster::mode(server));
     text.field("os", process::system());
     text.field("arch_bits", usize::BITS);
     text.field("multiplexing_api", "epoll");

@@ -24,7 +24,6 @@ pub(super) mod pubsub;
 pub(super) mod scripting;
 pub(super) mod sentinel;
 pub(super) mod sentinel_events;
-pub(super) mod slot_map;
 pub(super) mod slowlog;
 pub(crate) mod stall_responder;
 pub(super) mod stats_sampler;

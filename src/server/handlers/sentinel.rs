@@ -6,55 +6,19 @@
 //! Invariant: the named master is a node that this node can reach now. Otherwise there is no
 //! answer, and the client asks the next Sentinel.
 
-use crate::base::id::{NodeId, VnodeId};
+use crate::base::id::NodeId;
 use crate::command::spec::handler::Sentinel;
 use crate::command::spec::parse::is_keyword;
-use crate::coordinator::reachability::Reachability;
 use crate::node::cluster::advertised_address::ListenerPorts;
 use crate::node::request::txn::script::REDIS_VERSION;
 use crate::resp::reply::Reply;
 use crate::ring::member::Address;
 
-use super::slot_map::{ClientViewpoint, replication_offset};
 use crate::server::Server;
 use crate::server::client_registry::ClientInfo;
+use crate::server::identity::member_roles::MemberRoles;
+use crate::server::identity::slot_map::{ClientViewpoint, replication_offset};
 use crate::server::origin::ListenerRole;
-
-/// Which members are up, and which is the master.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct MemberRoles {
-    /// Each member, and whether it can serve clients.
-    pub(super) members: Vec<(NodeId, bool)>,
-    pub(super) master: Option<NodeId>,
-}
-
-impl MemberRoles {
-    /// This node's current view.
-    pub(super) fn read(server: &Server) -> MemberRoles {
-        let (node, cluster) = (&server.node, &server.node.cluster);
-        let has_no_view = node.may_reject_clients();
-        let is_up = |member: &NodeId| {
-            !has_no_view
-                && matches!(
-                    cluster.reachability(*member),
-                    Reachability::Up | Reachability::LastResort
-                )
-        };
-        let topology = cluster.topology();
-        let members = topology.members().iter().map(|member| (member.node, is_up(&member.node)));
-        let members: Vec<(NodeId, bool)> = members.collect();
-        let has_majority = 2 * members.iter().filter(|(_, is_up)| *is_up).count() > members.len();
-        // The successor of a failed coordinator is named at once, and holds requests until it has
-        // taken over.
-        let coordinator = node.executor.router.leader_or_coordinator(VnodeId(0));
-        let mut candidates = coordinator.into_iter().chain(cluster.preference_list(VnodeId(0)));
-        let master = candidates.find(is_up).filter(|master| {
-            topology.member(*master).is_some()
-                && (has_majority || node.repair.unready_reason().is_none())
-        });
-        MemberRoles { members, master }
-    }
-}
 
 /// One member as one client sees it.
 #[derive(Debug)]

@@ -13,9 +13,10 @@ use crate::resp::reply::Reply;
 use crate::ring::member::Address;
 use crate::runtime::time::sleep;
 
-use super::sentinel::{MemberRoles, SentinelView};
+use super::sentinel::SentinelView;
 use crate::server::Server;
 use crate::server::client_registry::ClientInfo;
+use crate::server::identity::member_roles::MemberRoles;
 use crate::server::origin::ListenerRole;
 
 /// Interval at which the members' state is compared with the last.

@@ -56,8 +56,12 @@ fn function_command_succeeds_once_through_each_node() {
     let library = |number| {
         format!("#!lua name=l\nredis.register_function('f', function() return {number} end)")
     };
-    for options in [Options::new(3, 3, 1, 2), Options::new(3, 3, 2, 2).together()] {
-        let cluster = Cluster::with(options.args("--vnodes 32"));
+    for options in [
+        Options::new(3, 3, 1, 2).args("--vnodes 32"),
+        Options::new(3, 3, 2, 2).together().args("--vnodes 32"),
+        Options::new(3, 3, 2, 2).args("--vnodes 32 --level linear"),
+    ] {
+        let cluster = Cluster::with(options);
         cluster.await_settled();
         let call = |node, args: &[&str]| cluster.client(node).call(args).expect("an answer");
         let (first, second) = (library(1), library(2));
@@ -72,6 +76,23 @@ fn function_command_succeeds_once_through_each_node() {
         assert_eq!(call(2, &["FUNCTION", "LOAD", &second]).error_code(), Some("ERR"));
         assert_eq!(call(2, &["FUNCTION", "LOAD", "REPLACE", &second]), Value::bulk("l"));
         assert_eq!(call(3, &load).error_code(), Some("ERR"), "that change is no longer in effect");
+    }
+}
+
+#[test]
+fn replaced_function_runs_on_no_shard() {
+    let cluster = Cluster::with(Options::new(3, 3, 2, 2).args("--vnodes 32 --level linear"));
+    cluster.await_settled();
+    let mut clients = [1, 2, 3].map(|node| cluster.client(node));
+    for number in 0..3 {
+        let library =
+            format!("#!lua name=l\nredis.register_function('f', function() return {number} end)");
+        let loaded = clients[0].call(&["FUNCTION", "LOAD", "REPLACE", &library]);
+        assert_eq!(loaded.expect("an answer"), Value::bulk("l"));
+        for key in 0..12 {
+            let reply = run(&mut clients[key % 3], &format!("FCALL f 1 k{key}"));
+            assert_eq!(reply, Value::Integer(number), "k{key}");
+        }
     }
 }
 

@@ -7,6 +7,7 @@ pub(crate) mod collections;
 pub(crate) mod cross_slot;
 pub(crate) mod databases;
 pub(crate) mod functions;
+mod identity;
 pub(crate) mod keyspace_events;
 pub(crate) mod multi_key;
 mod pipeline_runs;

@@ -333,6 +333,8 @@ impl Cluster {
         if pong != Value::Simple("PONG".to_owned()) {
             return Ok(format!("PING: {pong:?}"));
         }
+        // By this name it is answered in spite of `cluster-enabled no`.
+        client.run("CLIENT SETINFO LIB-NAME kvorum")?;
         Ok(client.run("CLUSTER INFO")?.text())
     }
 

@@ -106,6 +106,12 @@ pub(in crate::node) struct GroupScope {
     txns: Option<Arc<SharedTxnTable>>,
 }
 
+impl GroupScope {
+    pub(in crate::node::request) fn is_shard(&self) -> bool {
+        self.txns.is_some()
+    }
+}
+
 /// The groups of the cluster.
 pub(crate) struct LinearGroups {
     all: RwLock<Vec<Arc<LinearGroup>>>,

@@ -63,7 +63,9 @@ impl Scripting {
 
     /// Whether the cached libraries are current.
     pub fn has_fresh_libraries(&self, batch: &Batch) -> bool {
-        self.libraries.is_fresh(self.libraries_as_of(batch))
+        // Only the shard that holds them could reject a call of an outdated one.
+        let is_sharded = self.cluster.is_default_linear() && !self.cluster.routes.is_together();
+        !is_sharded && self.libraries.is_fresh(self.libraries_as_of(batch))
     }
 
     /// The quorum for a change of the libraries: all eligible replicas must store it before the
@@ -240,8 +242,9 @@ impl TxnExecutor<'_, '_> {
         }
         *self.executor.scripting.written_libraries.lock() =
             self.libraries_state().map(|state| (state, libraries));
-        // At level `linear` only one of two equal commands can be the one that made the change.
-        if self.executor.scope.is_some() {
+        // At level `linear` only one of two equal commands can be the one that made the change. But
+        // shards show several masters, and clients expect each to have libraries of its own.
+        if self.executor.scope.as_ref().is_some_and(|group| !group.is_shard()) {
             return;
         }
         let changes = &self.executor.scripting.library_changes;

@@ -2,13 +2,14 @@
 //!
 //! Those clients expect masters and replicas. Here any node serves any key, so the map only tells
 //! them where a request needs no forwarding: the "master" of a slot is its *current* coordinator,
-//! and after a coordinator fails the next map shows its successor. At level `linear` it is the
-//! group's leader.
+//! or its likely successor as soon as the link to it is lost. At level `linear` it is the group's
+//! leader.
 //!
-//! If one node coordinates all slots, the others appear as its replicas; otherwise every node is a
-//! master.
+//! If one node coordinates all slots, the others appear as its replicas. Otherwise every node is a
+//! master and no replicas are shown, although each node has copies of other nodes' slots.
 //!
-//! Invariant: every slot is in exactly one range, and the ranges are in slot order.
+//! Invariants: every slot is in exactly one range, and the ranges are in slot order. A node has the
+//! same role in all ranges and all replies.
 
 use std::fmt::Write;
 use std::net::IpAddr;
@@ -27,9 +28,9 @@ use crate::ring::topology::Topology;
 pub(in crate::server) struct SlotRange {
     /// The slots.
     pub(in crate::server) slots: Range<u16>,
-    /// The replicas: the coordinator first, then the others in order of preference.
+    /// The master, then its replicas in order of preference.
     pub(in crate::server) nodes: Vec<NodeId>,
-    /// Whether there is a coordinator. If not, the first node is the preferred one.
+    /// Whether there is a coordinator. If not, the first node is the preferred one that is linked.
     pub(in crate::server) is_served: bool,
 }
 
@@ -51,7 +52,7 @@ pub(in crate::server) struct ClientViewpoint<'a> {
 impl ClientViewpoint<'_> {
     /// The address of `member` for this client. A member with a loopback address runs on this
     /// node's machine, so a remote client is given the address that it connected to.
-    pub(super) fn address_of(&self, member: &Member) -> Address {
+    pub(in crate::server) fn address_of(&self, member: &Member) -> Address {
         let tls_port = self.tls_ports.and_then(|ports| Some(ports.get(&member.node)?.tls));
         let port_or = |plain| tls_port.filter(|port| *port != 0).unwrap_or(plain);
         if let Some(address) = self.client_addresses.get(&member.node) {
@@ -78,30 +79,38 @@ pub(in crate::server) struct SlotMap<'a> {
     viewpoint: ClientViewpoint<'a>,
     /// The reachability of each member, in member order.
     reachability: Vec<Reachability>,
+    /// The master of all slots, if there is only one.
+    sole_master: Option<NodeId>,
     ranges: Vec<SlotRange>,
 }
 
 impl<'a> SlotMap<'a> {
     /// Builds the map from this node's view of coordinators and reachability. `order` gives a
-    /// vnode's replicas in coordinator order.
+    /// vnode's replicas in coordinator order. A `master` is shown in place of all coordinators.
     pub(in crate::server) fn new(
         topology: &'a Topology,
         viewpoint: ClientViewpoint<'a>,
+        master: Option<NodeId>,
         order: impl Fn(VnodeId) -> Vec<NodeId>,
         coordinator: impl Fn(VnodeId) -> Option<NodeId>,
         reachability: impl Fn(NodeId) -> Reachability,
     ) -> SlotMap<'a> {
-        let mut ranges: Vec<SlotRange> = Vec::new();
+        // The callbacks may already use a newer topology.
+        let is_known = |node: &NodeId| topology.member(*node).is_some();
+        let (mut ranges, mut replicas) = (Vec::<SlotRange>::new(), Vec::new());
         for vnode in (0..topology.main_vnodes()).map(VnodeId) {
-            // The callbacks may already use a newer topology.
-            let is_known = |node: &NodeId| topology.member(*node).is_some();
-            let (slots, mut replicas) = (slots_of(vnode, topology.main_vnodes()), order(vnode));
-            replicas.retain(is_known);
-            let coordinator = |vnode| coordinator(vnode).filter(is_known);
-            let first = coordinator(vnode).or_else(|| replicas.first().copied());
-            let others = replicas.iter().copied().filter(|&node| Some(node) != first);
-            let nodes: Vec<NodeId> = first.into_iter().chain(others).collect();
-            let is_served = coordinator(vnode).is_some();
+            let (slots, order) = (slots_of(vnode, topology.main_vnodes()), order(vnode));
+            let coordinator = coordinator(vnode).filter(is_known);
+            // Some clients read the map only once, as soon as their connection to a master breaks.
+            let candidates = master.iter().chain(&coordinator).chain(&order).copied();
+            let first =
+                candidates.filter(is_known).min_by_key(|&node| !reachability(node).is_linked());
+            let (nodes, is_served) = (Vec::from_iter(first), coordinator.is_some());
+            for node in order.into_iter().filter(is_known) {
+                if !replicas.contains(&node) {
+                    replicas.push(node);
+                }
+            }
             match ranges.last_mut() {
                 Some(run) if run.nodes == nodes && run.is_served == is_served => {
                     run.slots.end = slots.end
@@ -109,9 +118,15 @@ impl<'a> SlotMap<'a> {
                 _ => ranges.push(SlotRange { slots, nodes, is_served }),
             }
         }
+        let first = ranges.first().and_then(|run| run.nodes.first().copied());
+        let sole_master = first.filter(|first| ranges.iter().all(|run| run.nodes == [*first]));
+        if let Some(master) = sole_master {
+            replicas.retain(|&node| node != master);
+            ranges.iter_mut().for_each(|run| run.nodes.extend(&replicas));
+        }
         let reachability =
             topology.members().iter().map(|member| reachability(member.node)).collect();
-        SlotMap { topology, viewpoint, reachability, ranges }
+        SlotMap { topology, viewpoint, reachability, sole_master, ranges }
     }
 
     fn members(&self) -> impl Iterator<Item = (&Member, Reachability)> {
@@ -134,12 +149,10 @@ impl<'a> SlotMap<'a> {
         ranges
     }
 
-    /// The master of `node`, if one node coordinates all slots and `node` is one of their other
-    /// replicas.
+    /// The master of `node`, if that is shown as a replica. Beside a sole master that includes the
+    /// members without a copy: clients would count all keys again on a master without slots.
     fn master_of(&self, node: NodeId) -> Option<NodeId> {
-        let [SlotRange { nodes, .. }] = &self.ranges[..] else { return None };
-        let (master, replicas) = nodes.split_first()?;
-        replicas.contains(&node).then_some(*master)
+        self.sole_master.filter(|&master| master != node)
     }
 
     /// `CLUSTER REPLICAS`: one line for each replica of `node`.
@@ -210,7 +223,7 @@ impl<'a> SlotMap<'a> {
         )
     }
 
-    /// `CLUSTER SLOTS`: for each range the coordinator, then the reachable replicas.
+    /// `CLUSTER SLOTS`: for each range the master, then the reachable replicas.
     pub(in crate::server) fn slots(&self) -> RespValue {
         RespValue::array(self.ranges.iter().map(|run| {
             let reachable = |&(index, (_, reach)): &(usize, (&Member, Reachability))| {
@@ -233,21 +246,19 @@ impl<'a> SlotMap<'a> {
         ])
     }
 
-    /// `CLUSTER SHARDS`: the ranges, grouped by their node lists.
+    /// `CLUSTER SHARDS`: each master with its slots and replicas.
     pub(in crate::server) fn shards(&self) -> RespValue {
-        let mut shards: Vec<(&[NodeId], Vec<RespValue>)> = Vec::new();
-        for run in &self.ranges {
-            match shards.iter_mut().find(|(nodes, _)| *nodes == run.nodes) {
-                Some((_, slots)) => slots.extend(range(&run.slots)),
-                None => shards.push((&run.nodes, range(&run.slots).into())),
-            }
-        }
-        RespValue::array(shards.into_iter().map(|(nodes, slots)| {
-            let role = |index| if index == 0 { "master" } else { "replica" };
-            let nodes = nodes.iter().enumerate();
-            let nodes = nodes.map(|(index, &node)| self.shard_node(node, role(index)));
+        let masters = self.members().map(|(member, _)| member.node);
+        RespValue::array(masters.filter(|&node| self.master_of(node).is_none()).map(|master| {
+            let run = self.ranges.iter().find(|run| run.nodes.first() == Some(&master));
+            let replicas = run.into_iter().flat_map(|run| &run.nodes[1..]);
+            let replicas = replicas.map(|&node| self.shard_node(node, "replica"));
+            let nodes = [self.shard_node(master, "master")].into_iter().chain(replicas);
             RespValue::Map(vec![
-                (RespValue::bulk("slots"), RespValue::Array(slots)),
+                (
+                    RespValue::bulk("slots"),
+                    RespValue::Array(self.slots_of(master).iter().flat_map(range).collect()),
+                ),
                 (RespValue::bulk("nodes"), RespValue::array(nodes)),
             ])
         }))
@@ -322,12 +333,20 @@ mod tests {
 
     /// The slot map when the nodes in `down` are down.
     fn slot_map<'a>(topology: &'a Topology, down: &'a [NodeId]) -> SlotMap<'a> {
+        slot_map_under(None, topology, down)
+    }
+
+    fn slot_map_under<'a>(
+        master: Option<NodeId>,
+        topology: &'a Topology,
+        down: &'a [NodeId],
+    ) -> SlotMap<'a> {
         let reach = |node| if down.contains(&node) { Reachability::Down } else { Reachability::Up };
         let first = |vnode| {
             topology.replicas(vnode).iter().copied().find(|&node| reach(node) == Reachability::Up)
         };
         let order = |vnode| topology.replicas(vnode).to_vec();
-        SlotMap::new(topology, FROM, order, first, reach)
+        SlotMap::new(topology, FROM, master, order, first, reach)
     }
 
     fn written(protocol: Protocol, write: impl Fn(&mut Reply)) -> String {
@@ -397,11 +416,8 @@ mod tests {
                 assert_eq!(run.slots.start, next);
                 next = run.slots.end;
                 assert!(run.is_served && !down.contains(&run.nodes[0]));
-                let mut replicas = topology.replicas(VnodeId(run.slots.start / 256)).to_vec();
-                let mut nodes = run.nodes.clone();
-                replicas.sort();
-                nodes.sort();
-                assert_eq!(replicas, nodes);
+                let mut replicas = topology.replicas(VnodeId(run.slots.start / 256)).iter();
+                assert_eq!(run.nodes, [*replicas.find(|node| !down.contains(node)).unwrap()]);
             }
             assert_eq!(next, 16_384);
             let shown: u32 = (1..=5)
@@ -409,6 +425,28 @@ mod tests {
                 .map(|range| range.len() as u32)
                 .sum();
             assert_eq!(shown, 16_384);
+        }
+    }
+
+    #[test]
+    fn node_has_one_role_in_all_replies() {
+        for (members, downs, master) in [1, 2, 3, 5].into_iter().flat_map(|members| {
+            (0..members).flat_map(move |downs| [None, Some(ME)].map(|it| (members, downs, it)))
+        }) {
+            let topology = topology(members, 16);
+            let down = Vec::from_iter((1..=members).rev().take(downs.into()).map(NodeId));
+            let map = slot_map_under(master, &topology, &down);
+            let shards = written(Protocol::Resp2, |out| value::encode(&map.shards(), out));
+            for (node, line) in (1..).map(NodeId).zip(map.nodes_text().lines()) {
+                let (id, is_master) = (topology.redis_id(node), line.contains("master"));
+                let mut places =
+                    map.ranges.iter().filter_map(|run| run.nodes.iter().position(|it| *it == node));
+                assert!(places.all(|place| (place == 0) == is_master), "{line}");
+                let [_, entry] = Vec::from_iter(shards.split(&id))[..] else { panic!("{shards}") };
+                let role = entry.split("role ").nth(1).expect("a role");
+                assert_eq!(role.starts_with("$6 master"), is_master, "{line}");
+                assert!(master.is_none_or(|master| is_master == (node == master)), "{line}");
+            }
         }
     }
 
@@ -426,6 +464,19 @@ mod tests {
         let shards = written(Protocol::Resp2, |out| value::encode(&map.shards(), out));
         assert!(shards.contains("$6 health $4 fail"), "{shards}");
         assert!(map.summary_text(0, 0).starts_with("cluster_state:ok\r\n"));
+    }
+
+    #[test]
+    fn coordinator_without_a_link_owns_no_slots_although_it_is_not_replaced_yet() {
+        let topology = topology(3, 16);
+        let reach =
+            |node| if node == NodeId(2) { Reachability::Reconnecting } else { Reachability::Up };
+        let order = |vnode| topology.replicas(vnode).to_vec();
+        for has_leader in [true, false] {
+            let first = |vnode| has_leader.then(|| order(vnode)[0]);
+            let map = SlotMap::new(&topology, FROM, None, order, first, reach);
+            assert_eq!(map.slots_of(NodeId(2)), []);
+        }
     }
 
     #[test]

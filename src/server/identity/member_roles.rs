@@ -1,0 +1,67 @@
+//! The members that can serve clients, and the one that is named where a client needs a single master.
+
+use std::net::IpAddr;
+
+use crate::base::id::{NodeId, VnodeId};
+use crate::coordinator::reachability::Reachability;
+use crate::ring::topology::Topology;
+use crate::server::Server;
+
+/// Which members are up, and which is the master.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(in crate::server) struct MemberRoles {
+    /// Each member, and whether it can serve clients.
+    pub(in crate::server) members: Vec<(NodeId, bool)>,
+    pub(in crate::server) master: Option<NodeId>,
+}
+
+impl MemberRoles {
+    /// This node's current view.
+    pub(in crate::server) fn read(server: &Server) -> MemberRoles {
+        let (node, cluster) = (&server.node, &server.node.cluster);
+        let has_no_view = node.may_reject_clients();
+        let is_up = |member: &NodeId| {
+            !has_no_view
+                && matches!(
+                    cluster.reachability(*member),
+                    Reachability::Up | Reachability::LastResort
+                )
+        };
+        let topology = cluster.topology();
+        let members = topology.members().iter().map(|member| (member.node, is_up(&member.node)));
+        let members: Vec<(NodeId, bool)> = members.collect();
+        let has_majority = 2 * members.iter().filter(|(_, is_up)| *is_up).count() > members.len();
+        // The successor of a failed coordinator is named at once, and holds requests until it has
+        // taken over.
+        let coordinator = node.executor.router.leader_or_coordinator(VnodeId(0));
+        let mut candidates = coordinator.into_iter().chain(cluster.preference_list(VnodeId(0)));
+        let master = candidates.find(is_up).filter(|master| {
+            topology.member(*master).is_some()
+                && (has_majority || node.repair.unready_reason().is_none())
+        });
+        MemberRoles { members, master }
+    }
+
+    /// The member that a client at `ip` is shown as the only master of a sharded cluster. Rendezvous
+    /// hashing spreads the clients' hosts over the nodes of this region, and keeps each at its node.
+    pub(in crate::server) fn master_for(
+        &self,
+        topology: &Topology,
+        me: NodeId,
+        ip: IpAddr,
+    ) -> NodeId {
+        let is_candidate = |&(node, is_up): &(NodeId, bool)| {
+            is_up
+                && topology.member(node).is_some_and(|member| member.weight > 0)
+                && topology.region_of(node) == topology.region_of(me)
+        };
+        let score = |node: &NodeId| *blake3::hash(format!("{ip} {node}").as_bytes()).as_bytes();
+        self.members
+            .iter()
+            .copied()
+            .filter(is_candidate)
+            .map(|(node, _)| node)
+            .max_by_key(score)
+            .unwrap_or(me)
+    }
+}
