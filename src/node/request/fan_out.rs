@@ -140,7 +140,11 @@ impl Router {
             && self.cluster.layout() == Layout::Spread;
         let is_left_out =
             |node| node != self.cluster.id() && self.cluster.reachability(node).is_linked();
-        move |vnode| !is_own_only || !self.leader_or_coordinator(vnode).is_some_and(is_left_out)
+        // The slot map shows only the main ring, so its masters share the other rings too.
+        let master = |vnode: VnodeId| {
+            self.leader_or_coordinator(VnodeId(vnode.0 % self.cluster.routes.main_vnodes()))
+        };
+        move |vnode| !is_own_only || !master(vnode).is_some_and(is_left_out)
     }
 
     /// Whether this node certainly serves reads of every vnode, so that none needs a route.

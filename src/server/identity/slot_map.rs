@@ -248,18 +248,17 @@ impl<'a> SlotMap<'a> {
 
     /// `CLUSTER SHARDS`: each master with its slots and replicas.
     pub(in crate::server) fn shards(&self) -> RespValue {
-        let masters = self.members().map(|(member, _)| member.node);
-        RespValue::array(masters.filter(|&node| self.master_of(node).is_none()).map(|master| {
-            let run = self.ranges.iter().find(|run| run.nodes.first() == Some(&master));
-            let replicas = run.into_iter().flat_map(|run| &run.nodes[1..]);
-            let replicas = replicas.map(|&node| self.shard_node(node, "replica"));
-            let nodes = [self.shard_node(master, "master")].into_iter().chain(replicas);
+        let nodes = || self.members().map(|(member, _)| member.node);
+        RespValue::array(nodes().filter(|&node| self.master_of(node).is_none()).map(|master| {
+            let replicas = nodes().filter(|&node| self.master_of(node) == Some(master));
+            let replicas = replicas.map(|node| self.shard_node(node, "replica"));
+            let shard = [self.shard_node(master, "master")].into_iter().chain(replicas);
             RespValue::Map(vec![
                 (
                     RespValue::bulk("slots"),
                     RespValue::Array(self.slots_of(master).iter().flat_map(range).collect()),
                 ),
-                (RespValue::bulk("nodes"), RespValue::array(nodes)),
+                (RespValue::bulk("nodes"), RespValue::array(shard)),
             ])
         }))
     }

@@ -218,6 +218,25 @@ fn other_region_gets_whole_msets_while_links_to_their_coordinator_are_cut() {
     });
 }
 
+/// `us` has taken over during a cut. The home's writes reach its coordinator through n3 and n6.
+#[test]
+fn other_side_gets_whole_msets_over_the_first_link_that_returns() {
+    simulate(|| {
+        let options = Options::new(6, 3, 1, 2).together().regions("eu eu eu us us us");
+        let cluster = &Cluster::with(options.args("--vnodes 16 --home eu --exchange-interval 1"));
+        run(cluster, 1, &on_keys("MSET", "old"));
+        settle();
+        cluster.partition(&[1, 2, 3], &[4, 5, 6]);
+        settle();
+        run(cluster, 4, "SET other 1");
+        run(cluster, 1, &on_keys("MSET", "new"));
+        cluster.heal();
+        cluster.partition(&[1, 2], &[4, 5, 6]);
+        cluster.partition(&[3], &[4, 5]);
+        await_whole(&mut cluster.client(4), "new");
+    });
+}
+
 /// One key has the token. n4 gets the second move from n2 before the first from n1.
 #[test]
 fn other_region_sees_no_part_of_a_transfer_that_the_next_coordinator_overtakes() {
@@ -287,6 +306,10 @@ fn resent_mset_does_not_come_back_after_a_flush() {
         let cluster = &mut start(3, EVENTUAL, "");
         for delay_ms in (0..6_000).step_by(750) {
             run(cluster, 1, &on_keys("KV.QUORUM W 3 MSET", "old"));
+            // No author watermark will cover the writes of this actor.
+            cluster.kill(1);
+            cluster.restart(1);
+            cluster.await_settled();
             run(cluster, 1, "KV.QUORUM W 3 FLUSHALL");
             thread::sleep(Duration::from_millis(delay_ms));
             cluster.stall(&[2], &[1, 3]);

@@ -1,7 +1,11 @@
 //! What Redis Cluster clients do that plain ones do not: they send some commands to every node.
 
+use std::time::Duration;
+
+use crate::support::admin::{await_keyspaces_active, create_keyspace};
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
+use crate::support::poll::until;
 
 fn run(client: &mut Client, line: &str) -> Value {
     client.run(line).expect("an answer")
@@ -49,6 +53,23 @@ fn with_scan_own_slots_each_key_is_reported_by_one_node() {
     assert_eq!((all.len(), scan(&mut clients[0])), (100, all));
     assert_eq!(run(&mut clients[1], "FLUSHALL"), Value::ok());
     assert_eq!(run(&mut clients[0], "DBSIZE"), Value::Integer(0));
+}
+
+#[test]
+fn with_scan_own_slots_the_masters_report_a_keyspace_of_another_region() {
+    let options = Options::new(2, 1, 1, 1).regions("eu us");
+    let cluster = Cluster::with(options.args("--vnodes 32 --scan-own-slots yes --home eu"));
+    cluster.await_settled();
+    create_keyspace(&cluster, 1, "us: HOME us");
+    await_keyspaces_active(&cluster, &[1, 2], 2);
+    let mut master = cluster.client(1);
+    for key in ["a", "us:b", "us:c"] {
+        until("the key is written", Duration::from_secs(60), || {
+            let reply = run(&mut master, &format!("SET {key} 1"));
+            if reply == Value::ok() { Ok(()) } else { Err(format!("{reply:?}")) }
+        });
+    }
+    assert_eq!(scan(&mut master), ["a", "us:b", "us:c"]);
 }
 
 #[test]
