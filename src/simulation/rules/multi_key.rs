@@ -298,13 +298,13 @@ fn resent_transactions_stay_whole_after_their_keys_are_purged() {
     });
 }
 
-/// n2 may drop the flush markers just before the others would. n3 then drops its own on n2's word,
-/// and n1 resends the flushed MSET.
+/// The watermark rises vnode by vnode, and only n2 finishes that. n3 then drops its flush markers on
+/// n2's word, and n1 resends the flushed MSET.
 #[test]
 fn resent_mset_does_not_come_back_after_a_flush() {
     simulate(|| {
         let cluster = &mut start(3, EVENTUAL, "");
-        for delay_ms in (0..6_000).step_by(750) {
+        for delay_ms in (1_000..5_000).step_by(1_000) {
             run(cluster, 1, &on_keys("KV.QUORUM W 3 MSET", "old"));
             // No author watermark will cover the writes of this actor.
             cluster.kill(1);
@@ -312,11 +312,7 @@ fn resent_mset_does_not_come_back_after_a_flush() {
             cluster.await_settled();
             run(cluster, 1, "KV.QUORUM W 3 FLUSHALL");
             thread::sleep(Duration::from_millis(delay_ms));
-            cluster.stall(&[2], &[1, 3]);
-            thread::sleep(Duration::from_millis(2_200));
-            cluster.partition(&[2], &[1, 3]);
             [1, 3].into_iter().for_each(|node| cluster.kill(node));
-            cluster.heal();
             cluster.restart(3);
             settle();
             // Only under author watermarks does n1 resend keys that it has no tombstone for.
@@ -327,8 +323,8 @@ fn resent_mset_does_not_come_back_after_a_flush() {
             settle();
             cluster.heal();
             let mut reader = read_only_client(cluster, 3);
-            for _ in 0..2_000 {
-                let found = reader.run(&format!("EXISTS {:0500}", 0)).expect("a reply");
+            for nth in 0..2_000 {
+                let found = reader.run(&format!("EXISTS {:0500}", nth % KEYS)).expect("a reply");
                 assert_ne!(found, Value::Integer(1), "after {delay_ms} ms");
                 thread::sleep(Duration::from_millis(3));
             }
