@@ -51,12 +51,9 @@ pub(in crate::server) fn run(
         client_addresses: &clients_at,
         tls_ports: session.client.is_tls.then_some(&ports),
     };
-    let master = identity.has_one_master.then(|| {
-        MemberRoles::read(server).master_for(
-            &topology,
-            node.cluster.id(),
-            session.client.address.ip(),
-        )
+    let roles = identity.has_one_master.then(|| MemberRoles::read(server));
+    let master = roles.and_then(|roles| {
+        roles.master_for(&topology, node.cluster.id(), session.client.address.ip())
     });
     let slot_map = || {
         SlotMap::new(

@@ -44,24 +44,19 @@ impl MemberRoles {
 
     /// The member that a client at `ip` is shown as the only master of a sharded cluster. Rendezvous
     /// hashing spreads the clients' hosts over the nodes of this region, and keeps each at its node.
+    /// `None` if this node sees no such member: it must not name itself, for it may have been removed.
     pub(in crate::server) fn master_for(
         &self,
         topology: &Topology,
         me: NodeId,
         ip: IpAddr,
-    ) -> NodeId {
+    ) -> Option<NodeId> {
         let is_candidate = |&(node, is_up): &(NodeId, bool)| {
             is_up
                 && topology.member(node).is_some_and(|member| member.weight > 0)
                 && topology.region_of(node) == topology.region_of(me)
         };
         let score = |node: &NodeId| *blake3::hash(format!("{ip} {node}").as_bytes()).as_bytes();
-        self.members
-            .iter()
-            .copied()
-            .filter(is_candidate)
-            .map(|(node, _)| node)
-            .max_by_key(score)
-            .unwrap_or(me)
+        self.members.iter().copied().filter(is_candidate).map(|(node, _)| node).max_by_key(score)
     }
 }

@@ -30,7 +30,7 @@ pub(in crate::server) struct SlotRange {
     pub(in crate::server) slots: Range<u16>,
     /// The master, then its replicas in order of preference.
     pub(in crate::server) nodes: Vec<NodeId>,
-    /// Whether there is a coordinator. If not, the first node is the preferred one that is linked.
+    /// Whether there is a coordinator. If not, the first node is the preferred one that could serve.
     pub(in crate::server) is_served: bool,
 }
 
@@ -103,8 +103,9 @@ impl<'a> SlotMap<'a> {
             let coordinator = coordinator(vnode).filter(is_known);
             // Some clients read the map only once, as soon as their connection to a master breaks.
             let candidates = master.iter().chain(&coordinator).chain(&order).copied();
-            let first =
-                candidates.filter(is_known).min_by_key(|&node| !reachability(node).is_linked());
+            let first = candidates
+                .filter(is_known)
+                .min_by_key(|&node| !reachability(node).is_quorum_eligible());
             let (nodes, is_served) = (Vec::from_iter(first), coordinator.is_some());
             for node in order.into_iter().filter(is_known) {
                 if !replicas.contains(&node) {

@@ -1,9 +1,12 @@
 //! What client libraries conclude about a server from the replies to their greetings.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
+use crate::support::admin::commit;
 use crate::support::client::{Client, Value, pairs, text};
 use crate::support::cluster::{Cluster, Options};
+use crate::support::poll::until;
 
 const DISABLED: &str = "ERR This instance has cluster support disabled";
 
@@ -98,6 +101,21 @@ fn with_cluster_enabled_no_each_node_is_a_standalone_server_and_the_tools_work()
         assert!(exit.success(), "{tool}: {output}");
         assert_eq!(run(client, "DEL a b"), Value::Integer(2));
     }
+}
+
+/// A client that believed it would forget all other nodes.
+#[test]
+fn removed_node_does_not_name_itself_as_the_only_master() {
+    let cluster = Cluster::with(Options::new(4, 3, 1, 2).args("--vnodes 32"));
+    cluster.await_settled();
+    commit(&cluster, 1, "REMOVE n4");
+    let port = i64::from(cluster.address(4).port());
+    until("n4 knows that it is removed", Duration::from_secs(60), || {
+        let reply = run(&mut cluster.client(4), "GET key").text();
+        if reply.contains("no longer a member") { Ok(()) } else { Err(reply) }
+    });
+    let [masters, _] = roles(&mut greet(&cluster, 4, "redis-py"));
+    assert!(masters.iter().any(|&master| master != port), "{masters:?}");
 }
 
 #[test]
