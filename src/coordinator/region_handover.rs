@@ -19,8 +19,8 @@
 //! each is seen before the reply that the other needs. No timeout grants the role.
 //!
 //! Both sides of a cut serve. When it heals, each keeps its clients until one has caught up. A side
-//! that stops before that, as when it loses its quorum, *hands back*: its clients wait until the other
-//! has their writes.
+//! that stops before that, as when it loses its quorum, *hands back*: its clients wait until the
+//! other has their writes.
 
 use std::collections::BTreeMap;
 

@@ -28,7 +28,8 @@
 //! changes are always sent whole.
 //!
 //! **A stream to another region falls behind** when its [window](super::send_window) is full: it
-//! goes back to resuming on the same link. So does a stream that is [held](ReplicationStream::hold).
+//! goes back to resuming on the same link. So does a stream that is
+//! [held](ReplicationStream::hold).
 //!
 //! Invariant: every change is acknowledged by the peer, or retained, or the stream has a *gap*. A
 //! gap persists across links and peer restarts, until the peer reports that it has run anti-entropy

@@ -1,5 +1,5 @@
-//! Reads of several keys at every node, while nodes crash and links lag or are cut. No reply may show
-//! a part of an MSET or of a transfer. `rules::multi_key` has the set situations.
+//! Reads of several keys at every node, while nodes crash and links lag or are cut. No reply may
+//! show a part of an MSET or of a transfer. `rules::multi_key` has the set situations.
 
 use std::fmt;
 use std::net::SocketAddr;

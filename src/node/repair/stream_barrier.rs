@@ -39,7 +39,8 @@ const LINK_WAIT_MAX: Duration = Duration::from_secs(3);
 #[derive(Debug, Default)]
 pub(super) struct StreamBarriers {
     last_id: AtomicU64,
-    /// By id and the member that was asked: whether it is cut off from the target, once it has replied.
+    /// By id and the member that was asked: whether it is cut off from the target, once it has
+    /// replied.
     replies: Mutex<BTreeMap<(u64, MemberIndex), Option<bool>>>,
 }
 
@@ -71,7 +72,8 @@ impl RepairService {
             self.wait_for_replies(&third, routes.node(peer), &may_wait),
             self.wait_for_acks(peer, ReplicationStream::last_overtaken, &may_wait),
         );
-        // What a resend has brought here may be on its way to the peer from a member that was not asked.
+        // What a resend has brought here may be on its way to the peer from a member that was not
+        // asked.
         let resend = replication.pending_resend(peer);
         if resend.take_new_txns() && has_unasked || is_any_cut_off {
             resend.request_relay();

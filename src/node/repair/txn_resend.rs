@@ -1,13 +1,14 @@
 //! Resends the last transactions in the WAL when no stream may bring them in time.
 //!
-//! An exchange would repair those key by key, and a reader could see a part. So a node that has them
-//! first sends them whole:
+//! An exchange would repair those key by key, and a reader could see a part. So a node that has
+//! them first sends them whole:
 //!
 //! - when its own stream resumes with a gap;
-//! - when it has lost the link to a third node, whose last transactions may be on only some replicas;
+//! - when it has lost the link to a third node, whose last transactions may be on only some
+//!   replicas;
 //! - before its entries, while a third node has no link to the peer (a *relay*);
-//! - before its first writes as a [new coordinator](crate::node::cluster::writer_changes), to another
-//!   region.
+//! - before its first writes as a [new coordinator](crate::node::cluster::writer_changes), to
+//!   another region.
 //!
 //! ```text
 //!   sender ── KnownWritesRequest ──────────────────► peer
@@ -288,8 +289,8 @@ impl RepairService {
         known.0.insert(vnode, all);
     }
 
-    /// Whether `record` is a resent transaction that could bring such a key back. That peer's barrier
-    /// has delivered it already, but this node's own watermark may not cover it yet.
+    /// Whether `record` is a resent transaction that could bring such a key back. That peer's
+    /// barrier has delivered it already, but this node's own watermark may not cover it yet.
     pub(in crate::node) fn is_outdated_txn(&self, record: &[u8]) -> bool {
         is_txn(record) && {
             let known = self.resends.purged_under.lock();
@@ -302,8 +303,8 @@ impl RepairService {
         !self.coverage(known, txn, |vnode| self.is_shared(vnode, peer)).all(|is_covered| is_covered)
     }
 
-    /// For each record of `txn` in a vnode that `is_relevant`, whether `known` covers its own write,
-    /// which is its newest.
+    /// For each record of `txn` in a vnode that `is_relevant`, whether `known` covers its own
+    /// write, which is its newest.
     fn coverage(
         &self,
         known: &KnownWrites,

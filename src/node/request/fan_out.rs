@@ -132,8 +132,8 @@ impl Router {
         self.scans_own_slots.store(is_on, Ordering::Relaxed);
     }
 
-    /// Which vnodes a client's request covers. One without a linked coordinator is always covered, so
-    /// that its keys are not left out silently.
+    /// Which vnodes a client's request covers. One without a linked coordinator is always covered,
+    /// so that its keys are not left out silently.
     fn covered_vnodes(&self, request: &Request<'_>) -> impl Fn(VnodeId) -> bool {
         let is_own_only = self.scans_own_slots.load(Ordering::Relaxed)
             && !request.writes()

@@ -1,4 +1,5 @@
-//! The client libraries that are answered by the name that they announce (`CLIENT SETINFO LIB-NAME`).
+//! The client libraries that are answered by the name that they announce (`CLIENT SETINFO
+//! LIB-NAME`).
 //!
 //! This is the last resort. A row is allowed only if the library draws a wrong conclusion from the
 //! usual answers, and if its programs that work with those keep working.
@@ -22,11 +23,12 @@ pub(super) enum LibraryRule {
 /// Patterns of names. A framework may append its own name to the library's.
 const LIBRARIES: [(&[&str], LibraryRule); 4] = [
     // StackExchange.Redis connects to every node of CLUSTER NODES, and spreads one batch over all
-    // that accept writes. Without the right to CONFIG, it also takes that reply for a sharded cluster.
+    // that accept writes. Without the right to CONFIG, it also takes that reply for a sharded
+    // cluster.
     (&["SE.Redis*"], LibraryRule::Standalone),
     // rueidis and valkey-go become cluster clients if CLUSTER SLOTS answers, and then panic at keys
-    // of two slots. But given several addresses they need that answer, and no node can tell how many
-    // they have.
+    // of two slots. But given several addresses they need that answer, and no node can tell how
+    // many they have.
     (&["rueidis*", "valkey", "valkey(*"], LibraryRule::StandaloneIfSingle),
     // Their cluster clients scan every master, on connections that look like a plain client's. They
     // found each key once while nodes were listed in both roles, because they knew only one master.

@@ -1,4 +1,5 @@
-//! The members that can serve clients, and the one that is named where a client needs a single master.
+//! The members that can serve clients, and the one that is named where a client needs a single
+//! master.
 
 use std::net::IpAddr;
 
@@ -42,9 +43,10 @@ impl MemberRoles {
         MemberRoles { members, master }
     }
 
-    /// The member that a client at `ip` is shown as the only master of a sharded cluster. Rendezvous
-    /// hashing spreads the clients' hosts over the nodes of this region, and keeps each at its node.
-    /// `None` if this node sees no such member: it must not name itself, for it may have been removed.
+    /// The member that a client at `ip` is shown as the only master of a sharded cluster.
+    /// Rendezvous hashing spreads the clients' hosts over the nodes of this region, and keeps each
+    /// at its node. `None` if this node sees no such member: it must not name itself, for it may
+    /// have been removed.
     pub(in crate::server) fn master_for(
         &self,
         topology: &Topology,

@@ -30,7 +30,8 @@ pub(in crate::server) struct SlotRange {
     pub(in crate::server) slots: Range<u16>,
     /// The master, then its replicas in order of preference.
     pub(in crate::server) nodes: Vec<NodeId>,
-    /// Whether there is a coordinator. If not, the first node is the preferred one that could serve.
+    /// Whether there is a coordinator. If not, the first node is the preferred one that could
+    /// serve.
     pub(in crate::server) is_served: bool,
 }
 

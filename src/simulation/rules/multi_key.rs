@@ -298,8 +298,8 @@ fn resent_transactions_stay_whole_after_their_keys_are_purged() {
     });
 }
 
-/// The watermark rises vnode by vnode, and only n2 finishes that. n3 then drops its flush markers on
-/// n2's word, and n1 resends the flushed MSET.
+/// The watermark rises vnode by vnode, and only n2 finishes that. n3 then drops its flush markers
+/// on n2's word, and n1 resends the flushed MSET.
 #[test]
 fn resent_mset_does_not_come_back_after_a_flush() {
     simulate(|| {

@@ -163,7 +163,8 @@ impl LostDisksRun<'_> {
             false => self.nodes.testbed.snapshot_dir(id),
         };
         self.nodes.signal(id, Signal::CONT);
-        // Only a watermark that has risen since can erase the writes, if it comes before the repair.
+        // Only a watermark that has risen since can erase the writes, if it comes before the
+        // repair.
         self.write_for(LONG_PHASE);
         self.nodes.stop(id, Signal::KILL)?;
         self.nodes.log(&format!("n{id} alone returns to what it had some seconds ago"));
