@@ -16,6 +16,7 @@ mod listener;
 pub(crate) mod origin;
 pub(crate) mod output_limit;
 pub(crate) mod session;
+mod slot_map_cache;
 pub(crate) mod sockets;
 pub(crate) mod stats;
 pub(crate) mod tls_acceptor;
@@ -36,8 +37,8 @@ use crate::runtime::task::RuntimeHandle;
 
 use client_pause::ClientPause;
 use client_registry::ClientRegistry;
-use identity::slot_map_cache::SlotMapCache;
 use import_gate::ImportGate;
+use slot_map_cache::SlotMapCache;
 use stats::events::EventLog;
 use stats::history::StatsHistory;
 use stats::hot_keys::HotKeySampler;

@@ -46,7 +46,19 @@ const SUBLAYERS: &[(&str, &[&str])] = &[
             PARENT,
         ],
     ),
-    ("server", &["origin", "client_registry", "stats", PARENT, "session", "handlers", "listener"]),
+    (
+        "server",
+        &[
+            "origin",
+            "client_registry",
+            "stats",
+            PARENT,
+            "identity",
+            "session",
+            "handlers",
+            "listener",
+        ],
+    ),
     ("storage", &["log", "node_state", "store", "load", "compaction", PARENT]),
 ];
 

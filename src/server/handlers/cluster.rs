@@ -20,8 +20,8 @@ use crate::server::Server;
 use crate::server::identity::ServerIdentity;
 use crate::server::identity::member_roles::MemberRoles;
 use crate::server::identity::slot_map::{ClientViewpoint, SlotMap};
-use crate::server::identity::slot_map_cache::{SlotMapKey, SlotMapVersion};
 use crate::server::session::Session;
+use crate::server::slot_map_cache::{SlotMapKey, SlotMapVersion};
 
 const DISABLED: &str = "ERR This instance has cluster support disabled";
 

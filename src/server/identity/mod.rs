@@ -14,7 +14,6 @@
 mod libraries;
 pub(super) mod member_roles;
 pub(super) mod slot_map;
-pub(super) mod slot_map_cache;
 
 use crate::ring::layout::Layout;
 

@@ -22,34 +22,34 @@ const ENTRIES_MAX: usize = 24;
 /// The inputs of a reply. Read them before rendering, so that a concurrent change invalidates the
 /// result.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(in crate::server) struct SlotMapVersion {
+pub(super) struct SlotMapVersion {
     /// The routing table's version.
-    pub(in crate::server) routes: u64,
-    pub(in crate::server) topology: Epoch,
-    pub(in crate::server) client_addresses: Arc<ClientAddresses>,
-    pub(in crate::server) ports: Arc<MemberPorts>,
+    pub(super) routes: u64,
+    pub(super) topology: Epoch,
+    pub(super) client_addresses: Arc<ClientAddresses>,
+    pub(super) ports: Arc<MemberPorts>,
 }
 
 /// The cache key. It includes the local address, because clients are given addresses that they can
 /// reach.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::server) struct SlotMapKey {
-    pub(in crate::server) command: Cluster,
-    pub(in crate::server) protocol: Protocol,
-    pub(in crate::server) local_ip: IpAddr,
-    pub(in crate::server) is_tls: bool,
+pub(super) struct SlotMapKey {
+    pub(super) command: Cluster,
+    pub(super) protocol: Protocol,
+    pub(super) local_ip: IpAddr,
+    pub(super) is_tls: bool,
     /// The member that is shown as the only master in place of the coordinators.
-    pub(in crate::server) master: Option<NodeId>,
+    pub(super) master: Option<NodeId>,
 }
 
 /// The replies rendered since the last change.
 #[derive(Debug, Default)]
-pub(in crate::server) struct SlotMapCache(Mutex<(SlotMapVersion, Vec<(SlotMapKey, Bytes)>)>);
+pub(super) struct SlotMapCache(Mutex<(SlotMapVersion, Vec<(SlotMapKey, Bytes)>)>);
 
 impl SlotMapCache {
     /// Writes the reply for `key`, rendering it with `render` unless it is cached for `version`.
     /// Concurrent callers wait for that.
-    pub(in crate::server) fn write_reply(
+    pub(super) fn write_reply(
         &self,
         version: SlotMapVersion,
         key: SlotMapKey,
