@@ -28,7 +28,7 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
 FROM debian:bookworm-slim
 
 LABEL org.opencontainers.image.title="Kvorum" \
-      org.opencontainers.image.description="A leaderless key-value store that speaks the Redis protocol" \
+      org.opencontainers.image.description="A replicated key-value store that speaks the Redis protocol" \
       org.opencontainers.image.licenses="Apache-2.0"
 
 # The preStop hook in scripts/package/kubernetes.yaml uses curl to read the replica count.
@@ -55,7 +55,8 @@ ENV KVORUM_BIND="0.0.0.0 -::" \
 # The data directory.
 VOLUME /data
 WORKDIR /data
-USER kvorum
+# A number, because Kubernetes cannot check `runAsNonRoot` against a name.
+USER 10001:10001
 
 # The client port and the peer port.
 EXPOSE 6379 16379

@@ -53,6 +53,8 @@ x-settings: &settings
   KVORUM_LAYOUT: ${KVORUM_LAYOUT:-together}
   # With `together`, `no` looks like one standalone Redis. Cluster clients need `yes`.
   KVORUM_CLUSTER_ENABLED: ${KVORUM_CLUSTER_ENABLED:-no}
+  # The containers share the machine's memory, and there are up to five.
+  KVORUM_MAXMEMORY: ${KVORUM_MAXMEMORY:-12%}
   # Replication factor, read quorum and write quorum. With R + W > N no read is stale.
   KVORUM_N: ${KVORUM_N:-3}
   KVORUM_R: ${KVORUM_R:-1}

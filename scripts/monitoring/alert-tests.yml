@@ -12,6 +12,19 @@ tests:
         eval_time: 40m
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
 
+  - name: KvorumNoNodeScraped
+    interval: 1m
+    input_series:
+      - {series: 'kvorum_ready{instance="first"}', values: 1x5 stale}
+      - {series: 'kvorum_ready{instance="last"}', values: 1x30 stale}
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumNoNodeScraped",alertstate="firing"})
+        eval_time: 25m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvorumNoNodeScraped",alertstate="firing"})
+        eval_time: 40m
+        exp_samples: [{labels: '{}', value: 1}]
+
   - name: KvorumNodeNotReady
     interval: 1m
     input_series:

@@ -1,5 +1,6 @@
 # Scales the number of pods by the memory that their data takes. Requires kubernetes.yaml, Prometheus
-# and an adapter for custom metrics: see docs/kubernetes.md.
+# and an adapter for custom metrics: see docs/kubernetes.md, which also says how to remove `replicas`
+# from a running StatefulSet without stopping its pods.
 #
 # Data is spread evenly, so the average is close to the fullest node. Each step rebalances data, so
 # scaling is infrequent, and scaling down is slow.

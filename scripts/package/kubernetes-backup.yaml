@@ -25,6 +25,8 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 3
+      # Choose: less than the time between two backups. A pod that stays Pending would block all later ones.
+      activeDeadlineSeconds: 72000
       template:
         metadata:
           # Not the label of the nodes, which their Services select.

@@ -73,6 +73,7 @@ metadata:
   labels: {app.kubernetes.io/name: kvorum}
 spec:
   serviceName: kvorum-nodes
+  # Deleting this line and applying the file leaves one pod. For the autoscaler, see docs/kubernetes.md.
   replicas: 3
   # A node becomes ready only after it has reached its peers, so pods must start in parallel.
   podManagementPolicy: Parallel
@@ -204,8 +205,12 @@ spec:
                     # The three initial members are never removed, even if fewer pods run.
                     if [ "${replicas:-0}" -lt 3 ]; then exit 0; fi
                     if [ "$KVORUM_NODE_ID" -le "$replicas" ]; then
-                      # A rolling update does not look at the other pods, so wait up to five minutes for all to be up.
-                      timeout 300 sh -c 'until kvorum status >/dev/null 2>&1; do sleep 2; done' || true
+                      # A rolling update does not look at the other pods, and Kubernetes 1.32 ignores minReadySeconds
+                      # for parallel pods. So wait, for at most five minutes, until all have been up for 15 seconds.
+                      timeout 300 sh -c 'good=0; until [ $good = 6 ]; do
+                        sleep 3
+                        if kvorum status >/dev/null 2>&1; then good=$((good + 1)); else good=0; fi
+                      done' || true
                       exit 0
                     fi
                     # The node stays a member until all its data has moved. Only an answer can show that.

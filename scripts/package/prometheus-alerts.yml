@@ -13,6 +13,17 @@ groups:
             The process is down, or its admin port cannot be reached. Check the machine, then the
             log.
 
+      # Service discovery drops a pod that has no address, so `up` cannot show it.
+      - alert: KvorumNoNodeScraped
+        expr: absent(kvorum_ready)
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "No node of Kvorum is being scraped"
+          description: >-
+            No node runs, or Prometheus finds none, so no other rule can fire. Check the pods or
+            machines, then the targets of Prometheus.
+
       - alert: KvorumNodeNotReady
         expr: kvorum_ready == 0 and kvorum_loading == 0
         for: 5m

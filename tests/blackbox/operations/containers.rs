@@ -109,6 +109,7 @@ fn node_given_the_initial_members_bootstraps_joins_or_rejoins() {
     hook.await_retry(&mut updated, "status");
     cluster.launch(2);
     assert!(updated.wait().expect("a child").success());
+    assert!(hook.seconds_slept() > 15, "the returned pod gets time to catch up");
     await_members(cluster, 3, "n3", true);
     write(cluster, 2);
 
@@ -139,11 +140,15 @@ impl PreStopHook {
         fs::set_permissions(&curl, fs::Permissions::from_mode(0o755)).expect("its owner's");
         let kvorum = dir.path().join("kvorum");
         let text = format!(
-            "#!/bin/sh\n[ ! -e \"$0.busy\" ] && '{}' \"$@\" && exit\necho \"$*\" >>\"$0.failed\"\nexit 1\n",
+            "#!/bin/sh\n[ ! -e \"$0.busy\" ] && '{}' \"$@\" && exit\necho \"$*\" >>\"$0.failed\"\nrm -f \"${{0%/*}}/sleep.seconds\"\nexit 1\n",
             program().get_program().display()
         );
         fs::write(&kvorum, text).expect("a file");
         fs::set_permissions(&kvorum, fs::Permissions::from_mode(0o755)).expect("its owner's");
+        let sleep = dir.path().join("sleep");
+        let text = "#!/bin/sh\necho \"$1\" >>\"$0.seconds\"\nexec /bin/sleep 0.1\n";
+        fs::write(&sleep, text).expect("a file");
+        fs::set_permissions(&sleep, fs::Permissions::from_mode(0o755)).expect("its owner's");
         PreStopHook(dir)
     }
 
@@ -157,6 +162,12 @@ impl PreStopHook {
     fn set_busy(&self, is_busy: bool) {
         let file = self.0.path().join("kvorum.busy");
         if is_busy { fs::write(file, "") } else { fs::remove_file(file) }.expect("a file");
+    }
+
+    /// The seconds that the hook has asked to sleep since a `kvorum` command last failed.
+    fn seconds_slept(&self) -> u32 {
+        let slept = fs::read_to_string(self.0.path().join("sleep.seconds")).unwrap_or_default();
+        slept.lines().map(|line| line.parse::<u32>().expect("seconds")).sum()
     }
 
     /// Waits until the running `hook` has tried `kvorum <command>` again after it failed.
@@ -252,6 +263,15 @@ fn autoscaler_uses_a_metric_that_the_pods_serve() {
     let admin = pod_environment(1).into_iter().find(|(name, _)| name == "KVORUM_ADMIN_PORT");
     let annotation = format!("prometheus.io/port: {:?}", admin.expect("an admin port").1);
     assert!(read_repo_file(KUBERNETES).contains(&annotation), "{annotation}");
+}
+
+#[test]
+fn compose_services_together_fit_the_machines_memory() {
+    let compose = read_repo_file("compose.yaml");
+    let (_, after) = compose.split_once("${KVORUM_MAXMEMORY:-").expect("a default");
+    let percent: usize = after.split_once("%}").expect("a share").0.parse().expect("a number");
+    let services = compose.matches("<<: *settings").count();
+    assert!(services >= 3 && services * percent <= 75, "{services} times {percent} %");
 }
 
 #[test]
