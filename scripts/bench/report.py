@@ -65,6 +65,9 @@ def format_group(rows: list[Row], metrics: Sequence[str], for_docs: bool) -> Ite
     if summary and len(rows) > LONG_TABLE_ROWS:
         rows = sorted(rows, key=lambda row: min(row.ratio(PER_CPU, p) or 0 for p in row.pairs))
         rows = rows[:EXCERPT_ROWS] if for_docs else rows
+    elif for_docs:
+        # The table is whole and short, so a summary would only repeat it.
+        summary = ""
     named = [(row.name + row.note, row) for row in rows]
     if len(metrics) > 1 and not any(row.pairs for row in rows):
         lines = [

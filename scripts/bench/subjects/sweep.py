@@ -72,6 +72,20 @@ ZADD D [0 N] > ZREMRANGEBYLEX D - +; ZUNION 2 K L; ZINTER 2 K L; ZDIFF 2 K L; ZI
 ZUNIONSTORE scratch 2 K L; ZINTERSTORE scratch 2 K L; ZDIFFSTORE scratch 2 K L
 """
 
+PLACEHOLDER_NAMES = {
+    "K": "key",
+    "L": "other-key",
+    "R": "key",
+    "D": "new-key",
+    "D2": "new-name",
+    "M": "element",
+    "N": "new-element",
+    "V": "value",
+    "W": "value",
+    "I": "number",
+    "-1__sequence__": "score",
+}
+
 LARGE_STRING = random.Random(1).randbytes(10**6)
 
 # Cases with an index get this many operations, each with another one.
@@ -141,6 +155,13 @@ def fill_of(shape: Shape) -> list[Command]:
     return [expand(text, shape, shape.size, None) for text in texts]
 
 
+def name_of(command: str, shape: Shape, count: int) -> str:
+    """The name of a row, with words for the placeholders."""
+    words = PLACEHOLDER_NAMES | {"C": str(count), "J": str(count - 1)}
+    text = re.sub(r"[-\w]+", lambda word: words.get(word[0], word[0]), command)
+    return text + (f" × {count}" if count > 1 else "") + f", {shape.name}"
+
+
 def load_of(case: str, shape: Shape, count: int) -> Load:
     before, _, rest = case.rpartition(">")
     measured, _, after = map(str.strip, rest.partition("<"))
@@ -152,7 +173,7 @@ def load_of(case: str, shape: Shape, count: int) -> Load:
         return [expand(text, shape, count, rng)] if text and text != "FILL" else []
 
     return Load(
-        name=measured + (f" × {count}" if count > 1 else "") + f", {shape.name}",
+        name=name_of(measured, shape, count),
         operations=[[expand(measured, shape, count, rng)] for _ in range(variants)],
         fill=fill_of(shape),
         before=unmeasured(before),
