@@ -1,12 +1,14 @@
 #!/usr/bin/env bash
 # Plays one session by every client library of tests/clients, each as plain and as cluster client.
-# Against Kvorum nodes of its own, it first runs the matrix of libraries, modes and layouts.
+# Against Kvorum nodes of its own, it first runs the matrix of libraries, modes and layouts,
+# and the examples of the manual.
 # Installs the libraries under target/clients; fails, and never skips, when one cannot be had.
 #
 #   scripts/clients.sh                     against three Kvorum nodes (KVORUM_BIN, or a debug build)
 #   scripts/clients.sh PLAIN CLUSTER       against whatever serves at these addresses (HOST:PORT)
 #   scripts/clients.sh --redis             against redis-server: is the session itself right?
 #   scripts/clients.sh --matrix            only the matrix
+#   scripts/clients.sh --examples          only the examples of the manual
 #   scripts/clients.sh --install           only installs the libraries
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -48,14 +50,19 @@ run_matrix() {
   timeout --foreground 900 "$home/python/bin/python" tests/clients/matrix/run.py "$kvorum"
 }
 
+run_examples() {
+  timeout --foreground 600 "$home/python/bin/python" tests/clients/matrix/examples.py "$kvorum"
+}
+
 export KVORUM_NODE_MODULES=$home/node
 install pip install_python
+[[ ${1-} != --examples ]] || { find_kvorum; run_examples; exit; }
 install npm install_node
 [[ ${1-} != --matrix ]] || { find_kvorum; run_matrix; exit; }
 install redis-rs cargo build --locked --manifest-path tests/clients/redis-rs/Cargo.toml \
   --example session --target-dir "$home/redis-rs"
 
-is_matrix_ok=true
+is_matrix_ok=true are_examples_ok=true
 case ${1-} in
   --install) exit ;;
   --redis)
@@ -64,6 +71,7 @@ case ${1-} in
   '')
     find_kvorum
     run_matrix || is_matrix_ok=false
+    run_examples || are_examples_ok=false
     start_kvorum "$kvorum" 3 1 2 3
     # Not the first: a plain client may talk to any node.
     plain=127.0.0.1:${KVORUM_PORTS[1]} cluster=127.0.0.1:${KVORUM_PORTS[2]} ;;
@@ -82,3 +90,4 @@ done
 [[ $failed == 0 ]] || die "$failed of 8 clients failed"
 echo "clients: 8 of 8 ok"
 $is_matrix_ok || die "the matrix failed: see the lines with FAILED above"
+$are_examples_ok || die "the examples of the manual failed: see the traceback above"
