@@ -1,14 +1,16 @@
-//! Checks that every link of the manual leads to a file, and to a heading in it.
+//! Checks that the manual stays short, and that every link leads to a file and to a heading in it,
+//! in the checkout and in the packages.
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use regex::Regex;
 
-fn pages() -> Vec<PathBuf> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let dirs = ["", "docs", "docs/internals", "scripts"].map(|dir| root.join(dir));
-    let files = dirs.into_iter().flat_map(|dir| fs::read_dir(dir).unwrap());
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+
+fn pages(root: &Path, dirs: &[&str]) -> Vec<PathBuf> {
+    let files = dirs.iter().flat_map(|dir| fs::read_dir(root.join(dir)).unwrap());
     let files = files.map(|entry| entry.unwrap().path());
     files.filter(|path| path.extension().is_some_and(|extension| extension == "md")).collect()
 }
@@ -20,10 +22,8 @@ fn anchor_of(line: &str) -> Option<String> {
     Some(kept.collect::<String>().replace(' ', "-"))
 }
 
-#[test]
-fn every_link_has_a_target() {
+fn check_links(pages: Vec<PathBuf>) {
     let (link, mut broken) = (Regex::new(r"\]\(([^):#]*)(?:#([^)]+))?\)").unwrap(), Vec::new());
-    let pages = pages();
     assert!(pages.len() > 20, "{pages:?}");
     for page in pages {
         for found in link.captures_iter(&fs::read_to_string(&page).unwrap()) {
@@ -39,4 +39,39 @@ fn every_link_has_a_target() {
         }
     }
     assert!(broken.is_empty(), "{broken:#?}");
+}
+
+#[test]
+fn every_link_has_a_target() {
+    check_links(pages(Path::new(ROOT), &["", "docs", "docs/internals", "scripts"]));
+}
+
+#[test]
+fn shipped_manual_has_the_deployment_files_and_no_dead_link() {
+    let dir = tempfile::tempdir().unwrap();
+    let script = Path::new(ROOT).join("scripts/package/manual.py");
+    assert!(Command::new(script).arg(dir.path()).status().expect("python3").success());
+    check_links(pages(dir.path(), &["", "docs", "docs/internals"]));
+
+    let read = |name| fs::read_to_string(dir.path().join(name)).unwrap();
+    assert!(read("README.md").contains("](compose.yaml)"));
+    let kubernetes = read("docs/kubernetes.md");
+    assert!(kubernetes.contains("](../deploy/kubernetes.yaml)"), "{kubernetes}");
+    assert!(kubernetes.contains("apply -f deploy/kubernetes.yaml"), "{kubernetes}");
+    // The archive has no sources, so its image is built from the files that it has.
+    let dockerfile = read("Dockerfile");
+    let copied =
+        dockerfile.lines().filter_map(|line| line.strip_prefix("COPY ")?.split(' ').next());
+    assert_eq!(copied.collect::<Vec<_>>(), ["kvorum", "LICENSE", "copyright"]);
+}
+
+#[test]
+fn user_pages_outside_the_reference_stay_within_their_word_limit() {
+    const REFERENCE: [&str; 3] = ["commands.md", "configuration.md", "merge-rules.md"];
+    let mut pages = pages(Path::new(ROOT), &["docs"]);
+    pages.retain(|page| !REFERENCE.iter().any(|name| page.ends_with(name)));
+    pages.push(Path::new(ROOT).join("README.md"));
+    let count = |page| fs::read_to_string(page).unwrap().split_whitespace().count();
+    let words: usize = pages.iter().map(count).sum();
+    assert!(words <= 16_000, "{words} words in {pages:#?}");
 }
