@@ -741,10 +741,7 @@ impl Node {
         record: &[u8],
         peer_watermark: &Watermark,
     ) {
-        let merged = match self.repair.is_outdated_txn(record) {
-            true => MergeResult { is_stored: true, ..MergeResult::default() },
-            false => self.executor.receiver.merge_direct(batch, vnode, record, peer_watermark),
-        };
+        let merged = self.executor.receiver.merge_direct(batch, vnode, record, peer_watermark);
         if merged.is_orphan {
             self.repair.schedule_propagation(vnode);
         }

@@ -539,7 +539,7 @@ impl RepairService {
             }
             session.cancel_for_vnode(vnode);
         }
-        self.send_flush_markers(session, vnode).await;
+        self.lead_with_flush_markers(session, vnode).await;
         let was_peer_eligible = self.cluster.routes.reachability(session.peer).is_quorum_eligible();
         let states = if scope.compares_states() {
             Some(self.tree_of_states(session.peer, vnode).await)
@@ -568,9 +568,8 @@ impl RepairService {
     }
 
     /// Sends the flush markers before any comparison; otherwise every flushed key would differ.
-    async fn send_flush_markers(&self, session: &mut ExchangeSession, vnode: VnodeId) {
-        let markers = self.engine.store.flush_marker_hashes(vnode);
-        if !markers.is_empty() && !self.send_entries_at_once(session, vnode, &markers).await {
+    async fn lead_with_flush_markers(&self, session: &ExchangeSession, vnode: VnodeId) {
+        if !self.send_flush_markers((session.peer, &session.link), vnode).await {
             session.link.close(DownReason::Aborted);
         }
     }
@@ -592,7 +591,7 @@ impl RepairService {
         let mut effects = Vec::new();
         match responder_input(message) {
             ResponderInput::Tree(scope) => {
-                self.send_flush_markers(session, vnode).await;
+                self.lead_with_flush_markers(session, vnode).await;
                 let before = self.watermark_for(session.peer, vnode);
                 // Read again: it is reset before the keys of a reassigned vnode are dropped.
                 let watermark = || before.intersection(&self.engine.store.watermark(vnode));

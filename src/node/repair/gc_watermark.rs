@@ -30,6 +30,7 @@ use crate::node::common::batch::Batch;
 use crate::node::common::clock;
 use crate::node::common::grace_period::GraceToken;
 use crate::peer::message::Message;
+use crate::ring::database::flush_marker_scope;
 use crate::runtime::lock::{Mutex, MutexGuard};
 use crate::runtime::task::yield_now;
 use crate::runtime::time::{Instant, sleep, sleep_until};
@@ -403,6 +404,9 @@ impl RepairService {
     }
 
     /// Merges the absence of the keys with these hashes on a peer whose watermark is `watermark`.
+    ///
+    /// Flush markers stay until this node's own watermark covers them. Nothing else here would
+    /// reject a late copy of the writes that they have removed.
     pub(super) async fn purge_dead_keys(
         &self,
         vnode: VnodeId,
@@ -412,11 +416,10 @@ impl RepairService {
         if hashes.is_empty() || self.engine.is_ignoring_changes() {
             return;
         }
-        self.on_purged_by_peer(vnode, watermark);
         let mut batch = self.executor.batch();
         self.executor.begin(&mut batch);
         let keys = self.engine.store.read(vnode, batch.now, |keys| keys.names_of(hashes));
-        for key in keys {
+        for key in keys.into_iter().filter(|key| flush_marker_scope(key).is_none()) {
             let (record, mut bytes) = (Record::FullState(Entry::new()), Vec::new());
             encode_full_state(&mut bytes, &key, &Entry::new());
             if self.executor.receiver.merge(&mut batch, vnode, &key, &record, &bytes, watermark)

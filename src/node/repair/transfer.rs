@@ -316,6 +316,23 @@ impl RepairService {
         }
     }
 
+    /// Sends the flush markers of `vnode`, which may overtake the streams. Returns whether they
+    /// were queued on the link.
+    pub(super) async fn send_flush_markers(
+        &self,
+        (peer, link): (MemberIndex, &Outbox),
+        vnode: VnodeId,
+    ) -> bool {
+        let hashes = self.engine.store.flush_marker_hashes(vnode);
+        if hashes.is_empty() {
+            return true;
+        }
+        let Some(markers) = self.read_entries(peer, vnode, &hashes).await else { return false };
+        markers.records.is_empty()
+            || self.commit_before_sending([vnode]).await
+                && self.send_records((peer, link), vnode, &markers.watermark, &markers.records)
+    }
+
     /// Reads the entries with these key hashes; `None` if the disk has failed.
     async fn read_entries(
         &self,

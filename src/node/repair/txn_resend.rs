@@ -45,7 +45,7 @@ use crate::runtime::lock::Mutex;
 use crate::runtime::task::{spawn_blocking, yield_now};
 use crate::runtime::time::{sleep, timeout};
 use crate::storage::log::tail::TailCursor;
-use crate::value::record::{decode, decode_key, decode_txn, encode_txn, is_txn};
+use crate::value::record::{decode, decode_key, decode_txn, encode_txn};
 
 use super::RepairService;
 use super::stream_barrier::wait_until;
@@ -66,8 +66,6 @@ pub(super) struct SharedResendState {
     last_read: tokio::sync::Mutex<TailRead>,
     /// The replies that have not been taken yet.
     known_writes: Mutex<BTreeMap<MemberIndex, KnownWrites>>,
-    /// The peers' watermarks under which this node has dropped keys without a trace.
-    purged_under: Mutex<KnownWrites>,
 }
 
 /// A read of the WAL. One event makes a resend due for all peers, and they share the read.
@@ -88,12 +86,19 @@ pub(super) struct TxnResender {
     /// The vnodes of resent transactions. Their keys may have been removed since, which only an
     /// exchange conveys.
     vnodes_to_compare: BTreeSet<VnodeId>,
+    /// The vnodes whose flush markers stand for records that were left out of the next batch.
+    flushed_vnodes: BTreeSet<VnodeId>,
 }
 
 impl TxnResender {
     pub(super) fn new(repair: &Arc<RepairService>, peer: MemberIndex) -> TxnResender {
-        let repair = repair.clone();
-        TxnResender { repair, peer, progress: None, vnodes_to_compare: BTreeSet::new() }
+        TxnResender {
+            repair: repair.clone(),
+            peer,
+            progress: None,
+            vnodes_to_compare: BTreeSet::new(),
+            flushed_vnodes: BTreeSet::new(),
+        }
     }
 
     pub(super) async fn run(mut self) {
@@ -203,6 +208,9 @@ impl TxnResender {
                 cost += rate_control::cost(1, txn.len());
                 self.shared_part(txn).inspect(|part| records.push(part));
             }
+            for vnode in mem::take(&mut self.flushed_vnodes) {
+                repair.send_flush_markers((peer, link), vnode).await.then_some(())?;
+            }
             if let Some(&vnode) = self.vnodes_to_compare.first().filter(|_| !records.is_empty()) {
                 repair
                     .send_records((peer, link), vnode, &Watermark::NONE, &records)
@@ -213,24 +221,38 @@ impl TxnResender {
         Some(())
     }
 
-    /// The part of a transaction that the peer replicates.
-    ///
-    /// A key without even a tombstone here is included only under author watermarks. The peer may
-    /// then lack its writes, and the next exchange conveys its removal.
+    /// The part of a transaction that the peer replicates and may need.
     fn shared_part(&mut self, txn: &[u8]) -> Option<Vec<u8>> {
-        let (repair, peer, store) = (&self.repair, self.peer, &self.repair.engine.store);
         let (mut records, mut part) = (decode_txn(txn)?.ok()?, Vec::new());
-        records.retain(|record| {
-            let Ok(key) = decode_key(record) else { return false };
-            let (vnode, hash) = (repair.cluster.vnode_of(key), store.seed().hash_key(key));
-            let is_included = repair.is_shared(vnode, peer)
-                && (store.read(vnode, clock::now(), |keys| keys.has_entry(hash))
-                    || repair.watermark_for(peer, vnode).has_authors());
-            self.vnodes_to_compare.extend(is_included.then_some(vnode));
-            is_included
-        });
+        records.retain(|record| decode_key(record).is_ok_and(|key| self.include(key, record)));
         encode_txn(&mut part, records.iter().copied());
         (!records.is_empty() && part.len() <= FORWARD_SIZE_MAX).then_some(part)
+    }
+
+    /// Decides whether a record of `key` is resent, and notes what must go with it.
+    ///
+    /// A flushed write has no tombstone anywhere, so it is never sent; its marker is. Any other key
+    /// without even a tombstone here is sent only if author watermarks have purged it. The peer may
+    /// then lack its writes, and the next exchange conveys its removal.
+    fn include(&mut self, key: &[u8], record: &[u8]) -> bool {
+        let (repair, store) = (&self.repair, &self.repair.engine.store);
+        let (vnode, hash) = (repair.cluster.vnode_of(key), store.seed().hash_key(key));
+        if !repair.is_shared(vnode, self.peer) {
+            return false;
+        }
+        // Read before the watermark, which takes over when the marker is dropped.
+        let flushed = store.flushed_context(vnode, key);
+        if flushed
+            .is_some_and(|it| is_covered(record, &Watermark::new(Hlc::ZERO, it.vector_dots())))
+        {
+            self.flushed_vnodes.insert(vnode);
+            return false;
+        }
+        let watermark = repair.watermark_for(self.peer, vnode);
+        let is_included = store.read(vnode, clock::now(), |keys| keys.has_entry(hash))
+            || watermark.has_authors() && !is_covered(record, &watermark.common().into());
+        self.vnodes_to_compare.extend(is_included.then_some(vnode));
+        is_included
     }
 }
 
@@ -282,42 +304,20 @@ impl RepairService {
         self.resends.known_writes.lock().insert(peer, known);
     }
 
-    /// Keys of `vnode` are about to be dropped because a peer with `watermark` lacks them.
-    pub(super) fn on_purged_by_peer(&self, vnode: VnodeId, watermark: &Watermark) {
-        let mut known = self.resends.purged_under.lock();
-        let all = known.of(vnode).union(watermark);
-        known.0.insert(vnode, all);
-    }
-
-    /// Whether `record` is a resent transaction that could bring such a key back. That peer's
-    /// barrier has delivered it already, but this node's own watermark may not cover it yet.
-    pub(in crate::node) fn is_outdated_txn(&self, record: &[u8]) -> bool {
-        is_txn(record) && {
-            let known = self.resends.purged_under.lock();
-            self.coverage(&known, record, |vnode| known.0.contains_key(&vnode)).any(|it| it)
-        }
-    }
-
     /// Whether `peer` may lack a part of `txn`.
     fn may_lack(&self, peer: MemberIndex, known: &KnownWrites, txn: &[u8]) -> bool {
-        !self.coverage(known, txn, |vnode| self.is_shared(vnode, peer)).all(|is_covered| is_covered)
-    }
-
-    /// For each record of `txn` in a vnode that `is_relevant`, whether `known` covers its own
-    /// write, which is its newest.
-    fn coverage(
-        &self,
-        known: &KnownWrites,
-        txn: &[u8],
-        is_relevant: impl Fn(VnodeId) -> bool,
-    ) -> impl Iterator<Item = bool> {
         let records = decode_txn(txn).and_then(Result::ok).unwrap_or_default();
-        records.into_iter().filter_map(move |record| {
-            let vnode = Some(self.cluster.vnode_of(decode_key(record).ok()?))
-                .filter(|it| is_relevant(*it))?;
-            let (_, record) = decode(record).ok()?;
-            let older = Watermark::from(Hlc(record.hlc_max().0.saturating_sub(1)));
-            Some(!record.has_write_by(&known.of(vnode).union(&older), |_| true))
+        records.into_iter().any(|record| {
+            let vnode = decode_key(record).map(|key| self.cluster.vnode_of(key));
+            vnode.is_ok_and(|it| self.is_shared(it, peer) && !is_covered(record, &known.of(it)))
         })
     }
+}
+
+/// Whether `watermark` covers the record's own write, which is its newest.
+fn is_covered(record: &[u8], watermark: &Watermark) -> bool {
+    decode(record).is_ok_and(|(_, record)| {
+        let older = Watermark::from(Hlc(record.hlc_max().0.saturating_sub(1)));
+        !record.has_write_by(&watermark.union(&older), |_| true)
+    })
 }
