@@ -159,6 +159,8 @@ pub struct Settings {
     pub uncertain_closes: bool,
     /// Whether a cluster in the layout `together` answers CLUSTER.
     pub cluster_enabled: bool,
+    /// Whether a request for another master's slot is answered with MOVED, and not forwarded.
+    pub cluster_redirects: bool,
     /// Whether DBSIZE, KEYS, SCAN and RANDOMKEY cover only the keys that this node coordinates.
     pub scan_own_slots: bool,
     /// The keyspace events to publish, unless CONFIG SET overrides them.
@@ -632,6 +634,11 @@ pub static SETTINGS: &[SettingDescriptor] = &[
              is refused, so libraries that detect a cluster stay plain clients",
         read: |to, text| set(&mut to.cluster_enabled, yes_no(text)),
         print: |of| yes_or_no(of.cluster_enabled), ..CLIENTS },
+    SettingDescriptor { name: "cluster-redirects", value: "yes|no", default: Value("no"),
+        help: "Whether a request for another master's slot gets MOVED, as in Redis Cluster, so that \
+             cluster clients reload their slot map. Plain clients then work only at the master",
+        read: |to, text| set(&mut to.cluster_redirects, yes_no(text)),
+        print: |of| yes_or_no(of.cluster_redirects), ..CLIENTS },
     SettingDescriptor { name: "scan-own-slots", value: "yes|no", default: Value("no"),
         help: "With the layout spread, whether DBSIZE, KEYS, SCAN and RANDOMKEY cover only the \
              keys that this node coordinates, as in Redis Cluster. For clients that ask every master",

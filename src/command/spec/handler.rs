@@ -168,5 +168,5 @@ command_names! {
 }
 command_names! {
     /// Internal requests that a node sends to all peers, each of which answers for itself.
-    PeerQuery { Durability Report ScriptControl ScriptText }
+    PeerQuery { Durability Report ScriptControl ScriptText SlotKeys }
 }

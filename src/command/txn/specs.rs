@@ -128,9 +128,13 @@ pub static DISKS: Spec =
 pub static REPORT: Spec =
     Spec::new("kv.member_report", 3, ExecKind::Peer(PeerQuery::Report)).flags(&[Readonly], &[]);
 
+/// Asks a slot's master for the keys of that slot.
+pub static SLOT_KEYS: Spec =
+    Spec::new("kv.slotkeys", -3, ExecKind::Peer(PeerQuery::SlotKeys)).flags(&[Readonly], &[]);
+
 /// The spec of an internal request, by name.
 pub fn internal_spec(name: &[u8]) -> Option<&'static Spec> {
-    const ALL: [&Spec; 22] = [
+    const ALL: [&Spec; 23] = [
         &EXEC,
         &GROW,
         &ONE,
@@ -146,6 +150,7 @@ pub fn internal_spec(name: &[u8]) -> Option<&'static Spec> {
         &SCRIPTS,
         &DISKS,
         &REPORT,
+        &SLOT_KEYS,
         &PART,
         &PART_GROWS,
         &PART_HELD,

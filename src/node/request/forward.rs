@@ -417,11 +417,15 @@ impl Executor {
                     .run_forwarded_vnode_part(batch, forward, request, out, run_admin);
             }
             ExecKind::Peer(PeerQuery::ScriptControl) => {
-                self.local.scripting.run_script_control_for_peer(request.args, out);
+                self.router.run_script_control_for_peer(request.args, out);
                 return DONE;
             }
             ExecKind::Peer(PeerQuery::ScriptText) => {
                 self.local.scripting.reply_with_script(request.args, out);
+                return DONE;
+            }
+            ExecKind::Peer(PeerQuery::SlotKeys) => {
+                self.router.answer_slot_keys(request.args, batch.now, out);
                 return DONE;
             }
             ExecKind::Peer(PeerQuery::Report) => {

@@ -32,6 +32,7 @@ pub(crate) mod router;
 pub(crate) mod run;
 mod scan;
 pub(super) mod shard;
+pub(crate) mod slot_keys;
 mod slowlog;
 pub mod txn;
 mod waitaof;

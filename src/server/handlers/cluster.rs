@@ -1,14 +1,15 @@
 //! CLUSTER, READONLY and READWRITE, for compatibility with Redis Cluster clients.
 //!
-//! These commands change nothing but the connection; the topology is changed with `KV.CLUSTER`. No
-//! node ever replies MOVED, because each forwards requests to their coordinator.
+//! These commands change nothing but the connection; the topology is changed with `KV.CLUSTER`.
 
 use crate::base::id::{NodeId, Slot};
 use crate::base::limits::SLOTS;
 use crate::command::spec::error::CommandError;
 use crate::command::spec::handler::Cluster;
 use crate::command::spec::parse::parse_i64;
-use crate::node::common::clock;
+use crate::command::txn::specs;
+use crate::node::common::{Submitted, clock};
+use crate::node::request::slot_keys::SlotKeysQuery;
 use crate::peer::state::LinkState;
 use crate::resp::reply::Reply;
 use crate::resp::value;
@@ -18,9 +19,11 @@ use crate::runtime::time::Instant;
 
 use crate::server::Server;
 use crate::server::identity::ServerIdentity;
+use crate::server::identity::address_book::AddressBook;
 use crate::server::identity::member_roles::MemberRoles;
-use crate::server::identity::slot_map::{ClientViewpoint, SlotMap};
+use crate::server::identity::slot_map::SlotMap;
 use crate::server::session::Session;
+use crate::server::session::flow_control::ExpectedReply;
 use crate::server::slot_map_cache::{SlotMapKey, SlotMapVersion};
 
 const DISABLED: &str = "ERR This instance has cluster support disabled";
@@ -33,24 +36,21 @@ pub(in crate::server) fn run(
     args: &[&[u8]],
     out: &mut Reply,
 ) {
+    match command {
+        // As in Valkey, replica reads need no cluster mode.
+        Cluster::ReadOnly => return set_readonly(session, true, out),
+        Cluster::ReadWrite => return set_readonly(session, false, out),
+        _ => {}
+    }
     let (node, identity) = (&server.node, ServerIdentity::of(server, &session.client));
-    // As in Valkey, replica reads need no cluster mode.
-    if !identity.is_cluster_enabled() && !matches!(command, Cluster::ReadOnly | Cluster::ReadWrite)
-    {
+    if !identity.is_cluster_enabled() {
         return out.error(DISABLED);
     }
     // Read the version before the state that it covers.
     let routes = node.cluster.version();
     let topology = node.cluster.topology();
-    let (settings, clients_at) = (server.settings(), node.cluster.client_addresses());
-    let ports = node.cluster.listener_ports();
-    let viewpoint = ClientViewpoint {
-        local_node: node.cluster.id(),
-        local_ip: session.client.local.ip(),
-        announced: settings.announce_host.as_deref(),
-        client_addresses: &clients_at,
-        tls_ports: session.client.is_tls.then_some(&ports),
-    };
+    let addresses = AddressBook::of(server);
+    let viewpoint = addresses.viewpoint(&session.client);
     let roles = identity.has_one_master.then(|| MemberRoles::read(server));
     let master = roles.and_then(|roles| {
         roles.master_for(&topology, node.cluster.id(), session.client.address.ip())
@@ -69,8 +69,8 @@ pub(in crate::server) fn run(
         let state = SlotMapVersion {
             routes,
             topology: topology.epoch(),
-            client_addresses: clients_at.clone(),
-            ports: ports.clone(),
+            client_addresses: addresses.client_addresses.clone(),
+            ports: addresses.ports.clone(),
         };
         let key = SlotMapKey {
             command,
@@ -82,9 +82,7 @@ pub(in crate::server) fn run(
         server.slot_map_cache.write_reply(state, key, out, render);
     };
     match command {
-        Cluster::Asking => out.ok(),
-        Cluster::ReadOnly => set_readonly(session, true, out),
-        Cluster::ReadWrite => set_readonly(session, false, out),
+        Cluster::Asking | Cluster::ReadOnly | Cluster::ReadWrite => out.ok(),
         // Each node appears alone in its shard, so both have the same id.
         Cluster::MyId | Cluster::MyShardId => {
             out.bulk(topology.redis_id(node.cluster.id()).as_bytes())
@@ -99,14 +97,13 @@ pub(in crate::server) fn run(
         Cluster::Shards => cached(out, &|out| value::encode(&slot_map().shards(), out)),
         Cluster::Links => write_links(server, out),
         Cluster::Replicas => replicas(&slot_map(), &topology, args[2], out),
-        Cluster::CountKeysInSlot => write_error(count_keys(server, session, args, out), out),
-        Cluster::GetKeysInSlot => write_error(list_keys(server, session, args, out), out),
-    }
-}
-
-fn write_error(done: Result<(), CommandError<'_>>, out: &mut Reply) {
-    if let Err(error) = done {
-        out.error(error.line());
+        Cluster::CountKeysInSlot | Cluster::GetKeysInSlot => {
+            match parse_slot_query(session, args) {
+                Ok(Ok(query)) => slot_keys(server, session, identity, query, out),
+                Ok(Err(why)) => out.error(why),
+                Err(error) => out.error(error.line()),
+            }
+        }
     }
 }
 
@@ -168,64 +165,37 @@ fn replicas(slot_map: &SlotMap<'_>, topology: &Topology, id: &[u8], out: &mut Re
     }
 }
 
-fn slot(number: i64) -> Option<Slot> {
-    u16::try_from(number).ok().filter(|&slot| slot < SLOTS).map(Slot)
-}
-
-/// Visits the visible keys of `slot` that this node holds.
-fn visit_keys(server: &Server, session: &Session, slot: Slot, mut visit: impl FnMut(&[u8])) {
-    let topology = server.node.cluster.topology();
-    let ring_vnodes = topology.keyspace_rings().iter().map(|ring| ring.vnode_at(slot));
-    for vnode in ring_vnodes.chain([topology.vnode_of(slot)]) {
-        let executor = &server.node.executor;
-        let now = executor.router.read_time_of(vnode, session.batch.now());
-        executor.router.engine_of(vnode).store().read(vnode, now, |keys| {
-            keys.scan(0..1 << 16, |key, _| {
-                if slot_of(key) == slot
-                    && let Some(name) = session.database.name(key)
-                {
-                    visit(name);
-                }
-            });
-        });
-    }
-}
-
-fn count_keys<'a>(
-    server: &Server,
+/// Parses COUNTKEYSINSLOT, or GETKEYSINSLOT with its count. The inner error is for a number out of
+/// range.
+fn parse_slot_query<'a>(
     session: &Session,
     args: &[&'a [u8]],
-    out: &mut Reply,
-) -> Result<(), CommandError<'a>> {
-    match slot(parse_i64(args[2])?) {
-        Some(slot) => {
-            let mut count = 0;
-            visit_keys(server, session, slot, |_| count += 1);
-            out.integer(count);
-        }
-        None => out.error("ERR Invalid slot"),
-    }
-    Ok(())
+) -> Result<Result<SlotKeysQuery, &'static str>, CommandError<'a>> {
+    let slot = u16::try_from(parse_i64(args[2])?).ok().filter(|&slot| slot < SLOTS).map(Slot);
+    let count = args.get(3).map(|count| parse_i64(count)).transpose()?;
+    Ok(match (slot, count.map(usize::try_from).transpose()) {
+        (Some(slot), Ok(count)) => Ok(SlotKeysQuery { slot, database: session.database, count }),
+        _ if count.is_none() => Err("ERR Invalid slot"),
+        _ => Err("ERR Invalid slot or number of keys"),
+    })
 }
 
-fn list_keys<'a>(
+/// As in Redis Cluster, a node answers from its own keys. But a client that is shown one master can
+/// ask no other, so that one asks for it. The replies of a transaction cannot wait for that.
+fn slot_keys(
     server: &Server,
-    session: &Session,
-    args: &[&'a [u8]],
+    session: &mut Session,
+    identity: ServerIdentity,
+    query: SlotKeysQuery,
     out: &mut Reply,
-) -> Result<(), CommandError<'a>> {
-    let (slot, count) = (slot(parse_i64(args[2])?), usize::try_from(parse_i64(args[3])?));
-    let (Some(slot), Ok(count)) = (slot, count) else {
-        out.error("ERR Invalid slot or number of keys");
-        return Ok(());
-    };
-    let mut found: Vec<Vec<u8>> = Vec::new();
-    visit_keys(server, session, slot, |key| {
-        if found.len() < count {
-            found.push(key.to_vec());
-        }
-    });
-    out.array(found.len());
-    found.iter().for_each(|key| out.bulk(key));
-    Ok(())
+) {
+    let (router, request) =
+        (&server.node.executor.router, session.request(&specs::SLOT_KEYS, &[], None));
+    if identity.has_one_master
+        && session.last_command != "exec"
+        && router.forward_slot_keys(&mut session.batch, &request, query, &session.replies)
+    {
+        return session.track_pending(Submitted::Pending, ExpectedReply::Read);
+    }
+    router.write_slot_keys(query, session.batch.now(), out);
 }

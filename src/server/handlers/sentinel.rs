@@ -16,8 +16,9 @@ use crate::ring::member::Address;
 
 use crate::server::Server;
 use crate::server::client_registry::ClientInfo;
+use crate::server::identity::address_book::AddressBook;
 use crate::server::identity::member_roles::MemberRoles;
-use crate::server::identity::slot_map::{ClientViewpoint, replication_offset};
+use crate::server::identity::slot_map::replication_offset;
 use crate::server::origin::ListenerRole;
 
 /// One member as one client sees it.
@@ -50,20 +51,12 @@ type InstanceFields = Vec<(&'static str, String)>;
 
 impl SentinelView {
     pub(super) fn new(server: &Server, client: &ClientInfo, roles: &MemberRoles) -> SentinelView {
-        let (cluster, settings) = (&server.node.cluster, server.settings());
-        let (topology, client_addresses) = (cluster.topology(), cluster.client_addresses());
-        let all_ports = cluster.listener_ports();
-        let viewpoint = ClientViewpoint {
-            local_node: cluster.id(),
-            local_ip: client.local.ip(),
-            announced: settings.announce_host.as_deref(),
-            client_addresses: &client_addresses,
-            tls_ports: client.is_tls.then_some(&all_ports),
-        };
+        let (cluster, addresses) = (&server.node.cluster, AddressBook::of(server));
+        let (topology, viewpoint) = (cluster.topology(), addresses.viewpoint(client));
         let view = |&(node, is_up): &(NodeId, bool)| {
             let address = viewpoint.address_of(topology.member(node)?);
             let ListenerPorts { sentinel, replica, is_tls_only, .. } =
-                all_ports.get(&node).copied().unwrap_or_default();
+                addresses.ports.get(&node).copied().unwrap_or_default();
             let is_usable = is_tls_only == client.is_tls;
             let at = |port| {
                 (port != 0 && is_usable).then(|| Address { host: address.host.clone(), port })
@@ -83,7 +76,7 @@ impl SentinelView {
             })
         };
         SentinelView {
-            name: settings.sentinel_master_name.clone(),
+            name: server.settings().sentinel_master_name.clone(),
             local_node: cluster.id(),
             master: roles.master,
             members: roles.members.iter().filter_map(view).collect(),

@@ -4,7 +4,6 @@
 use std::net::IpAddr;
 
 use crate::base::id::{NodeId, VnodeId};
-use crate::coordinator::reachability::Reachability;
 use crate::ring::topology::Topology;
 use crate::server::Server;
 
@@ -21,13 +20,8 @@ impl MemberRoles {
     pub(in crate::server) fn read(server: &Server) -> MemberRoles {
         let (node, cluster) = (&server.node, &server.node.cluster);
         let has_no_view = node.may_reject_clients();
-        let is_up = |member: &NodeId| {
-            !has_no_view
-                && matches!(
-                    cluster.reachability(*member),
-                    Reachability::Up | Reachability::LastResort
-                )
-        };
+        let is_up =
+            |member: &NodeId| !has_no_view && cluster.reachability(*member).is_quorum_eligible();
         let topology = cluster.topology();
         let members = topology.members().iter().map(|member| (member.node, is_up(&member.node)));
         let members: Vec<(NodeId, bool)> = members.collect();

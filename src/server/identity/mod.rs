@@ -11,8 +11,10 @@
 //! A connection's own role depends only on its port: every node accepts writes, so it is a master
 //! on the client port.
 
+pub(super) mod address_book;
 mod libraries;
 pub(super) mod member_roles;
+pub(super) mod redirect;
 pub(super) mod slot_map;
 
 use crate::ring::layout::Layout;

@@ -7,6 +7,7 @@ use crate::command::spec::handler::{Client, Connection, Info, Pubsub, SessionCom
 use crate::command::spec::{ExecKind, Spec};
 use crate::resp::reply::Reply;
 use crate::server::Server;
+use crate::server::identity::redirect::redirection;
 use crate::server::origin::ListenerRole;
 
 use super::Session;
@@ -98,6 +99,17 @@ impl Session {
         }
         self.authorize(server, spec)?;
         self.login.check(spec, args).map_err(SessionRejection::Denied)
+    }
+
+    /// The MOVED error for an admitted request, if it gets one.
+    #[inline(always)]
+    pub(super) fn redirection(
+        &self,
+        server: &Server,
+        spec: &Spec,
+        args: &[&[u8]],
+    ) -> Option<String> {
+        self.settings.cluster_redirects.then(|| redirection(server, &self.client, spec, args))?
     }
 
     /// Whether the connection's user may run a request.

@@ -74,6 +74,10 @@ impl Session {
                     self.timer.ran = None;
                     break 'run self.reject(server, rejection, (spec, args), out);
                 }
+                if let Some(moved) = self.redirection(server, spec, args) {
+                    self.timer.ran = None;
+                    break 'run out.error(moved);
+                }
                 self.timer.ran = Some(spec);
                 let is_monitored =
                     unlikely!(server.node.pubsub.is_monitored()) && self.is_authenticated();

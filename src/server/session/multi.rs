@@ -189,6 +189,7 @@ impl Session {
         let ScannedRequest { args, spec: resolved, slot, .. } = *request;
         let limit = self.settings.client_query_buffer_limit;
         let is_authenticated = self.is_authenticated();
+        let moved = resolved.ok().and_then(|spec| self.redirection(server, spec, args));
         let Some(queue) = &mut self.multi.queue else { return false };
         if let Ok(spec) = resolved
             && is_authenticated
@@ -209,7 +210,9 @@ impl Session {
         let rejection = match resolved {
             Ok(spec) if runs_at_once(spec) => return false,
             Ok(_) if unlikely!(!is_authenticated) => "NOAUTH Authentication required.".to_owned(),
-            Ok(spec) => match multi_rejection(spec, || server.node.executor.local.is_together()) {
+            Ok(spec) => match moved
+                .or_else(|| multi_rejection(spec, || server.node.executor.local.is_together()))
+            {
                 Some(why) => why,
                 None => {
                     queue.push(spec, args, slot);

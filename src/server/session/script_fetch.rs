@@ -228,12 +228,7 @@ impl Session {
     /// Kills a long-running local script, and replies for all nodes.
     pub(in crate::server) fn kill(&mut self, server: &Server, kind: ScriptKind, out: &mut Reply) {
         let mut local = Reply::new(Protocol::Resp2);
-        server
-            .node
-            .executor
-            .local
-            .scripting
-            .run_script_control(ScriptControl::Kill(kind), &mut local);
+        server.node.executor.router.run_script_control(ScriptControl::Kill(kind), &mut local);
         let mut all = self.take_peer_replies();
         all.extend(decode(&local.bytes, Protocol::Resp2).ok().flatten().map(|(reply, _)| reply));
         // A successful kill takes precedence, then a script that cannot be killed.

@@ -126,3 +126,65 @@ fn replicas_report_an_offset_above_zero() {
     let offsets = shards.windows(2).filter(|pair| pair[0].contains("replication-offset"));
     assert_eq!(offsets.map(|pair| pair[1].trim()).collect::<Vec<_>>(), [":1", ":1"]);
 }
+
+/// The error that sends a client to `node` for the key `k`, which is in slot 7629.
+fn moved_to(cluster: &Cluster, node: usize) -> String {
+    format!("MOVED 7629 {}", cluster.address(node))
+}
+
+#[test]
+fn with_cluster_redirects_only_the_current_master_serves_a_key() {
+    let options = Options::new(3, 3, 1, 2).together().args("--vnodes 32 --cluster-redirects yes");
+    let mut cluster = Cluster::with(options);
+    cluster.await_settled();
+    assert_eq!(run(&mut cluster.client(1), "KV.QUORUM W 3 SET k 1"), Value::ok());
+    let (mut client, moved) = (cluster.client(3), moved_to(&cluster, 1));
+    for line in ["GET k", "SET k 2", "MSET k 2 other 2", "EVAL return 1 k", "WATCH k", "BLPOP k 0"]
+    {
+        assert!(run(&mut client, line).text().contains(&moved), "{line}");
+    }
+    assert_eq!(run(&mut client, "MULTI"), Value::ok());
+    assert!(run(&mut client, "SET k 2").text().contains(&moved));
+    assert_eq!(run(&mut client, "EXEC").error_code(), Some("EXECABORT"));
+    for line in ["PUBLISH k 1", "SPUBLISH k 1", "DBSIZE", "KV.GET k", "READONLY"] {
+        assert_eq!(run(&mut client, line).error_code(), None, "{line}");
+    }
+    assert_eq!(run(&mut client, "GET k"), Value::bulk("1"));
+    assert!(run(&mut client, "DEL k").text().contains(&moved));
+    // These have no slot map to reload.
+    for greeting in
+        ["SETINFO LIB-NAME kvorum", "SETINFO LIB-NAME SE.Redis", "SETNAME kvorum-console"]
+    {
+        let mut client = cluster.client(3);
+        assert_eq!(run(&mut client, &format!("CLIENT {greeting}")), Value::ok());
+        assert_eq!(run(&mut client, "SET k 1"), Value::ok(), "{greeting}");
+    }
+    cluster.kill(1);
+    until("n3 redirects to the successor", Duration::from_secs(30), || {
+        let reply = format!("{:?}", cluster.client(3).run("SET k 3").map(|reply| reply.text()));
+        reply.contains(&moved_to(&cluster, 2)).then_some(()).ok_or(reply)
+    });
+}
+
+#[test]
+fn client_that_sees_one_master_gets_the_keys_of_any_slot_from_it() {
+    let cluster = Cluster::with(Options::new(2, 1, 1, 1).args("--vnodes 32"));
+    cluster.await_settled();
+    let mut own_counts = Vec::new();
+    for node in [1, 2] {
+        let mut client = cluster.client(node);
+        for line in ["SET k 1", "SELECT 3", "MSET {k}a 1 {k}b 1"] {
+            assert_eq!(run(&mut client, line), Value::ok());
+        }
+        own_counts.push(run(&mut client, "CLUSTER COUNTKEYSINSLOT 7629"));
+        assert_eq!(run(&mut client, "CLIENT SETINFO LIB-NAME redis-py"), Value::ok());
+        assert_eq!(run(&mut client, "CLUSTER COUNTKEYSINSLOT 7629"), Value::Integer(2));
+        let mut list = |count| run(&mut client, &format!("CLUSTER GETKEYSINSLOT 7629 {count}"));
+        assert_eq!([0, 1, 9].map(|count| sorted_texts(&list(count)).len()), [0, 1, 2]);
+        for line in ["MULTI", "CLUSTER COUNTKEYSINSLOT 7629"] {
+            assert_eq!(run(&mut client, line).error_code(), None);
+        }
+        assert_eq!(run(&mut client, "EXEC"), Value::Array(vec![own_counts[node - 1].clone()]));
+    }
+    assert!(own_counts.contains(&Value::Integer(0)), "one node has no copy: {own_counts:?}");
+}

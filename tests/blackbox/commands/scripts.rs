@@ -160,6 +160,21 @@ fn script_of_few_slow_operations_can_be_killed() {
 }
 
 #[test]
+fn script_can_be_killed_during_its_first_long_command() {
+    let cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--threads 4"));
+    let [mut looping, mut client] = [(); 2].map(|()| cluster.client(1));
+    assert_eq!(client.run("HSET h field value").expect("an answer"), Value::Integer(1));
+    let text = "redis.log(redis.LOG_WARNING, 'has begun') \
+        while true do redis.call('hrandfield', KEYS[1], -1000000, 'withvalues') end";
+    looping.send(&["EVAL", text, "1", "h"]).expect("it is sent");
+    until("the script runs", WITHIN, || {
+        cluster.log_text(1).contains("has begun").then_some(()).ok_or_else(String::new)
+    });
+    assert_eq!(client.run("SCRIPT KILL").expect("an answer"), Value::ok());
+    assert!(looping.receive().expect("an answer").text().contains("Script killed by user"));
+}
+
+#[test]
 fn request_that_arrives_as_a_script_starts_gets_busy() {
     let cluster = Cluster::with(
         Options::new(1, 1, 1, 1).args("--threads 4 --lanes 1 --busy-reply-threshold 50"),

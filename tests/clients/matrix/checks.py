@@ -143,3 +143,14 @@ def check_failover(cell):
             expect("GET", cell.client.get(key), key)
 
     poll(attempt)
+
+
+def check_slot_map_reloaded(cell):
+    """Redirections make the client forget the dead master, so a key's commands go to one node."""
+
+    def attempt():
+        for key in cell.keys("after"):
+            cell.client.set(key, key)
+        expect("dead masters", set(cell.masters()) - set(cell.cluster.processes), set())
+
+    poll(attempt)

@@ -51,12 +51,16 @@ class Setup:
         return "--scan-own-slots yes" in self.flags
 
     @property
+    def redirects(self):
+        return "--cluster-redirects yes" in self.flags
+
+    @property
     def refuses_cluster(self):
         return "--cluster-enabled no" in self.flags
 
     def is_for(self, cell):
         """In `spread`, each client runs with the value of `scan-own-slots` that it needs."""
-        if self.scans_own_slots:
+        if self.scans_own_slots or self.redirects:
             return cell.is_cluster
         return not (self.is_spread and cell.is_cluster) or cell.library == "redis-py"
 
@@ -65,8 +69,10 @@ SETUPS = [
     Setup(1),
     Setup(3, "--layout together"),
     Setup(3, "--layout together --cluster-enabled no"),
+    Setup(3, "--layout together --cluster-redirects yes"),
     Setup(3, "--layout spread"),
     Setup(3, "--layout spread --scan-own-slots yes"),
+    Setup(3, "--layout spread --scan-own-slots yes --cluster-redirects yes"),
     Setup(3, "--layout spread --level linear"),
     Setup(3, "--layout spread --level linear --scan-own-slots yes"),
 ]
@@ -130,6 +136,8 @@ class SetupRun:
             self.cluster.kill(victim)
             for cell in affected:
                 self.attempt(checks.check_failover, cell)
+            for cell in affected if self.setup.redirects else []:
+                self.attempt(checks.check_slot_map_reloaded, cell)
 
 
 def print_failure(where, error):

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
-use crate::base::id::{NodeId, VnodeId};
+use crate::base::id::{NodeId, Slot, VnodeId};
 use crate::base::time::UnixMs;
 use crate::linear::replica::GroupRoute;
 use crate::node::engine::Engine;
 use crate::node::request::router::Router;
+use crate::ring::slot::vnode_of;
 
 impl Router {
     /// The engine with this node's keys of `vnode`: that of its group, if a replica is loaded.
@@ -19,6 +20,13 @@ impl Router {
     /// this node's clock hides no key.
     pub(crate) fn read_time_of(&self, vnode: VnodeId, now: UnixMs) -> UnixMs {
         if self.groups.contains(vnode) { UnixMs(0) } else { now }
+    }
+
+    /// The master of `slot` in the slot map, if that is another node and can serve it now.
+    pub(crate) fn remote_master(&self, slot: Slot) -> Option<NodeId> {
+        let cluster = &self.cluster;
+        self.leader_or_coordinator(vnode_of(slot, cluster.routes.main_vnodes()))
+            .filter(|&node| node != cluster.id() && cluster.reachability(node).is_quorum_eligible())
     }
 
     /// The node that runs the commands for `vnode`: its coordinator, or its group's leader.

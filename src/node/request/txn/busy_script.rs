@@ -233,16 +233,6 @@ impl Scripting {
         }
     }
 
-    /// Runs a control request from a peer.
-    pub(in crate::node) fn run_script_control_for_peer(&self, args: &[&[u8]], out: &mut Reply) {
-        let named =
-            ScriptControl::ALL.iter().find(|(_, name)| args.get(1) == Some(&name.as_bytes()));
-        match named {
-            Some(&(control, _)) => self.run_script_control(control, out),
-            None => out.error("ERR unknown script control request from a peer"),
-        }
-    }
-
     /// Whether a forwarded request may stall all messages from its peer: it is a script not known
     /// to be short.
     pub(in crate::node::request) fn may_take_long(&self, request: &Request<'_>) -> bool {
@@ -320,6 +310,36 @@ impl Forwarder {
 }
 
 impl Router {
+    /// Runs a control request on this node and writes the reply.
+    pub(crate) fn run_script_control(&self, control: ScriptControl, out: &mut Reply) {
+        let scripting = &self.local.scripting;
+        if matches!(control, ScriptControl::Kill(_)) && scripting.busy_scripts.all.lock().is_empty()
+        {
+            self.await_running_scripts();
+        }
+        scripting.run_script_control(control, out);
+    }
+
+    /// Runs a control request from a peer.
+    pub(in crate::node) fn run_script_control_for_peer(&self, args: &[&[u8]], out: &mut Reply) {
+        let named =
+            ScriptControl::ALL.iter().find(|(_, name)| args.get(1) == Some(&name.as_bytes()));
+        match named {
+            Some(&(control, _)) => self.run_script_control(control, out),
+            None => out.error("ERR unknown script control request from a peer"),
+        }
+    }
+
+    /// Waits until the scripts that hold keys have ended, or one is busy. A script says so only
+    /// between its commands, and the first may take seconds.
+    fn await_running_scripts(&self) {
+        for vnode in self.cluster.vnodes() {
+            if self.engine_of(vnode).store.is_busy(vnode) {
+                return;
+            }
+        }
+    }
+
     /// Defers a fan-out request until no long-running script holds any of `vnodes`, or answers BUSY
     /// past the threshold. `None` if it can run now.
     pub(in crate::node::request) fn defer_behind_scripts(

@@ -724,6 +724,10 @@ impl TxnExecutor<'_, '_> {
                     let mut part_args: SmallVec<[&[u8]; 3]> = SmallVec::from_slice(&args[..1]);
                     part_args.extend_from_slice(keyed);
                     self.run_handler(spec, &part_args, &mut parts);
+                    if parts.is_too_large() {
+                        // The caller discards it, so it is neither finished nor copied.
+                        return *out = parts;
+                    }
                     ends.push(parts.bytes.len());
                 }
                 let replies = ends.iter().scan(0, |start, &end| {
