@@ -299,7 +299,7 @@ fn resent_transactions_stay_whole_after_their_keys_are_purged() {
 }
 
 /// The watermark rises vnode by vnode, and only n2 finishes that. So n2 has no flush markers when
-/// n3 compares with it. n3 restarts once more, and then n1 has the flushed MSET in its WAL.
+/// n3 compares with it. Then n1 returns with the flushed MSET in its WAL.
 #[test]
 fn resent_mset_does_not_come_back_after_a_flush() {
     simulate(|| {
@@ -313,9 +313,6 @@ fn resent_mset_does_not_come_back_after_a_flush() {
             run(cluster, 1, "KV.QUORUM W 3 FLUSHALL");
             thread::sleep(Duration::from_millis(delay_ms));
             [1, 3].into_iter().for_each(|node| cluster.kill(node));
-            cluster.restart(3);
-            settle();
-            cluster.kill(3);
             cluster.restart(3);
             settle();
             // Only under author watermarks does n1 resend keys that it has no tombstone for.
