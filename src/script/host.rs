@@ -47,6 +47,8 @@ pub enum CallOutcome {
     /// The script is aborted and cannot catch this. The caller knows the reason and may rerun the
     /// script from the start.
     Stop,
+    /// It was not run, because the script has been killed since it last polled.
+    Killed,
 }
 
 /// Why a script's command was rejected.

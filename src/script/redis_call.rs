@@ -156,6 +156,10 @@ unsafe fn run_command(state: *mut lua_State, run: &RunContext) -> NativeCallResu
             reply.bytes.clear();
             reply.error(error.text());
         }
+        CallOutcome::Killed => {
+            run.abort(AbortReason::Killed);
+            return NativeCallResult::Aborted;
+        }
         CallOutcome::Stop => {
             run.abort(AbortReason::Stopped);
             return NativeCallResult::Aborted;

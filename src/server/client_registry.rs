@@ -146,6 +146,11 @@ impl ClientAttributes {
 }
 
 impl ClientInfo {
+    /// Whether this is a session of the console. The attributes must not be locked.
+    pub(super) fn is_console(&self) -> bool {
+        self.attributes.lock().name == CONSOLE_CLIENT_NAME
+    }
+
     /// The connection's approximate memory use, in bytes.
     pub fn memory(&self) -> u64 {
         let buffers = self.input.load(Ordering::Relaxed) + self.input_free.load(Ordering::Relaxed);

@@ -60,7 +60,6 @@ fn apply_settings(node: &Node, settings: &Settings) {
     node.pubsub.set_tracked_keys_max(settings.tracking_table_max_keys);
     node.pubsub.set_slowlog_threshold(settings.slowlog_log_slower_than);
     node.executor.local.scripting.set_busy_after(settings.busy_reply_threshold);
-    node.executor.router.set_scan_own_slots(settings.scan_own_slots);
     let topology = node.cluster.topology();
     let members = topology.members().iter().map(|member| member.node);
     let peers: Vec<_> = members.filter(|member| *member != node.cluster.id()).collect();

@@ -296,6 +296,8 @@ pub struct Batch {
     pub(in crate::node) is_deferred: bool,
     /// Set when the write being submitted has run on this node, so that only its reply is left.
     pub has_run: bool,
+    /// Whether the client's fan-out reads leave out the vnodes that another node coordinates.
+    pub(crate) scans_own_slots: bool,
     /// Set when the request being submitted runs in several steps, which no link keeps in order
     /// with the connection's other requests.
     pub(crate) is_barrier: bool,
@@ -348,6 +350,7 @@ impl Batch {
             slow: Vec::new(),
             is_deferred: false,
             has_run: false,
+            scans_own_slots: false,
             is_barrier: false,
             has_lock_turn: false,
             loads_under_locks: false,

@@ -8,7 +8,6 @@
 //! All but FLUSHALL apply to one database.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use smallvec::SmallVec;
 
@@ -75,7 +74,7 @@ impl Router {
         }
         let mut parts: Vec<(MemberIndex, Vec<VnodeId>)> = Vec::new();
         let (mut groups, serving_node) = (self.groups.all(), self.serving_nodes(request.writes()));
-        let is_covered = self.covered_vnodes(request);
+        let is_covered = self.covered_vnodes(batch.scans_own_slots, request);
         groups.retain(|group| is_covered(group.spec.home()));
         let is_wanted = |vnode: &VnodeId| !self.groups.contains(*vnode) && is_covered(*vnode);
         for vnode in self.cluster.used_vnodes().filter(is_wanted) {
@@ -127,17 +126,15 @@ impl Router {
         RequestOutcome::Pending
     }
 
-    /// Applies the setting `scan-own-slots`.
-    pub(crate) fn set_scan_own_slots(&self, is_on: bool) {
-        self.scans_own_slots.store(is_on, Ordering::Relaxed);
-    }
-
     /// Which vnodes a client's request covers. One without a linked coordinator is always covered,
     /// so that its keys are not left out silently.
-    fn covered_vnodes(&self, request: &Request<'_>) -> impl Fn(VnodeId) -> bool {
-        let is_own_only = self.scans_own_slots.load(Ordering::Relaxed)
-            && !request.writes()
-            && self.cluster.layout() == Layout::Spread;
+    fn covered_vnodes(
+        &self,
+        scans_own_slots: bool,
+        request: &Request<'_>,
+    ) -> impl Fn(VnodeId) -> bool {
+        let is_own_only =
+            scans_own_slots && !request.writes() && self.cluster.layout() == Layout::Spread;
         let is_left_out =
             |node| node != self.cluster.id() && self.cluster.reachability(node).is_linked();
         // The slot map shows only the main ring, so its masters share the other rings too.
@@ -271,7 +268,7 @@ impl Router {
         if !scan::is_valid_cursor(scan.cursor, vnodes) {
             return reply_error(out, "ERR invalid cursor");
         }
-        let is_covered = self.covered_vnodes(request);
+        let is_covered = self.covered_vnodes(batch.scans_own_slots, request);
         if !is_covered(scan.cursor.vnode) {
             let next = (scan.cursor.vnode.0..vnodes).map(VnodeId).find(|vnode| is_covered(*vnode));
             let next = next.map_or(ScanCursor::START, |vnode| ScanCursor { vnode, position: 0 });

@@ -42,7 +42,6 @@ mod write;
 #[deprecated(note = "renamed to `txn::function_library`")]
 pub use txn::function_library as library;
 
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
 use crate::metrics::counters::Metrics;
@@ -172,7 +171,6 @@ impl Executor {
                 groups: groups.clone(),
                 executor: executor.clone(),
                 handover: HandoverQueue::default(),
-                scans_own_slots: AtomicBool::new(false),
                 gather_budget: Default::default(),
             };
             Executor {

@@ -3,7 +3,6 @@
 //! A command whose reply is known at once writes it to the caller's buffer and touches nothing
 //! asynchronous. Otherwise it leaves a [`ReplyTo`] behind, and the reply follows later.
 
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 
 use smallvec::SmallVec;
@@ -50,8 +49,6 @@ pub(crate) struct Router {
     pub(super) executor: Weak<Executor>,
     /// Requests that wait for a coordinator handover.
     pub(in crate::node) handover: HandoverQueue,
-    /// The setting `scan-own-slots`.
-    pub(super) scans_own_slots: AtomicBool,
     /// Shares of the memory for copies of other shards' keys.
     pub(super) gather_budget: GatherBudget,
 }

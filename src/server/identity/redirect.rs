@@ -13,7 +13,7 @@ use crate::net::resp_connection::LIBRARY_NAME;
 use crate::ring::member::Address;
 use crate::ring::slot::slot_of;
 use crate::server::Server;
-use crate::server::client_registry::{CONSOLE_CLIENT_NAME, ClientInfo};
+use crate::server::client_registry::ClientInfo;
 
 use super::ServerIdentity;
 use super::address_book::AddressBook;
@@ -40,9 +40,8 @@ pub(in crate::server) fn redirection(
 /// Whether the sender means this node: it reads from a replica, or it is one of Kvorum's own
 /// programs or commands, which no library routes.
 fn is_served_here(client: &ClientInfo, spec: &Spec) -> bool {
-    let attributes = client.attributes.lock();
-    attributes.readonly && spec.flags.has(Flag::Readonly)
-        || spec.name.starts_with("kv.")
-        || attributes.library == LIBRARY_NAME
-        || attributes.name == CONSOLE_CLIENT_NAME
+    spec.name.starts_with("kv.") || client.is_console() || {
+        let attributes = client.attributes.lock();
+        attributes.readonly && spec.flags.has(Flag::Readonly) || attributes.library == LIBRARY_NAME
+    }
 }

@@ -362,6 +362,11 @@ impl Session {
         }
         let routes_version = server.node.cluster.version();
         self.batch.has_run = false;
+        if matches!(spec.run, ExecKind::FanOut(_)) {
+            // The console shows the whole cluster.
+            self.batch.scans_own_slots =
+                server.settings().scan_own_slots && !self.client.is_console();
+        }
         let submitted = submit(&server.node, &mut self.batch, request, out, &self.replies);
         if submitted == Submitted::Pending {
             self.record_order(server, request, routes_version);

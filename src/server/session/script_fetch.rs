@@ -240,7 +240,11 @@ impl Session {
             RespValue::Error(why) => Some(&why[..]),
             _ => None,
         });
-        out.error(errors.find(matters).unwrap_or(NOT_BUSY_ERROR.as_bytes()));
+        let fallback = match errors.clone().all(|why| why.starts_with(b"NOTBUSY")) {
+            true => NOT_BUSY_ERROR,
+            false => "UNCERTAIN a node has not answered; a script there may still be killed",
+        };
+        out.error(errors.find(matters).unwrap_or(fallback.as_bytes()));
     }
 
     /// A long-running function on any node.

@@ -49,6 +49,8 @@ fn with_scan_own_slots_each_key_is_reported_by_one_node() {
         all.extend(own);
     }
     all.sort();
+    assert_eq!(run(&mut clients[2], "CLIENT SETNAME kvorum-console"), Value::ok());
+    assert_eq!(scan(&mut clients[2]), all);
     assert_eq!(run(&mut clients[0], "CONFIG SET scan-own-slots no"), Value::ok());
     assert_eq!((all.len(), scan(&mut clients[0])), (100, all));
     assert_eq!(run(&mut clients[1], "FLUSHALL"), Value::ok());

@@ -6,7 +6,7 @@
 //! ```
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::base::id::VnodeId;
@@ -90,11 +90,27 @@ pub(in crate::node::request) struct BusyScript {
     pub(in crate::node::request) vnodes: BusyVnodes,
     /// For a function, the request that called it: FCALL, its name, and so on.
     pub(in crate::node::request) function: Option<Vec<Vec<u8>>>,
-    pub(in crate::node::request) has_written: AtomicBool,
-    pub(in crate::node::request) is_killed: AtomicBool,
+    pub(in crate::node::request) state: Mutex<KillState>,
+}
+
+/// Whether a script has written or was killed. Whichever comes first excludes the other.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::node::request) enum KillState {
+    Killable,
+    Written,
+    Killed,
 }
 
 impl BusyScript {
+    /// Records whether the script has written, or is about to. Returns `false` if it was killed.
+    pub(in crate::node::request) fn may_go_on(&self, writes: bool) -> bool {
+        let mut state = self.state.lock();
+        if *state != KillState::Killed {
+            *state = if writes { KillState::Written } else { KillState::Killable };
+        }
+        *state != KillState::Killed
+    }
+
     fn kind(&self) -> ScriptKind {
         if self.function.is_some() { ScriptKind::Function } else { ScriptKind::Script }
     }
@@ -147,16 +163,15 @@ impl BusyScripts {
     fn kill(&self, kind: ScriptKind) -> Result<(), &'static str> {
         let all = self.all.lock();
         let Some(first) = all.first() else { return Err(NOT_BUSY_ERROR) };
-        let may_end = |script: &&Arc<BusyScript>| !script.has_written.load(Ordering::Acquire);
-        let mut ending = all.iter().filter(may_end).peekable();
-        if ending.peek().is_none() {
-            return Err(UNKILLABLE_ERROR);
+        let mut outcome = Err(UNKILLABLE_ERROR);
+        for script in all.iter() {
+            match &mut *script.state.lock() {
+                KillState::Written => {}
+                state if script.kind() == kind => (*state, outcome) = (KillState::Killed, Ok(())),
+                _ => outcome = outcome.or(Err(first.kind().busy_error())),
+            }
         }
-        let ended = ending.filter(|script| script.kind() == kind);
-        match ended.map(|script| script.is_killed.store(true, Ordering::Release)).count() {
-            0 => Err(first.kind().busy_error()),
-            _ => Ok(()),
-        }
+        outcome
     }
 }
 
@@ -379,5 +394,29 @@ impl Router {
             let _ = node.commit_batch(&mut batch).await;
         });
         Some(RequestOutcome::Pending)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn script_is_either_killed_or_writes() {
+        let scripts = BusyScripts::default();
+        let script = Arc::new(BusyScript {
+            since: Instant::now(),
+            vnodes: BusyVnodes::default(),
+            function: None,
+            state: Mutex::new(KillState::Killable),
+        });
+        scripts.enter(&script);
+        assert!(script.may_go_on(true));
+        assert_eq!(scripts.kill(ScriptKind::Script), Err(UNKILLABLE_ERROR));
+        // The write has changed nothing.
+        assert!(script.may_go_on(false));
+        assert_eq!(scripts.kill(ScriptKind::Function), Err(ScriptKind::Script.busy_error()));
+        assert_eq!(scripts.kill(ScriptKind::Script), Ok(()));
+        assert!(!script.may_go_on(true) && !script.may_go_on(false));
     }
 }

@@ -8,7 +8,6 @@
 //! ```
 
 use std::cell::{OnceCell, RefCell};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -54,7 +53,7 @@ use crate::script::source::{ScriptSha, ScriptSource};
 use crate::value::number::parse_strict_integer;
 
 use super::TxnExecutor;
-use super::busy_script::{BusyScript, BusyScripts};
+use super::busy_script::{BusyScript, BusyScripts, KillState};
 use super::function_repeat::RecentLibraryChanges;
 
 /// The Redis version reported to scripts and clients, which use it to decide what they may send.
@@ -371,8 +370,10 @@ impl ScriptHost<'_, '_, '_> {
             since: self.begun,
             vnodes: Arc::new(Mutex::new(self.txn.txn.vnodes().collect())),
             function: self.parts.request(),
-            has_written: AtomicBool::new(self.txn.has_written()),
-            is_killed: AtomicBool::new(false),
+            state: Mutex::new(match self.txn.has_written() {
+                true => KillState::Written,
+                false => KillState::Killable,
+            }),
         });
         requests.scripting.busy_scripts.enter(&busy);
         requests.parked.add_busy_script();
@@ -560,6 +561,12 @@ impl LuaHost for ScriptHost<'_, '_, '_> {
         {
             return CallOutcome::Refused(ScriptCallError::Other(error.to_string().into()));
         }
+        if let Some(busy) = &self.busy
+            && spec.flags.has(Flag::Write)
+            && !busy.may_go_on(true)
+        {
+            return CallOutcome::Killed;
+        }
         let called = self.run(spec, args, reply);
         let is_hidden = spec.flags.has(Flag::Admin) || spec.flags.has(Flag::SkipMonitor);
         if matches!(called, CallOutcome::Replied) && !is_hidden {
@@ -578,12 +585,9 @@ impl LuaHost for ScriptHost<'_, '_, '_> {
             self.relieve_runtime();
             self.yield_at = Some(now + YIELD_INTERVAL);
         }
-        let Some(busy) = &self.busy else { return Interrupt::Continue };
-        let has_written = self.txn.has_written();
-        busy.has_written.store(has_written, Ordering::Release);
-        match busy.is_killed.load(Ordering::Acquire) && !has_written {
-            true => Interrupt::Kill,
-            false => Interrupt::Continue,
+        match self.busy.as_ref().is_none_or(|busy| busy.may_go_on(self.txn.has_written())) {
+            true => Interrupt::Continue,
+            false => Interrupt::Kill,
         }
     }
 
