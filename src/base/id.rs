@@ -38,6 +38,10 @@ impl Actor {
     /// A prime, so that ids such as 1001, 2001 and 3001 stay distinct.
     const ID_MODULUS: u32 = 251;
 
+    /// The author of all writes of [`KV.RESTORE`](crate::command::kv::restore), whichever node
+    /// coordinates them. No node has the id 0.
+    pub(crate) const RESTORE: Actor = Actor::new(NodeId(0), Boot(2));
+
     /// The numbered actor of `node` in incarnation `boot`.
     pub(crate) const fn new(node: NodeId, boot: Boot) -> Self {
         Actor((node.0 as u32) << 16 | boot.0 as u32)

@@ -4,8 +4,8 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, IsTerminal, Seek, Write};
 use std::os::fd::AsFd;
-use std::os::unix::ffi::OsStringExt;
-use std::path::{Path, PathBuf};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{self, Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
@@ -17,7 +17,7 @@ use crate::transfer::report::TransferReport;
 use super::client::node_args;
 use super::progress::{ConsoleProgress, discover_cluster};
 
-const AFTER_HELP: &str = "Without --prefix the cluster must be empty, and gets the backup's keys, functions, users, keyspaces and layout. It may have any size. A file is verified before anything is written, and a pipe as it is read. After an interruption, run the same command again.
+const AFTER_HELP: &str = "Without --prefix the cluster must be empty, and gets the backup's keys, functions, users, keyspaces, and its layout unless the nodes have --layout. It may have any size. A file is verified before anything is written, and a pipe as it is read. After an interruption, run the same command again.
 
 Examples:
 
@@ -41,7 +41,10 @@ pub(super) fn restore_command() -> Command {
         ))
         .arg(flag("overwrite", "With --prefix, replace existing keys too").requires("prefix"))
         .arg(flag("keep-layout", "Leave the cluster's layout as it is"))
-        .arg(flag("skip-unsupported", "Leave out what the cluster cannot hold, such as databases"))
+        .arg(flag(
+            "skip-unsupported",
+            "Leave out what the cluster cannot hold, such as databases and regions",
+        ))
         .args(node_args("The host of any node"))
 }
 
@@ -73,6 +76,29 @@ fn open(path: &Path) -> io::Result<File> {
     }
 }
 
+/// A word as a shell reads it back, in printable ASCII.
+fn shell_word(word: &[u8]) -> String {
+    let is_bare = |byte: &u8| byte.is_ascii_alphanumeric() || b"_-./:=@%+,".contains(byte);
+    let is_quotable = |byte: &u8| matches!(byte, b' '..=b'~') && *byte != b'\'';
+    match String::from_utf8_lossy(word) {
+        text if !word.is_empty() && word.iter().all(is_bare) => text.into_owned(),
+        text if word.iter().all(is_quotable) => format!("'{text}'"),
+        _ => format!("$'{}'", word.escape_ascii()),
+    }
+}
+
+/// The command that continues this restore, without the flags for its connection.
+fn command_line(source: &Path, scope: &RestoreScope, flags: &ArgMatches) -> String {
+    let mut line = format!("kvorum restore {}", shell_word(source.as_os_str().as_bytes()));
+    for prefix in &scope.prefixes {
+        let separator = if prefix.starts_with(b"-") { '=' } else { ' ' };
+        line += &format!(" --prefix{separator}{}", shell_word(prefix));
+    }
+    let names = ["overwrite", "keep-layout", "skip-unsupported"].into_iter();
+    line.extend(names.filter(|name| flags.get_flag(name)).flat_map(|name| [" --", name]));
+    line
+}
+
 /// Returns the verb of the summary.
 fn restore(flags: &ArgMatches, report: &mut TransferReport) -> io::Result<&'static str> {
     let path: &PathBuf = flags.get_one("file").expect("it is required");
@@ -92,7 +118,10 @@ fn restore(flags: &ArgMatches, report: &mut TransferReport) -> io::Result<&'stat
     }
     let mut cluster = discover_cluster(flags, "kvorum-restore")?;
     cluster.begin_import();
-    let mut restore = Restore { target: &cluster, scope: &scope, has_written: false };
+    let source =
+        if size.is_some() && path != Path::new("-") { path::absolute(path)? } else { "-".into() };
+    let command = &command_line(&source, &scope, flags);
+    let mut restore = Restore { target: &cluster, scope: &scope, command, has_written: false };
     let mut run = || {
         if size.is_some() {
             let start = file.stream_position()?;
@@ -113,4 +142,15 @@ fn restore(flags: &ArgMatches, report: &mut TransferReport) -> io::Result<&'stat
         false => "Nothing was written.".into(),
     };
     Err(io::Error::new(why.kind(), format!("{why}\n{state}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn words_are_quoted_as_far_as_a_shell_needs() {
+        let words = [&b"/a/b.backup"[..], b"", b"{cart} *", b"it's\n\xff"];
+        assert_eq!(words.map(shell_word), ["/a/b.backup", "''", "'{cart} *'", r"$'it\'s\n\xff'"]);
+    }
 }

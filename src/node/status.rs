@@ -81,6 +81,14 @@ impl Node {
         }
     }
 
+    /// The same by its settings alone. A cluster of fewer than N members may have a stronger one.
+    pub fn configured_level(&self) -> ConsistencyLevel {
+        match self.default_level() {
+            ConsistencyLevel::Quorum => self.cluster.uncapped_contract().level(),
+            level => level,
+        }
+    }
+
     /// All members as this node sees them, in the order of their ids.
     pub fn member_statuses(&self) -> Vec<MemberStatus> {
         let topology = self.cluster.topology();

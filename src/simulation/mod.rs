@@ -28,6 +28,7 @@ pub(crate) mod platform;
 mod pubsub;
 mod regions;
 mod replication;
+mod restores;
 mod rules;
 mod scenario;
 mod seeds;

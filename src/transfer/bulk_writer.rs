@@ -1,52 +1,57 @@
 //! Pipelines writes that are independent of each other, over several connections in turn.
 //!
 //! Each connection has one batch in flight, so the node works on the others while the next is
-//! built. A rejected write is sent again, in any order.
+//! built. A rejected write is sent again, in any order. So is an uncertain one, once its
+//! [deadline](super::write_deadline) has passed.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::mem;
 
+use crate::net::resp_connection::{RespConnection, put_request};
 use crate::resp::value::RespValue;
 
-use super::connection::{Requester, is_temporary, is_uncertain};
+use super::connection::Requester;
+use super::key_write::{KeyWrite, WriteMode, WriteOutcome};
 use super::target::{TargetCluster, diverged};
+use super::write_deadline::WriteDeadline;
 use super::{describe_key, printable};
-use crate::net::resp_connection::{RespConnection, put_request};
 
 /// A node serves each connection with one thread at a time.
 const CONNECTIONS: usize = 4;
 
 const BATCH_SIZE: usize = 128 << 10;
 
-/// Encoded requests for one database.
+/// What a request takes besides its key and value.
+const REQUEST_OVERHEAD: usize = 64;
+
+enum QueuedWrite {
+    Key(KeyWrite),
+    /// An encoded request that is harmless if it is applied twice.
+    Idempotent(Vec<u8>),
+}
+
+/// Writes to one database.
 #[derive(Default)]
 struct WriteBatch {
     database: u64,
-    bytes: Vec<u8>,
-    /// Where each request ends, and what it is.
-    requests: Vec<(usize, WriteKind)>,
+    writes: Vec<QueuedWrite>,
+    size: usize,
 }
 
-/// What a write may do.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct WriteKind {
-    /// Whether applying it twice is harmless.
-    pub(super) is_repeatable: bool,
-    /// The type of its value, if it has no effect on an existing key.
-    pub(super) creates: Option<&'static str>,
-}
-
-impl WriteKind {
-    pub(super) const REPEATABLE: WriteKind = WriteKind { is_repeatable: true, creates: None };
+/// A key that was not written because it exists.
+pub(super) struct KeptKey {
+    pub(super) write: KeyWrite,
+    /// Whether it is known to have another value.
+    pub(super) differs: bool,
 }
 
 #[derive(Default)]
 struct WriteChannel {
     connection: Option<RespConnection>,
     in_flight: WriteBatch,
-    /// For each type, how many writes have found their keys to exist.
-    existing: BTreeMap<&'static str, u64>,
+    /// That of the keys in flight; `None` if their requests are plain.
+    deadline: Option<WriteDeadline>,
+    kept: Vec<KeptKey>,
 }
 
 pub(super) struct BulkWriter<'t> {
@@ -54,49 +59,60 @@ pub(super) struct BulkWriter<'t> {
     channels: [WriteChannel; CONNECTIONS],
     next: usize,
     filling: WriteBatch,
+    /// Whether commands will be replayed on the keys, which a late plain request would undo.
+    pub(super) precedes_replay: bool,
 }
 
 impl<'t> BulkWriter<'t> {
     pub(super) fn new(target: &'t TargetCluster) -> BulkWriter<'t> {
-        BulkWriter { target, channels: Default::default(), next: 0, filling: WriteBatch::default() }
+        let (channels, filling) = Default::default();
+        BulkWriter { target, channels, next: 0, filling, precedes_replay: false }
     }
 
-    /// Queues a write whose first argument is its key.
-    #[inline]
-    pub(super) fn write(
-        &mut self,
-        database: u64,
-        args: &[&[u8]],
-        kind: WriteKind,
-    ) -> io::Result<()> {
-        if self.filling.bytes.len() >= BATCH_SIZE || self.filling.database != database {
+    /// Queues an idempotent request whose first argument is its key.
+    pub(super) fn write(&mut self, database: u64, args: &[&[u8]]) -> io::Result<()> {
+        let mut request = Vec::new();
+        put_request(&mut request, args);
+        self.queue(database, request.len(), QueuedWrite::Idempotent(request))
+    }
+
+    /// Queues a whole key.
+    pub(super) fn write_key(&mut self, write: KeyWrite) -> io::Result<()> {
+        self.queue(write.key.database, write.size() + REQUEST_OVERHEAD, QueuedWrite::Key(write))
+    }
+
+    fn queue(&mut self, database: u64, size: usize, write: QueuedWrite) -> io::Result<()> {
+        if self.filling.size >= BATCH_SIZE || self.filling.database != database {
             self.send_batch()?;
             self.filling.database = database;
         }
-        put_request(&mut self.filling.bytes, args);
-        self.filling.requests.push((self.filling.bytes.len(), kind));
+        self.filling.size += size;
+        self.filling.writes.push(write);
         Ok(())
     }
 
     /// Waits until all writes are acknowledged.
     pub(super) fn drain(&mut self) -> io::Result<()> {
         self.send_batch()?;
-        self.channels.iter_mut().try_for_each(|channel| channel.settle(self.target))
+        let (target, precedes_replay) = (self.target, self.precedes_replay);
+        self.channels.iter_mut().try_for_each(|channel| channel.settle(target, precedes_replay))
     }
 
-    /// Takes the number of writes of each type that have found their keys to exist.
-    pub(super) fn take_existing(&mut self) -> impl Iterator<Item = (&'static str, u64)> {
-        self.channels.iter_mut().flat_map(|channel| mem::take(&mut channel.existing))
+    /// Takes the keys that were found to exist.
+    pub(super) fn take_kept(&mut self) -> impl Iterator<Item = KeptKey> {
+        self.channels.iter_mut().flat_map(|channel| mem::take(&mut channel.kept))
     }
 
     fn send_batch(&mut self) -> io::Result<()> {
-        if self.filling.requests.is_empty() {
+        if self.filling.writes.is_empty() {
             return Ok(());
         }
         let channel = &mut self.channels[self.next];
         self.next = (self.next + 1) % CONNECTIONS;
-        channel.settle(self.target)?;
-        mem::swap(&mut channel.in_flight, &mut self.filling);
+        channel.settle(self.target, self.precedes_replay)?;
+        let database = self.filling.database;
+        let next = WriteBatch { database, ..WriteBatch::default() };
+        channel.in_flight = mem::replace(&mut self.filling, next);
         channel.send(self.target)
     }
 }
@@ -107,8 +123,16 @@ impl WriteChannel {
             Some(connection) => connection,
             absent => absent.insert(target.connect()?),
         };
+        self.deadline = target.write_deadline(self.in_flight.size);
+        let mut requests = Vec::with_capacity(2 * BATCH_SIZE);
+        for write in &self.in_flight.writes {
+            match write {
+                QueuedWrite::Key(write) => write.encode(self.deadline, &mut requests),
+                QueuedWrite::Idempotent(request) => requests.extend_from_slice(request),
+            }
+        }
         connection.send(&[b"SELECT", self.in_flight.database.to_string().as_bytes()]);
-        connection.send_encoded(&self.in_flight.bytes);
+        connection.send_encoded(&requests);
         if connection.flush().is_err() {
             self.connection = None;
         }
@@ -125,45 +149,50 @@ impl WriteChannel {
     }
 
     /// Waits until the batch in flight is applied, and leaves it empty.
-    fn settle(&mut self, target: &TargetCluster) -> io::Result<()> {
+    fn settle(&mut self, target: &TargetCluster, precedes_replay: bool) -> io::Result<()> {
         let timer = target.retry_timer();
-        while !self.in_flight.requests.is_empty() {
+        while !self.in_flight.writes.is_empty() {
             if let Some(RespValue::Error(text)) = self.receive() {
                 return Err(io::Error::other(format!("SELECT: {}", printable(&text))));
             }
-            let mut again = WriteBatch { database: self.in_flight.database, ..Default::default() };
-            let (mut start, mut reason) = (0, String::new());
-            for nth in 0..self.in_flight.requests.len() {
-                let (reply, (end, kind)) = (self.receive(), self.in_flight.requests[nth]);
-                let request = &self.in_flight.bytes[mem::replace(&mut start, end)..end];
-                let has_found_key = match &reply {
-                    Some(RespValue::Error(text)) => text.starts_with(b"BUSYKEY "),
-                    reply => *reply == Some(RespValue::Null),
+            let (database, mut reason, mut doubt) = (self.in_flight.database, String::new(), None);
+            for mut write in mem::take(&mut self.in_flight.writes) {
+                let deadline = self.deadline.filter(|_| matches!(write, QueuedWrite::Key(_)));
+                let outcome = WriteOutcome::of(self.receive(), deadline, target);
+                let why = match &outcome {
+                    WriteOutcome::Written => continue,
+                    WriteOutcome::Declined => {
+                        if let QueuedWrite::Key(write) = write {
+                            let is_compared = write.mode == WriteMode::IfAbsentOrEqual;
+                            let differs = is_compared && deadline.is_some();
+                            self.kept.push(KeptKey { write, differs });
+                        }
+                        continue;
+                    }
+                    WriteOutcome::NeedsPlain => "KV.RESTORE cannot be run",
+                    WriteOutcome::Postponed(why)
+                    | WriteOutcome::Refused(why)
+                    | WriteOutcome::Uncertain(why) => why.as_str(),
                 };
-                if let Some(type_name) = kind.creates.filter(|_| has_found_key) {
-                    *self.existing.entry(type_name).or_default() += 1;
-                    continue;
+                reason = format!("{}: {why}", describe_key(database, write.name()));
+                match (&outcome, &mut write) {
+                    (WriteOutcome::Refused(_), _) => return Err(io::Error::other(reason)),
+                    (WriteOutcome::Uncertain(_), QueuedWrite::Key(write)) => {
+                        if deadline.is_none() && (precedes_replay || !write.is_plain_repeatable()) {
+                            return Err(diverged(reason));
+                        }
+                        if write.mode == WriteMode::IfAbsent {
+                            write.mode = WriteMode::IfAbsentOrEqual;
+                        }
+                        doubt = deadline;
+                    }
+                    _ => {}
                 }
-                let error = match &reply {
-                    None => b"UNCERTAIN the connection was lost".as_slice(),
-                    Some(RespValue::Error(text)) => text,
-                    Some(_) => continue,
-                };
-                reason = format!("{}: {}", key_of(again.database, request), printable(error));
-                if is_uncertain(error) && !kind.is_repeatable {
-                    return Err(diverged(reason));
-                }
-                if !is_uncertain(error) && !is_temporary(error) {
-                    return Err(io::Error::other(reason));
-                }
-                again.bytes.extend_from_slice(request);
-                again.requests.push((again.bytes.len(), kind));
+                self.in_flight.writes.push(write);
             }
-            self.in_flight.bytes.clear();
-            self.in_flight.requests.clear();
-            if !again.requests.is_empty() {
+            if !self.in_flight.writes.is_empty() {
+                doubt.into_iter().for_each(WriteDeadline::wait_out);
                 timer.wait(io::Error::other(reason))?;
-                self.in_flight = again;
                 self.send(target)?;
             }
         }
@@ -171,10 +200,15 @@ impl WriteChannel {
     }
 }
 
-/// Describes the key of an encoded request.
-fn key_of(database: u64, request: &[u8]) -> String {
-    let mut lines = request.splitn(5, |&byte| byte == b'\n').skip(3);
-    let size = lines.next().and_then(|line| super::parse_number(line[1..].trim_ascii_end()));
-    let key = size.and_then(|size: usize| lines.next()?.get(..size));
-    describe_key(database, key.unwrap_or_default())
+impl QueuedWrite {
+    /// The name of its key.
+    fn name(&self) -> &[u8] {
+        let request = match self {
+            QueuedWrite::Key(write) => return &write.key.name,
+            QueuedWrite::Idempotent(request) => request,
+        };
+        let mut lines = request.splitn(5, |&byte| byte == b'\n').skip(3);
+        let size = lines.next().and_then(|line| super::parse_number(line[1..].trim_ascii_end()));
+        size.and_then(|size: usize| lines.next()?.get(..size)).unwrap_or_default()
+    }
 }

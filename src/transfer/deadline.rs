@@ -16,7 +16,7 @@ use crate::rdb::value::RdbValue;
 use crate::rdb::{Dialect, payload};
 use crate::resp::value::RespValue;
 
-use super::bulk_writer::{BulkWriter, WriteKind};
+use super::bulk_writer::BulkWriter;
 use super::key_scan::{ask_each, dump_keys, for_each_page};
 use super::parse_number;
 use super::report::{TransferReport, counted};
@@ -138,7 +138,7 @@ impl HeldDeadlines {
             let script = if field.is_some() { RELEASE_FIELD } else { RELEASE_KEY };
             let [held, real] = [at, release(at)].map(|ms| ms.to_string().into_bytes());
             let args: [&[u8]; 7] = [b"EVAL", script, b"1", key, &held, &real, field.unwrap_or(b"")];
-            writer.write(database, &args, WriteKind::REPEATABLE)
+            writer.write(database, &args)
         };
         for mut node in target.scan_connections()? {
             for_each_page(&mut node, |node, database, keys| {

@@ -11,6 +11,7 @@ use crate::rdb::file::{has_compression_envelope, has_header};
 use crate::resp::inline::{self, ArgRanges};
 
 use super::about;
+use super::backup::blocks::MAGIC as BACKUP_MAGIC;
 use super::command_stream::CommandReader;
 use super::deadline::HeldDeadlines;
 use super::loader::KeyLoader;
@@ -140,6 +141,9 @@ impl FileImport<'_> {
             _ if has_compression_envelope(&prefix) => {
                 return Err(io::Error::other(COMPRESSED_FILE));
             }
+            _ if prefix.starts_with(BACKUP_MAGIC) => {
+                return Err(io::Error::other("this is a backup of Kvorum: use `kvorum restore`"));
+            }
             None if self.replay.is_some() => true,
             _ => return Err(io::Error::other("this is neither an RDB nor an append-only file")),
         };
@@ -206,7 +210,8 @@ impl FileImport<'_> {
             return Ok(());
         };
         replayer.check_for_duplicates()?;
-        super::follow::warn_of_failed_member(target, replayer.has_failed_attempt, self.report)?;
+        // Nothing tells whether an earlier run has failed, and was flushed.
+        super::follow::warn_of_failed_member(target, true, self.report)?;
         remove_markers(target)?;
         held.release_all(target, self.report)
     }

@@ -414,7 +414,7 @@ impl<'a> Follower<'a> {
             let stream = format!("{}.{nth}", self.checkpoint.copy);
             let mut replayer =
                 Replayer::new(Some(self.target), scopes.clone(), stream, slots.clone(), *position);
-            replayer.has_failed_attempt = self.is_resumed;
+            replayer.has_failed_attempt = self.is_resumed || self.checkpoint.copy > 1;
             shards.push(ShardReplay { commands, replayer });
         }
         self.cut_over.is_possible.store(true, Ordering::SeqCst);

@@ -1,39 +1,40 @@
-//! Writes whole keys into a cluster: a string by SET, a collection by RESTORE, and a large
-//! collection by a RESTORE of its first piece and ordinary commands for the rest.
+//! Writes whole keys into a cluster, each by [one request](super::key_write) if it fits one, and
+//! otherwise [in parts](super::split_value).
 //!
-//! Invariant: once something unsupported is found that may not be skipped, nothing more is written.
-//! Reading goes on, so that the error can name it all.
+//! Invariants: nothing of a key is written before all of it is read. Once something unsupported is
+//! found that may not be skipped, nothing more is written. Reading goes on, so that the error can
+//! name it all.
 
 use std::io::{self, BufRead};
 
-use smallvec::SmallVec;
-
 use crate::base::limits::{COLLECTION_SIZE_MAX, VALUE_SIZE_MAX};
 use crate::base::size::format_bytes;
-use crate::command::key::dump::rdb_as_native_payload;
 use crate::rdb::decode::{PartSink, ValueOutcome};
-use crate::rdb::encode::clamp_field_deadlines;
 use crate::rdb::file::{KeyHeader, RdbReader, RdbRecord};
-use crate::rdb::value::{EntryId, RdbValue, StreamMetadata, ValuePart};
-use crate::rdb::{Dialect, payload};
+use crate::rdb::payload;
+use crate::rdb::value::{RdbValue, ValuePart};
 use crate::resp::value::RespValue;
 
-use super::backup::marker::RestoreMarker;
-use super::bulk_writer::{BulkWriter, WriteKind};
-use super::connection::{Requester, is_temporary, is_uncertain, successful};
+use super::backup::marker::{RestoreMarker, is_restore_marker};
+use super::bulk_writer::{BulkWriter, KeptKey};
+use super::connection::successful;
 use super::deadline::{HeldDeadlines, hold};
 use super::key_scan::DumpedKey;
+use super::key_write::{KeyWrite, WriteMode, delete_key};
 use super::report::TransferReport;
 use super::source::SlotRanges;
-use super::target::{TargetCluster, diverged, key_misfit};
+use super::split_value::{SplitOutcome, SplitValue};
+use super::target::{TargetCluster, key_misfit};
 use super::{about, describe_key, now_ms, parse_number, printable};
-use crate::net::resp_connection::{RespConnection, put_request};
 
-/// The size at which a piece of a collection is sent.
+/// The size at which a later part of a collection ends. A node adds it under a lock.
 const PIECE_SIZE: usize = 1 << 20;
 
-/// The same for the first piece of a stream. Only RESTORE keeps every detail of its groups.
-const FIRST_STREAM_PIECE_SIZE: usize = 32 << 20;
+/// A larger value is not sent beside others, which bounds the memory of both sides.
+const PIPELINED_SIZE_MAX: usize = 4 << 20;
+
+/// The most differing keys that are named.
+const DIFFERING_NAMED_MAX: usize = 10;
 
 /// What an RDB file says beyond its keys.
 #[derive(Clone, Copy, Debug)]
@@ -53,22 +54,25 @@ pub(super) struct KeyLoader<'a> {
     held: Option<&'a mut HeldDeadlines>,
     /// The slots of the primary that the keys come from.
     pub(super) slots: SlotRanges,
-    /// Set if existing keys stay as they are.
-    pub(super) keeps_existing: Option<&'a RestoreMarker<'a>>,
+    /// What becomes of existing keys.
+    pub(super) mode: WriteMode,
+    /// Where a restore records the key that is being written in parts.
+    pub(super) marker: Option<&'a RestoreMarker<'a>>,
+    /// Whether requests of an earlier run may still be on their way.
+    pub(super) may_follow_run: bool,
+    /// How many keys stay with another value, and the first of them.
+    pub(super) differing: (u64, Vec<String>),
     now_ms: u64,
 }
 
-/// The part of a value that has been read, but not sent.
+/// A value that is being read.
 #[derive(Default)]
-struct ValueInProgress<'a> {
+struct ValueInProgress {
+    /// What precedes `piece`.
+    parts: SplitValue,
     piece: Option<RdbValue<'static>>,
     piece_size: usize,
     total_size: usize,
-    /// The value's type, once a piece has been taken.
-    type_name: Option<&'static str>,
-    appender: Option<PieceAppender<'a>>,
-    /// Whether the key exists, and stays as it is.
-    is_kept: bool,
 }
 
 impl<'a> KeyLoader<'a> {
@@ -87,13 +91,17 @@ impl<'a> KeyLoader<'a> {
             report,
             held: None,
             slots: SlotRanges::all(),
-            keeps_existing: None,
+            mode: WriteMode::Replace,
+            marker: None,
+            may_follow_run: true,
+            differing: Default::default(),
             now_ms: now_ms(),
         }
     }
 
     /// Makes it [hold](super::deadline) the deadlines, and keep the keys that have expired.
-    pub(super) fn holding(self, held: &'a mut HeldDeadlines) -> KeyLoader<'a> {
+    pub(super) fn holding(mut self, held: &'a mut HeldDeadlines) -> KeyLoader<'a> {
+        self.writer.iter_mut().for_each(|writer| writer.precedes_replay = true);
         KeyLoader { held: Some(held), ..self }
     }
 
@@ -150,15 +158,34 @@ impl<'a> KeyLoader<'a> {
     }
 
     pub(super) fn delete(&mut self, database: u64, name: &[u8]) -> io::Result<()> {
-        self.write(database, &[b"UNLINK", name], WriteKind::REPEATABLE)
+        match self.writer.as_mut().filter(|_| !self.report.must_stop()) {
+            Some(writer) => writer.write(database, &[b"UNLINK", name]),
+            None => Ok(()),
+        }
     }
 
     /// Waits until everything so far is written.
-    pub(super) fn drain(&mut self) -> io::Result<()> {
-        let Some(writer) = &mut self.writer else { return Ok(()) };
-        writer.drain()?;
-        writer.take_existing().for_each(|(name, count)| self.report.uncount_existing(name, count));
-        Ok(())
+    fn drain(&mut self) -> io::Result<()> {
+        let drained = self.writer.as_mut().map_or(Ok(()), BulkWriter::drain);
+        self.count_kept();
+        drained
+    }
+
+    fn count_kept(&mut self) {
+        let kept = Vec::from_iter(self.writer.iter_mut().flat_map(BulkWriter::take_kept));
+        for KeptKey { write, differs } in kept {
+            self.keep(&write.key, write.type_name, differs);
+        }
+    }
+
+    /// Records that a counted key exists, and stays as it is.
+    fn keep(&mut self, key: &KeyHeader, type_name: &'static str, differs: bool) {
+        self.report.uncount_existing(type_name);
+        let (count, names) = &mut self.differing;
+        *count += u64::from(differs);
+        if differs && names.len() < DIFFERING_NAMED_MAX {
+            names.push(describe_key(key.database, &key.name));
+        }
     }
 
     /// The same, but fails if something unsupported may not be skipped.
@@ -167,25 +194,22 @@ impl<'a> KeyLoader<'a> {
         self.report.check_supported()
     }
 
-    fn write(&mut self, database: u64, args: &[&[u8]], mut kind: WriteKind) -> io::Result<()> {
-        // A first attempt that surfaces late would undo the commands that are replayed meanwhile.
-        kind.is_repeatable &= self.held.is_none();
-        match self.writer.as_mut().filter(|_| !self.report.must_stop()) {
-            Some(writer) => writer.write(database, args, kind),
-            None => Ok(()),
-        }
-    }
-
     fn add_unsupported(&mut self, key: &KeyHeader, why: &str) {
         self.report.add_unsupported(format!("{}: {why}", describe_key(key.database, &key.name)));
     }
 
-    /// Loads a key whose value `read` passes on in parts.
+    /// Loads a key whose value `read` passes on in parts. Strings that follow a value are siblings.
     pub(super) fn load_key(
         &mut self,
         mut key: KeyHeader,
         read: impl FnOnce(PartSink<'_>) -> io::Result<ValueOutcome>,
     ) -> io::Result<()> {
+        // It describes the cluster that the data comes from.
+        if is_restore_marker(&key) {
+            self.report
+                .remark("warning: the source had an unfinished restore, so keys may be missing");
+            return Ok(());
+        }
         if let Some(held) = &mut self.held {
             held.has_keys |= key.expire_at.is_some();
             key.expire_at = key.expire_at.map(hold);
@@ -203,259 +227,138 @@ impl<'a> KeyLoader<'a> {
             return Ok(());
         }
         let mut value = ValueInProgress::default();
-        let outcome = read(&mut |part| self.add_part(&key, &mut value, part))?;
+        let outcome = read(&mut |part| {
+            self.add_part(&mut value, part);
+            Ok(())
+        })?;
         if let ValueOutcome::Unsupported(what) = outcome {
             self.add_unsupported(&key, &what);
             return Ok(());
         }
-        if value.is_kept {
-            self.report.existing += 1;
-            return Ok(());
-        }
-        let size_max = match &value.piece {
-            Some(RdbValue::String(string)) if string.len() > VALUE_SIZE_MAX => Some(VALUE_SIZE_MAX),
+        // Old releases of Redis could save an empty collection.
+        let Some(last) = value.piece else { return Ok(()) };
+        let size_max = match &last {
+            RdbValue::String(string) if string.len() > VALUE_SIZE_MAX => Some(VALUE_SIZE_MAX),
             _ => (value.total_size > COLLECTION_SIZE_MAX).then_some(COLLECTION_SIZE_MAX),
         };
         if let Some(size_max) = size_max {
-            let removed = self.delete(key.database, &key.name);
             self.add_unsupported(&key, &format!("larger than {}", format_bytes(size_max as u64)));
-            return removed;
+            return Ok(());
         }
-        let type_name = value.type_name.or(value.piece.as_ref().map(RdbValue::type_name));
-        match (value.appender, value.piece) {
-            (Some(appender), last) => {
-                appender.finish(last, key.expire_at, self.report)?;
-                self.keeps_existing.map_or(Ok(()), RestoreMarker::release)?;
+        let type_name = last.type_name();
+        match self.writable_target() {
+            None => {
+                self.report.count_key(type_name);
+                Ok(())
             }
-            (None, Some(whole)) => {
-                self.write_whole(&key, whole, key.expire_at, self.keeps_existing.is_none())?;
+            Some(_) if value.parts.is_empty() => {
+                self.write_whole(KeyWrite::new(key, last, self.mode))
             }
-            // Old releases of Redis could save an empty collection.
-            (None, None) => {}
+            Some(target) => {
+                value.parts.push(last);
+                self.write_split(target, &key, &value.parts, type_name)
+            }
         }
-        type_name.into_iter().for_each(|name| self.report.count_key(name));
-        Ok(())
     }
 
-    fn add_part(
-        &mut self,
-        key: &KeyHeader,
-        value: &mut ValueInProgress<'a>,
-        mut part: ValuePart,
-    ) -> io::Result<()> {
+    fn add_part(&mut self, value: &mut ValueInProgress, mut part: ValuePart) {
         if let (ValuePart::Field(field), Some(held)) = (&mut part, &mut self.held) {
             held.has_fields |= field.expire_at.is_some();
             field.expire_at = field.expire_at.map(hold);
         }
-        let piece_size_max = match part {
-            ValuePart::StreamEnd(_) => usize::MAX,
-            ValuePart::StreamEntry(_) if value.type_name.is_none() => FIRST_STREAM_PIECE_SIZE,
-            _ => PIECE_SIZE,
+        let target = self.writable_target().filter(|_| value.total_size <= COLLECTION_SIZE_MAX);
+        let piece_size_max = match (&part, target) {
+            (ValuePart::StreamEnd(_), _) => usize::MAX,
+            (ValuePart::String(_), _) => 0,
+            (_, Some(target)) if value.parts.is_empty() => target.whole_size_max,
+            (_, Some(target)) => target.whole_size_max.min(PIECE_SIZE),
+            (_, None) => PIECE_SIZE,
         };
         if let Some(piece) = value.piece.take_if(|_| value.piece_size >= piece_size_max) {
-            (value.type_name, value.piece_size) = (Some(piece.type_name()), 0);
-            self.send_piece(key, value, piece)?;
+            value.piece_size = 0;
+            if target.is_some() {
+                value.parts.push(piece);
+            }
             self.report.show_progress();
         }
         let size = part.size();
         (value.piece_size, value.total_size) = (value.piece_size + size, value.total_size + size);
         RdbValue::append(&mut value.piece, part);
-        Ok(())
     }
 
-    fn send_piece(
+    /// Counts a key, and queues its write.
+    fn write_whole(&mut self, write: KeyWrite) -> io::Result<()> {
+        let is_pipelined = write.size() <= PIPELINED_SIZE_MAX;
+        self.report.count_key(write.type_name);
+        if let Some(writer) = &mut self.writer {
+            writer.write_key(write)?;
+        }
+        self.count_kept();
+        if is_pipelined { Ok(()) } else { self.drain() }
+    }
+
+    fn write_split(
         &mut self,
+        target: &TargetCluster,
         key: &KeyHeader,
-        value: &mut ValueInProgress<'a>,
-        piece: RdbValue<'_>,
+        value: &SplitValue,
+        type_name: &'static str,
     ) -> io::Result<()> {
-        match (&mut value.appender, self.writable_target()) {
-            _ if value.total_size > COLLECTION_SIZE_MAX || value.is_kept => Ok(()),
-            (Some(appender), _) => appender.append(piece),
-            (None, Some(target)) => {
-                if self.keeps_existing.map(|it| it.claim(key)).transpose()? == Some(false) {
-                    value.is_kept = true;
-                    return Ok(());
+        self.drain()?;
+        // Its first part, arriving late, would replace the whole key.
+        if self.may_follow_run {
+            target.wait_out_earlier_run();
+        }
+        let exists =
+            || successful(target.ask_until_answered(key.database, &[b"EXISTS", &key.name])?);
+        if self.mode != WriteMode::Replace && exists()? != RespValue::Integer(0) {
+            let differs =
+                self.mode == WriteMode::IfAbsentOrEqual && !value.resembles(target, key)?;
+            self.report.count_key(type_name);
+            self.keep(key, type_name, differs);
+            return Ok(());
+        }
+        self.marker.map_or(Ok(()), |marker| marker.set(Some(key)))?;
+        let name = describe_key(key.database, &key.name);
+        self.write_parts(target, key, value, type_name)
+            .map_err(|why| about(format!("{name} may be incomplete"), why))?;
+        self.marker.map_or(Ok(()), |marker| marker.set(None))
+    }
+
+    /// Replaces a key by `value`, or by as much of it as the cluster takes.
+    fn write_parts(
+        &mut self,
+        target: &TargetCluster,
+        key: &KeyHeader,
+        value: &SplitValue,
+        type_name: &'static str,
+    ) -> io::Result<()> {
+        match value.write(target, key, self.report)? {
+            SplitOutcome::Written => self.report.count_key(type_name),
+            SplitOutcome::Expired => self.report.expired += 1,
+            SplitOutcome::Unstable => {
+                delete_key(target, key.database, &key.name)?;
+                self.add_unsupported(
+                    key,
+                    "it is evicted or changed whenever its parts are written",
+                );
+            }
+            SplitOutcome::NeedsOneWrite(_)
+                if !value.has_siblings() && value.size() > VALUE_SIZE_MAX =>
+            {
+                let why = "its size needs KV.RESTORE and KV.RESTOREPART: upgrade all nodes to \
+                           0.3.0, and allow the user both";
+                self.add_unsupported(key, why);
+            }
+            SplitOutcome::NeedsOneWrite(why) => {
+                if value.has_siblings() {
+                    let name = describe_key(key.database, &key.name);
+                    self.report.remark(format!("{name}: older siblings were left out: {why}"));
                 }
-                self.write_whole(key, piece, None, true)?;
+                self.write_whole(KeyWrite::new(key.clone(), value.visible()?, WriteMode::Replace))?;
                 self.drain()?;
-                value.appender = Some(PieceAppender::new(target, key)?);
-                Ok(())
-            }
-            (None, None) => Ok(()),
-        }
-    }
-
-    fn write_whole(
-        &mut self,
-        key: &KeyHeader,
-        value: RdbValue<'_>,
-        expire_at: Option<u64>,
-        replaces: bool,
-    ) -> io::Result<()> {
-        let mut digits = itoa::Buffer::new();
-        let (name, at) = (&key.name[..], digits.format(expire_at.unwrap_or(0)).as_bytes());
-        // Two coordinators that each create a list or a stream keep both sets of elements.
-        let is_repeatable = !matches!(value, RdbValue::List(_) | RdbValue::Stream(..));
-        let kind = WriteKind { is_repeatable, creates: (!replaces).then(|| value.type_name()) };
-        let payload = match value {
-            RdbValue::String(text) => {
-                let mut args = SmallVec::<[&[u8]; 6]>::from_slice(&[b"SET", name, &text]);
-                args.extend(expire_at.into_iter().flat_map(|_| [&b"PXAT"[..], at]));
-                args.extend((!replaces).then_some(&b"NX"[..]));
-                return self.write(key.database, &args, kind);
-            }
-            _ if self.writable_target().is_none() => return Ok(()),
-            // RDB cannot hold the entries to which concurrent writers gave the same id.
-            RdbValue::Stream(ref all, _) if all.windows(2).any(|pair| pair[0].id == pair[1].id) => {
-                rdb_as_native_payload(value).unwrap_or_default()
-            }
-            _ => payload::encode(&value, Dialect::Redis),
-        };
-        let args: [&[u8]; 6] = [b"RESTORE", name, at, &payload, b"ABSTTL", b"REPLACE"];
-        self.write(key.database, &args[..5 + usize::from(replaces)], kind)
-    }
-}
-
-/// Adds the later pieces of a collection, each in a transaction, so that a rejected one can be
-/// sent again without changing the order.
-struct PieceAppender<'a> {
-    target: &'a TargetCluster,
-    connection: RespConnection,
-    key: KeyHeader,
-    requests: Vec<u8>,
-    count: usize,
-    /// Whether an XCLAIM found no entry.
-    has_lost_delivery: bool,
-}
-
-fn id_text((ms, seq): EntryId) -> Vec<u8> {
-    format!("{ms}-{seq}").into_bytes()
-}
-
-fn digits(number: u64) -> Vec<u8> {
-    number.to_string().into_bytes()
-}
-
-impl<'a> PieceAppender<'a> {
-    fn new(target: &'a TargetCluster, key: &KeyHeader) -> io::Result<PieceAppender<'a>> {
-        let mut connection = target.connect()?;
-        connection.select(key.database)?;
-        let (key, requests) = (key.clone(), Vec::new());
-        Ok(PieceAppender { target, connection, key, requests, count: 0, has_lost_delivery: false })
-    }
-
-    /// Queues `command`, the key, and `args`.
-    fn push<'b>(
-        &mut self,
-        command: &'static str,
-        args: impl IntoIterator<Item = &'b [u8]>,
-    ) -> io::Result<()> {
-        let mut request: Vec<&[u8]> = command.split(' ').map(str::as_bytes).collect();
-        request.push(&self.key.name);
-        args.into_iter().for_each(|arg| request.push(arg));
-        put_request(&mut self.requests, &request);
-        self.count += 1;
-        if self.requests.len() >= PIECE_SIZE { self.commit() } else { Ok(()) }
-    }
-
-    fn append(&mut self, mut piece: RdbValue<'_>) -> io::Result<()> {
-        clamp_field_deadlines(&mut piece);
-        match &piece {
-            RdbValue::String(_) => unreachable!("a string has one part"),
-            RdbValue::List(all) => self.push("RPUSH", all.iter().map(|one| &one[..])),
-            RdbValue::Set(all) => self.push("SADD", all.iter().map(|one| &one[..])),
-            RdbValue::Zset(all) => {
-                let scores: Vec<String> =
-                    all.iter().map(|(_, score)| format!("{score:e}")).collect();
-                let pairs = scores.iter().zip(all);
-                self.push("ZADD", pairs.flat_map(|(score, (member, _))| [score.as_bytes(), member]))
-            }
-            RdbValue::Hash(all) => {
-                self.push("HSET", all.iter().flat_map(|one| [&one.name[..], &one.value]))?;
-                for field in all {
-                    if let Some(at) = field.expire_at {
-                        self.push("HPEXPIREAT", [&digits(at)[..], b"FIELDS", b"1", &field.name])?;
-                    }
-                }
-                Ok(())
-            }
-            RdbValue::Stream(entries, _) => entries.iter().try_for_each(|entry| {
-                let id = id_text(entry.id);
-                self.push("XADD", [&id].into_iter().chain(&entry.fields).map(Vec::as_slice))
-            }),
-        }
-    }
-
-    fn append_metadata(&mut self, metadata: &StreamMetadata) -> io::Result<()> {
-        let (last, deleted) = (id_text(metadata.last_id), id_text(metadata.max_deleted_id));
-        let added = digits(metadata.entries_added);
-        self.push("XSETID", [&last[..], b"ENTRIESADDED", &added, b"MAXDELETEDID", &deleted])?;
-        for group in &metadata.groups {
-            let (name, read) = (&group.name[..], group.entries_read.map_or(b"-1".into(), digits));
-            self.push("XGROUP CREATE", [name, &id_text(group.last_id), b"ENTRIESREAD", &read])?;
-            for consumer in &group.consumers {
-                self.push("XGROUP CREATECONSUMER", [name, &consumer.name])?;
-            }
-            for delivery in &group.pending {
-                let (id, at) = (id_text(delivery.id), digits(delivery.delivered_at));
-                let (owner, count) = (group.owner_of(delivery), digits(delivery.count));
-                let options: [&[u8]; 6] =
-                    [b"TIME", &at, b"RETRYCOUNT", &count, b"FORCE", b"JUSTID"];
-                self.push("XCLAIM", [name, owner, b"0", &id].into_iter().chain(options))?;
             }
         }
         Ok(())
-    }
-
-    fn finish(
-        mut self,
-        last: Option<RdbValue<'_>>,
-        expire_at: Option<u64>,
-        report: &mut TransferReport,
-    ) -> io::Result<()> {
-        match last {
-            Some(RdbValue::Stream(entries, metadata)) => {
-                self.append(RdbValue::Stream(entries, StreamMetadata::default()))?;
-                self.append_metadata(&metadata)?;
-            }
-            Some(piece) => self.append(piece)?,
-            None => {}
-        }
-        if let Some(at) = expire_at {
-            self.push("PEXPIREAT", [&digits(at)[..]])?;
-        }
-        self.commit()?;
-        if self.has_lost_delivery {
-            let key = describe_key(self.key.database, &self.key.name);
-            report.remark(format!("{key}: pending deliveries of deleted entries were dropped"));
-        }
-        Ok(())
-    }
-
-    fn commit(&mut self) -> io::Result<()> {
-        let (timer, key) =
-            (self.target.retry_timer(), describe_key(self.key.database, &self.key.name));
-        let replies = loop {
-            self.connection.send_transaction(&self.requests);
-            let error = match self.connection.receive_transaction(self.count) {
-                Ok(Ok(replies)) => break replies,
-                Ok(Err(rejection)) => rejection.text,
-                Err(why) => return Err(diverged(format!("{key}: {why}"))),
-            };
-            let text = format!("{key}: {}", printable(&error));
-            match error {
-                _ if is_temporary(&error) => timer.wait(io::Error::other(text))?,
-                _ if is_uncertain(&error) => return Err(diverged(text)),
-                _ => return Err(io::Error::other(text)),
-            }
-        };
-        self.requests.clear();
-        self.count = 0;
-        self.has_lost_delivery |= replies.contains(&RespValue::Array(Vec::new()));
-        replies
-            .into_iter()
-            .try_for_each(|one| successful(one).map(drop))
-            .map_err(|why| about(key, why))
     }
 }

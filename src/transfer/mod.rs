@@ -16,6 +16,7 @@ pub mod export;
 pub mod file;
 pub mod follow;
 mod key_scan;
+mod key_write;
 pub mod live;
 mod loader;
 mod progress_marker;
@@ -27,17 +28,20 @@ mod scope_map;
 pub mod source;
 mod source_check;
 mod source_info;
+mod split_value;
 mod spool;
 mod stream_options;
 pub mod target;
 pub mod verify;
+mod write_deadline;
 
 use std::fmt::Display;
 use std::io;
-use std::time::{SystemTime, UNIX_EPOCH};
+
+use crate::runtime::time::unix_time;
 
 fn now_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+    unix_time().as_millis() as u64
 }
 
 /// Puts `subject` in front of an error's message.

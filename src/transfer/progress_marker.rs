@@ -20,7 +20,7 @@ use bytes::Bytes;
 
 use crate::resp::value::RespValue;
 
-use super::bulk_writer::{BulkWriter, WriteKind};
+use super::bulk_writer::BulkWriter;
 use super::connection::successful;
 use super::key_scan::{PAGE_KEYS_MAX, ask_each};
 use super::scope_map::{MAIN_MARKER, MarkerScope, ScopeMap};
@@ -66,12 +66,10 @@ fn applied_end(mut ranges: Vec<(u64, u64)>) -> io::Result<Option<u64>> {
 
 pub(super) fn remove_markers(target: &TargetCluster) -> io::Result<()> {
     let (mut writer, scopes) = (BulkWriter::new(target), ScopeMap::discover(Some(target))?);
-    writer.write(0, &[b"UNLINK", MAIN_MARKER], WriteKind::REPEATABLE)?;
+    writer.write(0, &[b"UNLINK", MAIN_MARKER])?;
     // Clients may be running by now, and must not wait behind a long pipeline.
     for page in scopes.scopes().chunks(PAGE_KEYS_MAX) {
-        page.iter().try_for_each(|&it| {
-            writer.write(0, &[b"UNLINK", &scopes.marker_key(it)], WriteKind::REPEATABLE)
-        })?;
+        page.iter().try_for_each(|&it| writer.write(0, &[b"UNLINK", &scopes.marker_key(it)]))?;
         writer.drain()?;
     }
     Ok(())

@@ -17,7 +17,7 @@ use crate::command::spec::parse::is_keyword;
 use crate::command::table::resolve;
 use crate::resp::value::RespValue;
 
-use super::bulk_writer::{BulkWriter, WriteKind};
+use super::bulk_writer::BulkWriter;
 use super::command_split::{CommandPart, ScratchCopy, split_command};
 use super::command_stream::StreamedCommand;
 use super::connection::{is_temporary, is_uncertain, successful};
@@ -510,9 +510,7 @@ impl<'t> Replayer<'t> {
                         && !self.scopes.is_marker(database, key)
                 };
                 let mut cleared = keys.iter().filter(is_cleared);
-                cleared.try_for_each(|key| {
-                    writer.write(database, &[b"UNLINK", key], WriteKind::REPEATABLE)
-                })
+                cleared.try_for_each(|key| writer.write(database, &[b"UNLINK", key]))
             })?;
         }
         writer.drain()

@@ -136,14 +136,10 @@ impl TransferReport {
         self.advance(count as usize);
     }
 
-    pub(super) fn keys(&self) -> u64 {
-        self.keys
-    }
-
-    /// Takes back the count of keys that exist, and were therefore not written.
-    pub(super) fn uncount_existing(&mut self, type_name: &'static str, count: u64) {
-        *self.keys_by_type.entry(type_name).or_default() -= count;
-        (self.keys, self.existing) = (self.keys - count, self.existing + count);
+    /// Takes back the count of a key that exists, and was therefore not written.
+    pub(super) fn uncount_existing(&mut self, type_name: &'static str) {
+        *self.keys_by_type.entry(type_name).or_default() -= 1;
+        (self.keys, self.existing) = (self.keys - 1, self.existing + 1);
     }
 
     /// Records something that Kvorum cannot hold.

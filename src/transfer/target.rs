@@ -3,14 +3,14 @@
 use std::cell::Cell;
 use std::io::{self, ErrorKind};
 use std::net::IpAddr;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::base::limits::KEY_SIZE_MAX;
 use crate::resp::value::RespValue;
 use crate::ring::database::HEADER_SIZE;
+use crate::runtime::thread;
+use crate::runtime::time::Instant;
 
-use super::about;
 use super::connection::{
     Credentials, Requester, ServerAddress, TLS_REQUIRED, is_temporary, is_uncertain, successful,
     tls_required,
@@ -18,6 +18,8 @@ use super::connection::{
 use super::key_scan::call_patiently;
 use super::report::{TransferReport, counted};
 use super::source::cluster_nodes;
+use super::write_deadline::{DeadlineClock, WriteDeadline};
+use super::{about, now_ms, parse_number};
 use crate::net::resp_connection::{LIBRARY_NAME, RespConnection};
 
 /// How long a transfer waits for an unavailable cluster, unless it is told otherwise.
@@ -27,6 +29,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The number of databases that a node has by default.
 const DATABASES_DEFAULT: u64 = 16;
+
+/// The largest collection that is written by one request, unless the cluster's limits are lower.
+const WHOLE_SIZE_MAX: usize = 64 << 20;
+const WHOLE_SIZE_MIN: usize = 512 << 10;
 
 /// Paces the attempts at one operation.
 pub(super) struct RetryTimer {
@@ -69,6 +75,11 @@ pub struct TargetCluster {
     databases: u64,
     evictions_before: Vec<Option<u64>>,
     pub(super) outage_max: Duration,
+    pub(super) clock: DeadlineClock,
+    /// Whether a node has turned down [KV.RESTORE](super::key_write).
+    pub(super) needs_plain_writes: Cell<bool>,
+    /// A larger collection is written in parts.
+    pub(crate) whole_size_max: usize,
 }
 
 impl TargetCluster {
@@ -88,6 +99,9 @@ impl TargetCluster {
             databases: 1,
             evictions_before: Vec::new(),
             outage_max,
+            clock: DeadlineClock::new(now_ms()),
+            needs_plain_writes: Cell::new(false),
+            whole_size_max: WHOLE_SIZE_MAX,
         };
         target.learn_members().map_err(|why| about(&target.address, why))?;
         Ok(target)
@@ -103,6 +117,7 @@ impl TargetCluster {
             _ => {}
         }
         self.databases = connection.count_databases()?;
+        self.learn_limits(&mut connection)?;
         let is_local = connection.stream().is_local();
         let is_reachable = |host: &str| {
             is_local
@@ -113,6 +128,39 @@ impl TargetCluster {
         nodes.sort_by_key(|node| !node.is_myself);
         self.members = nodes.into_iter().map(|node| (node.id, node.shard.address)).collect();
         Ok(())
+    }
+
+    /// Reads the node's clock and limits. The defaults stay where the user may not.
+    fn learn_limits(&mut self, connection: &mut RespConnection) -> io::Result<()> {
+        let number_at = |reply: &RespValue, index: usize| -> Option<u64> {
+            parse_number(reply.as_items()?.get(index)?.as_bytes()?)
+        };
+        let time = connection.ask(&[b"TIME"])?;
+        if let Some((seconds, micros)) = number_at(&time, 0).zip(number_at(&time, 1)) {
+            let unix_ms = seconds.saturating_mul(1_000).saturating_add(micros / 1_000);
+            self.clock = DeadlineClock::new(unix_ms);
+        }
+        // A node needs several times a value's size to build it.
+        for (setting, divisor) in [("maxmemory", 8), ("proto-max-bulk-len", 2)] {
+            let reply = connection.ask(&[b"CONFIG", b"GET", setting.as_bytes()])?;
+            if let Some(limit @ 1..) = number_at(&reply, 1) {
+                let size_max = ((limit / divisor) as usize).max(WHOLE_SIZE_MIN);
+                self.whole_size_max = self.whole_size_max.min(size_max);
+            }
+        }
+        Ok(())
+    }
+
+    /// The deadline of `size` bytes of key writes that are sent now; `None` if they must be plain.
+    pub(super) fn write_deadline(&self, size: usize) -> Option<WriteDeadline> {
+        (!self.needs_plain_writes.get()).then(|| self.clock.deadline(size))
+    }
+
+    /// Waits until no request of an earlier run can take effect. A single node holds none back.
+    pub(super) fn wait_out_earlier_run(&self) {
+        if self.members.len() > 1 {
+            self.clock.deadline_of_earlier_run(self.whole_size_max).wait_out();
+        }
     }
 
     fn open(&self, address: &ServerAddress) -> io::Result<RespConnection> {
@@ -235,7 +283,15 @@ impl TargetCluster {
     }
 
     /// Warns if keys were evicted since then. That is no error: the operator has chosen the policy.
+    /// Also warns if late copies of plain writes may yet arrive.
     pub fn end_import(&self, report: &mut TransferReport) {
+        if self.needs_plain_writes.get() && self.has_failed_member().unwrap_or(true) {
+            report.remark(
+                "warning: a node is down, and KV.RESTORE is missing (before 0.3.0) or not allowed; \
+                 if an earlier attempt has failed, empty that node's data directory before it \
+                 returns, or lists and streams may get elements twice",
+            );
+        }
         let counts = self.evictions().into_iter().zip(&self.evictions_before);
         let evicted: u64 = counts.filter_map(|(now, before)| now?.checked_sub((*before)?)).sum();
         if evicted > 0 {

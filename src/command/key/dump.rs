@@ -44,7 +44,7 @@ use crate::value::stream::export::is_valid_export;
 use crate::value::stream::{self, StreamView};
 use crate::value::view::{KeyView, ValueKind, WrongType};
 
-const RESTORE: KeyEvents = &[KeyEvent::generic("restore")];
+pub(in crate::command) const RESTORE: KeyEvents = &[KeyEvent::generic("restore")];
 
 const MAGIC: [u8; 2] = *b"KV";
 const FORMAT: u8 = 1;
@@ -89,7 +89,7 @@ impl From<RestoreError> for CommandError<'_> {
 
 /// A decoded payload.
 #[derive(Clone, PartialEq, Debug)]
-enum DumpValue<'a> {
+pub(in crate::command) enum DumpValue<'a> {
     String(Cow<'a, [u8]>),
     Collection(ValueKind, Vec<Element<'a>>),
 }
@@ -147,6 +147,26 @@ fn encode_payload(
 }
 
 impl<'a> DumpValue<'a> {
+    /// The write that replaces a key with this value, less what has expired by `now`.
+    pub(in crate::command) fn into_mutation(
+        self,
+        expire_at: Option<UnixMs>,
+        now: UnixMs,
+    ) -> Mutation<'a> {
+        let is_expired = |at: Option<UnixMs>| at.is_some_and(|at| at <= now);
+        match self {
+            _ if is_expired(expire_at) => Mutation::Delete,
+            DumpValue::String(string) => {
+                let expire = expire_at.map_or(Expire::Clear, Expire::At);
+                Mutation::Put { value: string, expire }
+            }
+            DumpValue::Collection(kind, mut elements) => {
+                elements.retain(|element| !is_expired(element.expire_at));
+                Mutation::create(kind, expire_at, elements)
+            }
+        }
+    }
+
     fn has_repeated_entry_id(&self) -> bool {
         matches!(self, DumpValue::Collection(ValueKind::Stream, elements)
             if elements.windows(2).any(|pair| pair[0].name == pair[1].name))
@@ -241,7 +261,7 @@ pub(crate) fn rdb_as_native_payload(value: RdbValue<'_>) -> Option<Vec<u8>> {
 }
 
 /// Validates and decodes a payload.
-fn decode_payload(payload: &[u8]) -> Result<DumpValue<'_>, RestoreError> {
+pub(in crate::command) fn decode_payload(payload: &[u8]) -> Result<DumpValue<'_>, RestoreError> {
     // No RDB type has this first byte.
     if payload.starts_with(&MAGIC) {
         return decode_native(payload);
@@ -391,18 +411,7 @@ pub fn restore(call: &mut CommandContext<'_, '_>) {
         let expiry_ms =
             || unit.to_unix_ms(ttl, call.now).ok_or(CommandError::ExpireTime("restore"));
         let expire_at = if ttl == 0 { None } else { Some(UnixMs(expiry_ms()? as u64)) };
-        let is_expired = |at: Option<UnixMs>| at.is_some_and(|at| at <= call.now);
-        let change = match value {
-            _ if is_expired(expire_at) => Mutation::Delete,
-            DumpValue::String(string) => {
-                let expire = expire_at.map_or(Expire::Clear, Expire::At);
-                Mutation::Put { value: string, expire }
-            }
-            DumpValue::Collection(kind, mut elements) => {
-                elements.retain(|element| !is_expired(element.expire_at));
-                Mutation::create(kind, expire_at, elements)
-            }
-        };
+        let change = value.into_mutation(expire_at, call.now);
         if exists || change != Mutation::Delete {
             let events = if change == Mutation::Delete { DEL } else { RESTORE };
             call.mutations.push((key, change, events));

@@ -96,7 +96,7 @@ pub fn clock(call: &mut CommandContext<'_, '_>) {
 }
 
 /// Rejects a write by context token to a key of level `linear`.
-fn check_level<'a>(call: &CommandContext<'a, '_>) -> Result<(), CommandError<'a>> {
+pub(super) fn check_level<'a>(call: &CommandContext<'a, '_>) -> Result<(), CommandError<'a>> {
     match call.views.allows_siblings() {
         true => Ok(()),
         false => Err(CommandError::Custom(

@@ -7,7 +7,7 @@ use crate::command::spec::handler::{AdminCommand, Kv, SessionCommand};
 use crate::command::spec::keyspec::KeySpec;
 use crate::command::spec::{ExecKind, Spec};
 
-use super::{keyspace, linear, report, siblings};
+use super::{keyspace, linear, report, restore, siblings};
 
 use Flag::{Admin, Blind, Denyoom, Fast, Loading, NoAuth, Noscript, Readonly, Stale, Write};
 
@@ -194,6 +194,8 @@ pub const SPECS: &[Spec] = &[
         )
         .args(&[Arg::oneof("which", &[VNODE, ALL, Arg::pure_token("status", "STATUS")]).optional()]),
     report::SPEC,
+    restore::SPEC,
+    restore::PART_SPEC,
     super::backup::SPEC,
     report::RING_SPEC,
     Spec::new("kv.status", 1, ExecKind::Session(SessionCommand::Kv(Kv::Status)))

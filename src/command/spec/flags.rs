@@ -53,6 +53,9 @@ pub enum Flag {
     /// It only describes a key, which does not count as an access for eviction. Kvorum-specific and
     /// not reported by `COMMAND INFO`.
     NoTouch,
+    /// It writes as [one actor on all nodes](crate::command::kv::restore). Kvorum-specific and not
+    /// reported by `COMMAND INFO`.
+    Restores,
 }
 
 impl Flag {

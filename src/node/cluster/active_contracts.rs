@@ -178,6 +178,11 @@ impl Cluster {
         Admission { quorum, routes: &self.routes }
     }
 
+    /// The configured contract of the default keyspace, whatever the number of members.
+    pub(in crate::node) fn uncapped_contract(&self) -> Contract {
+        self.active_contracts.configured[0]
+    }
+
     /// The configured contracts of the default keyspace, capped by the current number of replicas.
     pub(super) fn configured_contracts(&self) -> ShortList<Contract> {
         self.configured_contracts_for(self.topology().contract().n())

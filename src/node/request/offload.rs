@@ -166,7 +166,7 @@ impl LocalExecutor {
             let (key, change, events) = changes.remove(0);
             let Some(copied) = snapshot.lay_out(change) else { return OffLockAttempt::Unsupported };
             let vnode = store.vnode_of(key);
-            let dot = store.reserve_dots(vnode, now, self.engine.actor(), copied.dot_count);
+            let dot = store.reserve_dots(vnode, now, self.actor_of(spec), copied.dot_count);
             match snapshot.build_entry(key, copied, dot, &mut batch.records.bytes) {
                 Ok(entry) if entry.is_large() => built = Some((key, entry, events)),
                 _ => return OffLockAttempt::Unsupported,
@@ -178,6 +178,7 @@ impl LocalExecutor {
         }
         let vnodes = self.vnodes_of(request);
         let mut write = self.write_context(&vnodes, &mut batch.records, &mut batch.events);
+        write.actor = self.actor_of(spec);
         let before = {
             let _one = self.lock_exclusive_if_multi(&vnodes);
             store.txn_prewritten(&vnodes, now, prewritten, |txn| {

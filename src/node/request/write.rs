@@ -32,7 +32,7 @@ const NEEDS_HOME_ERROR: &str = "ERR blocking pops and XREADGROUP need a keyspace
 pub(super) struct WriteContext<'b> {
     blocked: &'b BlockedClients,
     expired_events: &'b ExpiredEvents,
-    actor: Actor,
+    pub(super) actor: Actor,
     is_replica: bool,
     has_peers: bool,
     /// Whether other regions coordinate these vnodes too.
@@ -249,6 +249,7 @@ impl LocalExecutor {
         let _touch = request.touch_guard();
         batch.records.clear();
         let mut write = self.write_context(&[vnode], &mut batch.records, &mut batch.events);
+        write.actor = self.actor_of(request.spec);
         self.engine.store.write_unless_busy(vnode, batch.now, locked_out, |keys| {
             self.require_unlocked(|| wanted_slots(request))?;
             write.run(keys, (request.spec, request.args), (batch.now, &mut batch.random), out)
@@ -264,6 +265,15 @@ impl LocalExecutor {
         if unlikely!(!batch.records.changed_keys.is_empty()) {
             let changed = std::mem::take(&mut batch.records.changed_keys);
             self.blocked.signal_changed_keys(batch, changed.iter().map(Vec::as_slice));
+        }
+    }
+
+    /// The author of a command's writes. A `linear` group has one author for all.
+    #[inline]
+    pub(super) fn actor_of(&self, spec: &Spec) -> Actor {
+        match unlikely!(spec.flags.has(Flag::Restores)) && self.engine.store.allows_siblings() {
+            true => Actor::RESTORE,
+            false => self.engine.actor(),
         }
     }
 

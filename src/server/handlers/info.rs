@@ -309,7 +309,10 @@ fn write_identity(section: &str, identity: ServerIdentity, text: &mut InfoWriter
 }
 
 fn write_cluster(server: &Server, text: &mut InfoWriter) {
-    text.field("cluster_layout", server.node.cluster.layout().name());
+    let (layout, settings) = (server.node.cluster.layout(), server.settings());
+    text.field("cluster_layout", layout.name());
+    let is_given = settings.is_layout_given && settings.layout == layout;
+    text.field("cluster_layout_given", u8::from(is_given));
     text.field("acl_users", server.node.access.table().count());
     text.field("acl_version", server.node.access.document().version);
     // Lets an autoscaler query any one node.

@@ -107,7 +107,7 @@ fn describe(node: &Node, run: &BackupRun) -> RespValue {
     fields([
         ("cluster", RespValue::bulk(node.cluster.topology().cluster().to_owned())),
         ("layout", RespValue::bulk(node.cluster.layout().name())),
-        ("level", RespValue::bulk(node.default_level().name())),
+        ("level", RespValue::bulk(node.configured_level().name())),
         ("keyspaces", RespValue::array(node.keyspace_definitions().into_iter().map(words))),
         ("keys", integer(run.keys)),
         ("warnings", RespValue::array(run.warnings.iter().cloned().map(RespValue::bulk))),

@@ -542,7 +542,7 @@ impl Store {
     }
 
     /// Whether its keys may have siblings: not those of a `linear` group.
-    fn allows_siblings(&self) -> bool {
+    pub(crate) fn allows_siblings(&self) -> bool {
         !self.log.as_ref().is_some_and(|log| log.has_entries())
     }
 

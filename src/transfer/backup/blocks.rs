@@ -17,7 +17,8 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::rdb::file::has_header;
 
-const MAGIC: &[u8; 8] = b"KVBACKUP";
+/// The first bytes of a backup.
+pub(in crate::transfer) const MAGIC: &[u8; 8] = b"KVBACKUP";
 const VERSION: u32 = 1;
 const HEADER_SIZE: usize = MAGIC.len() + size_of::<u32>();
 

@@ -11,6 +11,7 @@ pub mod blocks;
 mod catalog;
 pub mod create;
 mod input;
+mod keyspaces;
 pub(super) mod marker;
 mod reader;
 pub mod records;

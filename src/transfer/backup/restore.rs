@@ -4,7 +4,8 @@
 //!  empty? ─► layout, keyspaces ─► marker ─► functions, keys ─► users ─► the marker is removed
 //! ```
 //!
-//! Invariant: every step can be repeated, so that the same command completes an interrupted one.
+//! Invariants: every step can be repeated, so that the same command completes an interrupted one.
+//! No existing key is replaced unless the scope says so.
 
 use std::io::{self, Read};
 
@@ -12,9 +13,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::rdb::decode::ValueOutcome;
 use crate::rdb::file::KeyHeader;
-use crate::rdb::value::ValuePart;
-use crate::resp::value::RespValue;
-use crate::transfer::connection::{Requester, map_field, successful};
+use crate::transfer::connection::Requester;
+use crate::transfer::key_write::{WriteMode, delete_key};
 use crate::transfer::loader::KeyLoader;
 use crate::transfer::report::{TransferReport, counted};
 use crate::transfer::target::TargetCluster;
@@ -23,14 +23,12 @@ use crate::value::view::ValueKind;
 
 use super::catalog::{Catalog, user_name};
 use super::create::strings_of;
+use super::keyspaces::KeyspaceRestore;
 use super::marker::RestoreMarker;
 use super::reader::BackupReader;
 
 const NOT_EMPTY: &str = "the cluster has data; restore into an empty one, or bring back some keys \
                          with --prefix";
-
-/// From the weakest to the strongest.
-const LEVELS: [&str; 3] = ["eventual", "quorum", "linear"];
 
 /// What a restore brings back.
 #[derive(Debug, Default)]
@@ -47,9 +45,57 @@ impl RestoreScope {
     fn is_whole(&self) -> bool {
         self.prefixes.is_empty()
     }
+}
 
-    fn has(&self, key: &KeyHeader) -> bool {
-        self.is_whole() || self.prefixes.iter().any(|prefix| key.name.starts_with(prefix))
+/// Selects the keys of a scope, and remembers which prefixes have had none.
+struct KeyFilter<'s> {
+    scope: &'s RestoreScope,
+    unmatched: Vec<&'s Vec<u8>>,
+}
+
+impl<'s> KeyFilter<'s> {
+    fn new(scope: &'s RestoreScope) -> KeyFilter<'s> {
+        KeyFilter { scope, unmatched: scope.prefixes.iter().collect() }
+    }
+
+    /// The next key of `reader` that is in the scope, and the types of its values.
+    fn next_key(
+        &mut self,
+        reader: &mut BackupReader<impl Read>,
+    ) -> io::Result<Option<(KeyHeader, Vec<ValueKind>)>> {
+        while let Some((key, kinds)) = reader.next_key()? {
+            let matches = |prefix: &Vec<u8>| key.name.starts_with(prefix);
+            if self.scope.is_whole() || self.scope.prefixes.iter().any(matches) {
+                self.unmatched.retain(|prefix| !matches(prefix));
+                return Ok(Some((key, kinds)));
+            }
+        }
+        Ok(None)
+    }
+
+    fn describe_unmatched(&self) -> impl Iterator<Item = String> {
+        self.unmatched.iter().map(|prefix| {
+            let is_pattern = prefix.iter().any(|byte| b"*?[".contains(byte));
+            let hint = if is_pattern { "; --prefix takes no pattern" } else { "" };
+            format!("no key of the backup starts with \"{}\"{hint}", printable(prefix))
+        })
+    }
+
+    fn warn_of_unmatched(&self, report: &mut TransferReport) {
+        self.describe_unmatched().for_each(|text| report.remark(format!("warning: {text}")));
+    }
+
+    /// Fails if no prefix has had a key. The prefix of an empty keyspace is no mistake.
+    fn check_matched(&self, catalog: &Catalog) -> io::Result<()> {
+        let is_keyspace =
+            |it: &&Vec<u8>| catalog.keyspaces.iter().any(|all| all.first() == Some(*it));
+        if self.scope.is_whole()
+            || self.unmatched.len() < self.scope.prefixes.len()
+            || self.unmatched.iter().any(is_keyspace)
+        {
+            return Ok(());
+        }
+        Err(io::Error::other(Vec::from_iter(self.describe_unmatched()).join("\n")))
     }
 }
 
@@ -62,13 +108,13 @@ pub fn check(
     report.begin_step(size);
     let (catalog, mut reader) = BackupReader::open(report.counting(input))?;
     let (now_ms, mut with_siblings) = (now_ms(), 0);
-    while let Some((key, kinds)) = reader.next_key()? {
-        if scope.has(&key) {
-            kinds.last().into_iter().for_each(|kind| report.count_key(kind.name()));
-            with_siblings += u64::from(kinds.len() > 1);
-            report.expired += u64::from(key.expire_at.is_some_and(|at| at <= now_ms));
-        }
+    let mut filter = KeyFilter::new(scope);
+    while let Some((key, kinds)) = filter.next_key(&mut reader)? {
+        kinds.last().into_iter().for_each(|kind| report.count_key(kind.name()));
+        with_siblings += u64::from(kinds.len() > 1);
+        report.expired += u64::from(key.expire_at.is_some_and(|at| at <= now_ms));
     }
+    filter.warn_of_unmatched(report);
     report.libraries = catalog.libraries.len() as u64;
     let counts =
         [(with_siblings, "with siblings"), (std::mem::take(&mut report.expired), "expired since")];
@@ -85,6 +131,8 @@ pub struct Restore<'a> {
     pub target: &'a TargetCluster,
     /// What to bring back.
     pub scope: &'a RestoreScope,
+    /// The command line that continues it, for `kvorum status`.
+    pub command: &'a str,
     /// Whether anything may have been written.
     pub has_written: bool,
 }
@@ -98,17 +146,15 @@ impl<'a> Restore<'a> {
     ) -> io::Result<()> {
         report.begin_step(size);
         let (catalog, mut reader) = BackupReader::open(report.counting(input))?;
-        self.admit(&catalog)?;
-        let mut loader = KeyLoader::dry(Some(self.target), report);
-        while let Some((key, _)) = reader.next_key()? {
-            if self.scope.has(&key) {
-                loader
-                    .load_key(key, |sink| reader.read_value(sink).map(|()| ValueOutcome::Read))?;
-            }
+        self.admit(&catalog, report)?;
+        let (mut loader, mut filter) =
+            (KeyLoader::dry(Some(self.target), report), KeyFilter::new(self.scope));
+        while let Some((key, kinds)) = filter.next_key(&mut reader)? {
+            load_key(&mut loader, &mut reader, key, &kinds)?;
         }
         loader.finish()?;
         report.reset_counts();
-        Ok(())
+        filter.check_matched(&catalog)
     }
 
     /// Writes what the backup holds, as it is read.
@@ -119,156 +165,86 @@ impl<'a> Restore<'a> {
     ) -> io::Result<()> {
         report.begin_step(size);
         let (catalog, mut reader) = BackupReader::open(report.counting(input))?;
-        let marker = self.admit(&catalog)?;
+        let (marker, keyspaces) = self.admit(&catalog, report)?;
+        report.check_supported()?;
+        let mut filter = KeyFilter::new(self.scope);
+        let mut next = filter.next_key(&mut reader)?;
+        if next.is_none() {
+            filter.check_matched(&catalog)?;
+        }
         self.has_written = true;
         catalog.warnings.iter().for_each(|it| report.remark(format!("warning: {}", printable(it))));
-        if self.scope.is_whole() {
-            self.restore_layout(&catalog, report)?;
-            self.restore_keyspaces(&catalog, report)?;
+        match keyspaces {
+            Some(all) if self.scope.is_whole() => {
+                all.restore_all(self.scope.keeps_layout, report)?
+            }
+            Some(all) => all.restore_within(&self.scope.prefixes, report),
+            None if catalog.keyspaces.is_empty() => {}
+            None => report.remark("warning: this user may not check that the keyspaces exist"),
         }
         if let Some((database, name)) = marker.incomplete_key() {
-            successful(self.target.ask_until_answered(database, &[b"UNLINK", name])?)?;
+            self.target.wait_out_earlier_run();
+            delete_key(self.target, database, name)?;
         }
-        marker.release()?;
+        marker.set(None)?;
         let mut loader = KeyLoader::new(self.target, report);
+        (loader.marker, loader.may_follow_run) = (Some(&marker), marker.has_earlier_attempt());
+        loader.mode = match self.scope {
+            scope if scope.overwrites => WriteMode::Replace,
+            scope if scope.is_whole() || marker.has_earlier_attempt() => WriteMode::IfAbsentOrEqual,
+            _ => WriteMode::IfAbsent,
+        };
         if self.scope.is_whole() {
             catalog.libraries.iter().try_for_each(|text| loader.load_library(text))?;
         }
-        let guard = (!self.scope.is_whole() && !self.scope.overwrites).then_some(&marker);
-        loader.keeps_existing = guard;
-        while let Some((key, kinds)) = reader.next_key()? {
-            match kinds[..] {
-                _ if !self.scope.has(&key) => {}
-                [_] => loader
-                    .load_key(key, |sink| reader.read_value(sink).map(|()| ValueOutcome::Read))?,
-                _ => self.restore_siblings(&mut loader, &mut reader, key, &kinds)?,
-            }
+        while let Some((key, kinds)) = next {
+            load_key(&mut loader, &mut reader, key, &kinds)?;
+            next = filter.next_key(&mut reader)?;
         }
         loader.finish()?;
+        let (differing, names) = std::mem::take(&mut loader.differing);
+        drop(loader);
+        if self.scope.is_whole() && differing > 0 {
+            report.remark(format!(
+                "warning: clients have written {} meanwhile, which did not get the backup's value \
+                 (--prefix with --overwrite gives it): {}{}",
+                counted(differing, "key"),
+                names.join(", "),
+                if differing > names.len() as u64 { ", ..." } else { "" },
+            ));
+        }
+        filter.warn_of_unmatched(report);
         let users = if self.scope.is_whole() { &catalog.users[..] } else { &[] };
         self.finish(users, &marker, report)
     }
 
-    /// Checks that the restore may begin, and changes nothing.
-    fn admit(&self, catalog: &Catalog) -> io::Result<RestoreMarker<'a>> {
-        let id = self.scope.prefixes.iter().fold(catalog.id, |id, it| xxh3_64_with_seed(it, id));
-        let marker = RestoreMarker::find(self.target, format!("kvorum:restore:{id:016x}"))?;
-        match !self.scope.is_whole() || marker.has_earlier_attempt() || self.target.is_empty()? {
-            true => Ok(marker),
-            false => Err(io::Error::other(NOT_EMPTY)),
-        }
-    }
-
-    /// Each keyspace of the cluster, the default one first.
-    fn keyspaces(&self) -> io::Result<Vec<RespValue>> {
-        let list = self.target.call_until_answered(&[b"KV.KEYSPACE", b"LIST"])?;
-        Ok(list.as_items().unwrap_or_default().to_vec())
-    }
-
-    fn restore_layout(&self, catalog: &Catalog, report: &mut TransferReport) -> io::Result<()> {
-        let own = self.keyspaces()?.into_iter().next().unwrap_or(RespValue::Null);
-        let field = |name| map_field(&own, name).and_then(RespValue::as_bytes).unwrap_or_default();
-        let rank = |level| LEVELS.iter().position(|name| name.as_bytes() == level);
-        if rank(field("level")) < rank(&catalog.level) {
-            report.remark(format!(
-                "warning: the backup is of a cluster at level {}, and this one has level {}",
-                printable(&catalog.level),
-                printable(field("level")),
-            ));
-        }
-        let mut epoch = 0;
-        let is_other = field("layout") != catalog.layout && !self.scope.keeps_layout;
-        if is_other && field("level") == b"linear" {
-            report.remark(format!(
-                "the layout stays {}: at level linear it is fixed",
-                printable(field("layout"))
-            ));
-        } else if is_other {
-            let layout = printable(&catalog.layout);
-            let change: [&[u8]; 4] = [b"KV.CLUSTER", b"COMMIT", b"LAYOUT", &catalog.layout];
-            match successful(self.target.ask_until_answered(0, &change)?) {
-                Ok(RespValue::Integer(started)) => epoch = started,
-                // A single node shows `together`, whatever it has recorded.
-                Err(why) if !why.to_string().ends_with("nothing would change") => {
-                    let what = format!("cannot change the layout to {layout}");
-                    return Err(about(format!("{what}; --keep-layout skips that"), why));
-                }
-                _ => {}
-            }
-            report.remark(format!("the layout is now {layout}, as in the backup"));
-        }
-        // Keys would be moved twice, and no keyspace can be created meanwhile.
-        let timer = self.target.retry_timer();
-        loop {
-            let ring = self.target.call_until_answered(&[b"KV.RING"])?;
-            if map_field(&ring, "change").is_none_or(|change| change.as_items().is_none())
-                && matches!(map_field(&ring, "epoch"), Some(RespValue::Integer(now)) if *now >= epoch)
-            {
-                return Ok(());
-            }
-            timer.wait(io::Error::other("a change of members or layout does not end"))?;
-        }
-    }
-
-    fn restore_keyspaces(&self, catalog: &Catalog, report: &mut TransferReport) -> io::Result<()> {
-        let existing = self.keyspaces()?;
-        for words in catalog.keyspaces.iter().filter(|words| !words.is_empty()) {
-            let name = format!("keyspace \"{}\"", printable(&words[0]));
-            let prefix_of = |one| map_field(one, "prefix").and_then(RespValue::as_bytes);
-            if existing.iter().any(|one| prefix_of(one) == Some(&words[0])) {
-                report.remark(format!("{name} exists, and keeps its settings"));
-                continue;
-            }
-            let mut args: Vec<&[u8]> = vec![b"KV.KEYSPACE", b"CREATE"];
-            args.extend(words.iter().map(Vec::as_slice));
-            let advice =
-                |why| about(format!("{name} (create it first to give it other settings)"), why);
-            self.target.call_until_answered(&args).map_err(advice)?;
-        }
-        Ok(())
-    }
-
-    /// Writes a key with several values. Only strings can be added beside another value, and they
-    /// then hide it.
-    fn restore_siblings(
+    /// Checks that the restore may begin, and changes nothing. What the cluster cannot take is
+    /// recorded in `report`.
+    fn admit<'c>(
         &self,
-        loader: &mut KeyLoader<'_>,
-        reader: &mut BackupReader<impl Read>,
-        key: KeyHeader,
-        kinds: &[ValueKind],
-    ) -> io::Result<()> {
-        let guard = loader.keeps_existing;
-        if guard.map(|marker| marker.claim(&key)).transpose()? == Some(false) {
-            loader.report.existing += 1;
-            return Ok(());
+        catalog: &'c Catalog,
+        report: &mut TransferReport,
+    ) -> io::Result<(RestoreMarker<'a>, Option<KeyspaceRestore<'c>>)>
+    where
+        'a: 'c,
+    {
+        let id = self.scope.prefixes.iter().fold(catalog.id, |id, it| xxh3_64_with_seed(it, id));
+        let marker = RestoreMarker::find(self.target, id, self.command)?;
+        let keyspaces = KeyspaceRestore::read(self.target, catalog)?;
+        if !self.scope.is_whole() {
+            return Ok((marker, keyspaces));
         }
-        let name = describe_key(key.database, &key.name);
-        let first = kinds.iter().rposition(|kind| *kind != ValueKind::String).unwrap_or(0);
-        for kind in &kinds[..first] {
-            loader.report.remark(format!("{name}: a hidden {} was left out", kind.name()));
-            reader.read_value(&mut |_| Ok(()))?;
+        if !marker.has_earlier_attempt() && !self.target.is_empty()? {
+            let other = marker.any_command()?.map(|command| {
+                format!("\nAnother restore is unfinished: `{command}` ends it, FLUSHALL undoes it.")
+            });
+            return Err(io::Error::other(NOT_EMPTY.to_owned() + &other.unwrap_or_default()));
         }
-        let (before, at) = (loader.report.keys(), key.expire_at.map(|at| at.to_string()));
-        loader.keeps_existing = None;
-        loader
-            .load_key(key.clone(), |sink| reader.read_value(sink).map(|()| ValueOutcome::Read))?;
-        loader.keeps_existing = guard;
-        loader.drain()?;
-        let is_written = loader.report.keys() > before && !loader.report.must_stop();
-        for _ in kinds[first + 1..].iter().filter(|_| is_written) {
-            reader.read_value(&mut |part| {
-                let ValuePart::String(value) = part else { return Ok(()) };
-                let mut args: Vec<&[u8]> = vec![b"KV.SET", &key.name, &value];
-                args.extend(at.iter().flat_map(|at| [&b"PXAT"[..], at.as_bytes()]));
-                if let Err(why) = successful(self.target.ask_until_answered(key.database, &args)?) {
-                    loader.report.remark(format!("{name}: older siblings were left out: {why}"));
-                    args[0] = b"SET";
-                    successful(self.target.ask_until_answered(key.database, &args)?)?;
-                }
-                Ok(())
-            })?;
-        }
-        guard.map_or(Ok(()), RestoreMarker::release)
+        let keyspaces = keyspaces.ok_or_else(|| {
+            io::Error::other("NOPERM without --prefix, the user must be allowed KV.KEYSPACE")
+        })?;
+        keyspaces.check_regions(report);
+        Ok((marker, Some(keyspaces)))
     }
 
     /// Creates the missing users, and removes the marker. The cluster's own users stay as they are,
@@ -291,19 +267,47 @@ impl<'a> Restore<'a> {
                     _ = self.target.call_until_answered(&args).map_err(|why| about(name, why))?
                 }
                 Some(own) if own.starts_with(b"user default on nopass ") => default = Some(args),
+                Some(own) if is_enabled(own) && !is_enabled(line) => report.remark(format!(
+                    "warning: {name} is off in the backup, but exists here and stays on; \
+                     `ACL SETUSER {} off` turns it off",
+                    printable(args[2])
+                )),
                 Some(_) => report.remark(format!("{name} exists, and keeps its rules")),
             }
         }
-        let Some(args) = default else {
-            return self.target.call_until_answered(&[b"DEL", &marker.name]).map(drop);
-        };
+        let Some(args) = default else { return marker.remove() };
         // Last, because it may lock this command out.
         let mut connection = self.target.connect()?;
-        connection.call(&[b"DEL", &marker.name])?;
+        marker.remove()?;
         if let Err(why) = connection.call(&args) {
-            return marker.release().and(Err(about("user \"default\"", why)));
+            return marker.set(None).and(Err(about("user \"default\"", why)));
         }
         report.remark("user \"default\" now has the password and rules of the backup");
         Ok(())
     }
+}
+
+/// Whether a line of ACL LIST lets its user log in.
+fn is_enabled(line: &[u8]) -> bool {
+    line.split(|&byte| byte == b' ').nth(2) == Some(b"on")
+}
+
+/// Loads the values of the key that `reader` has just returned. Only strings can be added beside
+/// another value, and they then hide it.
+fn load_key(
+    loader: &mut KeyLoader<'_>,
+    reader: &mut BackupReader<impl Read>,
+    key: KeyHeader,
+    kinds: &[ValueKind],
+) -> io::Result<()> {
+    let first = kinds.iter().rposition(|kind| *kind != ValueKind::String).unwrap_or(0);
+    for kind in &kinds[..first] {
+        let name = describe_key(key.database, &key.name);
+        loader.report.remark(format!("{name}: a hidden {} was left out", kind.name()));
+        reader.read_value(&mut |_| Ok(()))?;
+    }
+    loader.load_key(key, |sink| {
+        kinds[first..].iter().try_for_each(|_| reader.read_value(&mut *sink))?;
+        Ok(ValueOutcome::Read)
+    })
 }

@@ -42,7 +42,8 @@ fn read(file: &[u8]) -> io::Result<(Catalog, Keys)> {
     Ok((catalog, keys))
 }
 
-fn file_of(blocks: &[(u64, Vec<u8>)]) -> Vec<u8> {
+/// A backup of replies to KV.BACKUP NEXT, with an empty catalog.
+pub(crate) fn file_of(blocks: &[(u64, Vec<u8>)]) -> Vec<u8> {
     let mut file = Vec::new();
     let mut writer = BlockWriter::create(&mut file).unwrap();
     writer.write_content(&Catalog::default().encode()).unwrap();

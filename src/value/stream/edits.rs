@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use crate::base::branch_hint::cold_path;
 use crate::base::id::Actor;
 use crate::causality::context::VersionVector;
+use crate::value::element::Element;
 use crate::value::mutation::{Edit, Mutation};
 use crate::value::range_removal::REMOVED_MIN;
 use crate::value::view::ValueKind;
@@ -70,6 +71,21 @@ impl<'v> StreamEdits<'v> {
     pub fn set_header(&mut self, header: &StreamHeader) {
         self.remove_all_with(&[name::HEADER]);
         self.set(&[name::HEADER], header.to_bytes());
+    }
+
+    /// Continues the stream with the [export](super::export) of a later part of it. That part's
+    /// header counts the entries that are already here as removed.
+    pub fn append_export(&mut self, elements: Vec<Element<'_>>) {
+        for Element { name, value, .. } in elements {
+            if *name != [name::HEADER] {
+                self.set(&name, value.into_owned());
+                continue;
+            }
+            let mut header = StreamHeader::decode_or_default(&value);
+            header.removed = header.removed.saturating_sub(self.stream.length() as u64);
+            header.last_id = header.last_id.max(self.stream.header().last_id);
+            self.set_header(&header);
+        }
     }
 
     /// Records that `actor` writes to the stream, if its version vector is `vector`. A first write

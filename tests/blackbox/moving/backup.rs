@@ -17,22 +17,22 @@ use crate::support::hosts::{program, tool_at};
 use crate::support::redis::Redis;
 
 /// A directory, and the path of a file in it.
-fn place() -> (TempDir, String) {
+pub(super) fn place() -> (TempDir, String) {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("test.backup").to_str().unwrap().to_owned();
     (dir, file)
 }
 
-fn single() -> Cluster {
+pub(super) fn single() -> Cluster {
     Cluster::start(1, 1, 1, 1)
 }
 
-fn run(client: &mut Client, words: &str) -> Value {
+pub(super) fn run(client: &mut Client, words: &str) -> Value {
     client.run(words).expect("a reply")
 }
 
 /// Restores from a pipe. Returns whether that has succeeded, and the output.
-fn restore_piped(cluster: &Cluster, bytes: &[u8], flags: &[&str]) -> (bool, String) {
+pub(super) fn restore_piped(cluster: &Cluster, bytes: &[u8], flags: &[&str]) -> (bool, String) {
     let mut command = program();
     command.args(["restore", "-", "--port", &cluster.address(1).port().to_string()]).args(flags);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -57,7 +57,11 @@ fn regions_are_imported_into_backed_up_and_restored() {
     run_all(&mut cluster.client(3), "SET text changed");
     succeed(&cluster, &["backup", &file]);
 
-    fail(&single(), &["restore", &file], &["there is no region", "create it first"]);
+    let (one, texts) =
+        (single(), ["region us", "region eu", "create it first", "Nothing was written"]);
+    fail(&one, &["restore", &file], &texts);
+    succeed(&one, &["restore", &file, "--skip-unsupported"]);
+    assert_equal(&one, &original.url());
     let copy = start();
     succeed(&copy, &["restore", &file]);
     assert_equal(&copy, &original.url());
@@ -159,7 +163,7 @@ fn golden_file_is_restored() {
     }
 }
 
-fn words_of(value: &Value) -> String {
+pub(super) fn words_of(value: &Value) -> String {
     match value {
         Value::Array(items) => items.iter().map(words_of).collect::<Vec<_>>().join(" "),
         Value::Integer(number) => number.to_string(),
@@ -168,8 +172,8 @@ fn words_of(value: &Value) -> String {
     }
 }
 
-/// Writes a list of 4 MiB, which takes several blocks and several steps to restore.
-fn write_long_list(client: &mut Client, key: &str) {
+/// Writes a list of 4 MiB, which takes several blocks.
+pub(super) fn write_long_list(client: &mut Client, key: &str) {
     for number in 0..64 {
         client.call(&[&b"RPUSH"[..], key.as_bytes(), &noise(number, 64 << 10)]).unwrap();
     }
@@ -186,7 +190,7 @@ fn prefix_brings_back_missing_keys_even_after_an_interruption_and_overwrites_on_
     let bytes = fs::read(&file).unwrap();
     let (is_done, output) = restore_piped(&cluster, &bytes[..7 << 19], &["--prefix", "a:"]);
     assert!(!is_done && output.contains("truncated") && output.contains("incomplete"), "{output}");
-    assert!(matches!(run(&mut client, "LLEN a:long"), Value::Integer(1..64)));
+    assert_eq!(run(&mut client, "EXISTS a:long"), Value::Integer(0));
 
     succeed(&cluster, &["restore", &file, "--prefix", "a:"]);
     let state = |client: &mut Client| {
@@ -217,7 +221,7 @@ fn damaged_file_writes_nothing_and_a_damaged_pipe_can_be_followed_by_the_whole_f
     fail(&copy, &["restore", &file], &["its checksum is wrong", "Nothing was written"]);
     assert_eq!(run(&mut client, "DBSIZE"), Value::Integer(0));
     assert!(!restore_piped(&copy, &bytes[..7 << 19], &[]).0);
-    assert_eq!(run(&mut client, "DBSIZE"), Value::Integer(2), "a part, and the marker");
+    assert_eq!(run(&mut client, "DBSIZE"), Value::Integer(1), "only the marker");
     assert!(restore_piped(&copy, &bytes, &[]).0);
     assert_eq!(["LLEN long", "DBSIZE"].map(|it| words_of(&run(&mut client, it))), ["64", "1"]);
     assert_eq!(run(&mut copy.client(1), "DBSIZE").error_code(), Some("NOAUTH"));

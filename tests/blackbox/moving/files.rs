@@ -65,6 +65,8 @@ fn import_into_a_cache_that_is_too_small_warns_of_evictions() {
 #[test]
 fn large_collections_arrive_in_pieces() {
     let (redis, cluster) = (Redis::start("rdbcompression no"), Cluster::start(1, 1, 1, 1));
+    // A request takes half of this.
+    run_all(&mut cluster.client(1), "CONFIG SET proto-max-bulk-len 4mb");
     let script = "local short = string.rep('x', 10000) local long = string.rep(short, 105) \
         for i = 1, 300 do local text = i .. short \
         redis.call('rpush', 'list', text) redis.call('sadd', 'set', text) \

@@ -7,6 +7,7 @@ mod follow;
 mod importer;
 mod keyspaces;
 mod payloads;
+mod restore;
 mod sources;
 mod startup;
 mod tls;

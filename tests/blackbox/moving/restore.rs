@@ -1,0 +1,158 @@
+//! `kvorum restore` after interruptions, and into clusters that differ from the backup's.
+
+use std::fs;
+
+use super::backup::{place, restore_piped, run, single, words_of, write_long_list};
+use super::{fail, run_all, succeed};
+use crate::support::admin::{WITHIN, create_keyspace};
+use crate::support::client::{Client, Value, pairs};
+use crate::support::cluster::{Cluster, Options};
+use crate::support::filler::noise;
+use crate::support::hosts::program;
+use crate::support::poll::until;
+
+const UNFINISHED: &str = "HVALS kvorum:restore:unfinished";
+
+fn ask(client: &mut Client, query: &str) -> String {
+    words_of(&run(client, query))
+}
+
+fn write_pages(client: &mut Client, count: u64) {
+    let set = |nth: u64| vec![b"SET".to_vec(), format!("page:{nth}").into(), noise(nth, 6_000)];
+    client.pipeline((0..count).map(set)).unwrap();
+}
+
+#[test]
+fn pipe_that_breaks_within_a_large_key_leaves_the_old_one_whole() {
+    let (cluster, (_dir, file)) = (single(), place());
+    let mut client = cluster.client(1);
+    write_long_list(&mut client, "a:long");
+    succeed(&cluster, &["backup", &file]);
+    run_all(&mut client, "RPUSH a:long new\nCONFIG SET proto-max-bulk-len 2mb");
+    let (bytes, flags) = (fs::read(&file).unwrap(), ["--prefix", "a:", "--overwrite"]);
+    assert!(!restore_piped(&cluster, &bytes[..7 << 19], &flags).0);
+    assert_eq!(ask(&mut client, "LLEN a:long"), "65");
+    assert_eq!(ask(&mut client, UNFINISHED), "kvorum restore - --prefix a: --overwrite");
+    assert!(restore_piped(&cluster, &bytes, &flags).0);
+    assert_eq!(["LLEN a:long", UNFINISHED].map(|it| ask(&mut client, it)), ["64", ""]);
+    assert!(client.info("commandstats", "cmdstat_kv.restorepart").is_ok(), "it took parts");
+}
+
+#[test]
+fn second_attempt_keeps_and_names_a_newer_write_and_rewrites_an_incomplete_key() {
+    let (cluster, (_dir, file)) = (single(), place());
+    let mut client = cluster.client(1);
+    write_pages(&mut client, 300);
+    run_all(
+        &mut client,
+        "RPUSH list a b\nSADD set a\nHSET hash a 1\nZADD zset 1 a\nXADD log 1 a b",
+    );
+    succeed(&cluster, &["backup", &file]);
+    run_all(&mut client, "FLUSHALL");
+    let bytes = fs::read(&file).unwrap();
+    assert!(!restore_piped(&cluster, &bytes[..bytes.len() - 20], &[]).0);
+    run_all(&mut client, "SET page:7 newer\nDEL list\nRPUSH list a");
+    let field = ask(&mut client, "HKEYS kvorum:restore:unfinished");
+    client.call(&["HSET", "kvorum:restore:unfinished", &field, "again\n0 list"]).unwrap();
+    let output = succeed(&cluster, &["restore", &file]);
+    assert!(output.contains("written 1 key") && output.contains("\"page:7\""), "{output}");
+    let state = ["GET page:7", "LRANGE list 0 -1", "DBSIZE"].map(|it| ask(&mut client, it));
+    assert_eq!(state, ["newer", "a b", "305"]);
+}
+
+#[test]
+fn cache_never_evicts_the_marker() {
+    let cache = Options::new(1, 1, 1, 1).args("--maxmemory 8mb --maxmemory-policy allkeys-lru");
+    let cluster = Cluster::with(cache);
+    let mut client = cluster.client(1);
+    run_all(&mut client, "HSET kvorum:restore:unfinished 1 command\nHSET other 1 command");
+    write_pages(&mut client, 5_000);
+    assert_eq!([UNFINISHED, "HVALS other"].map(|it| ask(&mut client, it)), ["command", ""]);
+}
+
+#[test]
+fn prefix_must_match_a_key_and_brings_back_its_keyspace() {
+    let (cluster, (_dir, file)) = (single(), place());
+    let mut client = cluster.client(1);
+    create_keyspace(&cluster, 1, "bank: LEVEL linear");
+    until("the keyspace serves", WITHIN, || match run(&mut client, "SET bank:ann 1") {
+        reply if reply == Value::ok() => Ok(()),
+        reply => Err(reply.text()),
+    });
+    run_all(&mut client, "SET cart:1 x");
+    succeed(&cluster, &["backup", &file]);
+    fail(&cluster, &["import", &file], &["use `kvorum restore`"]);
+    let (copy, texts) = (single(), ["no key of the backup", "no pattern", "Nothing was written"]);
+    fail(&copy, &["restore", &file, "--prefix", "cart:*"], &texts);
+    let (is_done, output) = restore_piped(&copy, &fs::read(&file).unwrap(), &["--prefix", "Cart:"]);
+    assert!(!is_done && output.contains("Nothing was written"), "{output}");
+
+    let output = succeed(&copy, &["restore", &file, "--prefix", "bank:a", "--prefix", "none"]);
+    assert!(output.contains("warning: keyspace \"bank:\" has level linear"), "{output}");
+    assert!(output.contains("warning: no key of the backup starts with \"none\""), "{output}");
+    let output = succeed(&copy, &["restore", &file, "--prefix", "bank:"]);
+    assert!(output.contains("warning: keyspace \"bank:\" cannot be created"), "{output}");
+    run_all(&mut copy.client(1), "FLUSHALL");
+    let output = succeed(&copy, &["restore", &file, "--prefix", "bank:"]);
+    assert!(!output.contains("warning"), "{output}");
+    let place = pairs(&run(&mut copy.client(1), "KV.EXPLAIN bank:ann"));
+    assert_eq!(place["keyspace"], Value::bulk("bank:"));
+}
+
+#[test]
+fn layout_that_was_asked_for_stays_and_a_default_one_does_not() {
+    let (cluster, (_dir, file)) = (Cluster::with(Options::new(1, 3, 1, 2).together()), place());
+    succeed(&cluster, &["backup", &file]);
+    assert!(succeed(&cluster, &["restore", &file, "--check"]).contains("level eventual"));
+    let two = Options::new(2, 1, 1, 1).args("--vnodes 4");
+    for (options, layout) in [(two.clone(), "spread"), (two.together(), "together")] {
+        let copy = Cluster::with(options);
+        let output = succeed(&copy, &["restore", &file]);
+        assert_eq!(copy.client(1).info("cluster", "cluster_layout").unwrap(), layout);
+        assert_eq!(output.contains("warning: the layout stays"), layout == "spread", "{output}");
+    }
+}
+
+/// Such a user takes the same path as a cluster of an earlier release.
+#[test]
+fn user_without_the_restore_commands_gets_whole_keys_and_a_warning_of_an_enabled_user() {
+    let (cluster, (_dir, file)) = (single(), place());
+    let mut client = cluster.client(1);
+    write_long_list(&mut client, "long");
+    run_all(&mut client, "KV.SET letters a\nKV.SET letters b\nSADD set a\nACL SETUSER ops off");
+    succeed(&cluster, &["backup", &file]);
+    run_all(&mut client, "FLUSHALL\nCONFIG SET maxmemory 20mb");
+    run_all(&mut client, "ACL SETUSER ops on >secret ~* +@all -kv.restore -kv.restorepart");
+    let mut command = program();
+    command.args(["restore", &file, "--port", &cluster.address(1).port().to_string()]);
+    command.env("KVORUM_CLI_USER", "ops").env("KVORUM_CLI_PASSWORD", "secret");
+    let output = command.output().unwrap();
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert!(output.status.success() && text.contains("\"ops\" is off in the backup"), "{text}");
+    assert_eq!(["LLEN long", "DBSIZE"].map(|it| ask(&mut client, it)), ["64", "3"]);
+    assert_eq!(words_of(&pairs(&run(&mut client, "KV.GET letters"))["values"]), "a b");
+    assert!(client.info("commandstats", "cmdstat_restore").is_ok(), "the requests were plain");
+}
+
+#[test]
+fn late_request_and_part_out_of_turn_do_nothing() {
+    let cluster = single();
+    let mut client = cluster.client(1);
+    let late = run(&mut client, "KV.RESTORE k a RAW BEFORE 1000");
+    assert_eq!((late.error_code(), ask(&mut client, "EXISTS k")), (Some("TRYAGAIN"), "0".into()));
+    for (request, reply) in [
+        ("KV.RESTOREPART k 0 b RAW", "0"),
+        ("KV.RESTORE k a RAW NX", "1"),
+        ("KV.RESTORE k a RAW NX", "0"),
+        ("KV.RESTORE k b RAW NXEQ", "0"),
+        ("KV.RESTORE k a RAW NXEQ PXAT 4102444800000", "0"),
+        ("KV.RESTORE k a RAW NXEQ", "1"),
+        ("KV.RESTOREPART k 1 b RAW", "1"),
+        ("KV.RESTOREPART k 1 b RAW", "0"),
+        ("GET k", "b"),
+        ("KV.RESTORE k a RAW PXAT 1", "1"),
+        ("EXISTS k", "0"),
+    ] {
+        assert_eq!(ask(&mut client, request), reply, "{request}");
+    }
+}
