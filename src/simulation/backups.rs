@@ -133,3 +133,119 @@ fn sharded_cluster_is_read_whole_or_not_at_all() {
         assert_eq!(read_rest(&mut client).unwrap().len(), 200);
     });
 }
+
+/// Starts a backup with `tolerance`, and returns its description and its strings.
+fn back_up_with(
+    cluster: &Cluster,
+    node: usize,
+    tolerance: &str,
+) -> (BTreeMap<String, Value>, BTreeMap<String, String>) {
+    until("a backup succeeds", WITHIN, || {
+        let mut client = connect(cluster, node);
+        let started = call(&mut client, &format!("KV.BACKUP START {tolerance}"))?;
+        Ok((pairs(&started), read_rest(&mut client)?))
+    })
+}
+
+fn await_refusal(cluster: &Cluster, node: usize, tolerance: &str, reason: &str) {
+    until("the backup is refused", WITHIN, || {
+        match call(&mut connect(cluster, node), format!("KV.BACKUP START {tolerance}").trim()) {
+            Err(why) if why.contains(reason) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
+}
+
+/// Leaves one of three nodes, which may also restart, and expects all keys and functions of it.
+fn check_stale_backup_of_last_node(options: Options, keyspace: Option<&str>) {
+    let mut cluster = Cluster::with(options);
+    cluster.await_settled();
+    if let Some(words) = keyspace {
+        let create = format!("KV.KEYSPACE CREATE bank: {words}");
+        until("the keyspace is created", WITHIN, || call(&mut connect(&cluster, 1), &create));
+    }
+    write_through(&cluster, 1, (0..20).flat_map(|it| [format!("bank:{it}"), format!("cart:{it}")]));
+    let library = "#!lua name=greet\nredis.register_function('hi', function() return 1 end)";
+    let loaded = connect(&cluster, 1).call(&["FUNCTION", "LOAD", library]).unwrap();
+    assert_eq!(loaded, Value::bulk("greet"));
+    // Nothing tells when the third replica of every group has the writes.
+    thread::sleep(Duration::from_secs(3));
+    let last = fastrand::usize(1..=3);
+    (1..=3).filter(|node| *node != last).for_each(|node| cluster.kill(node));
+    for restarts in [false, true] {
+        if restarts {
+            cluster.kill(last);
+            cluster.launch(last);
+            until("it listens", WITHIN, || {
+                Client::connect(cluster.address(last)).map_err(|why| why.to_string())
+            });
+        }
+        await_refusal(&cluster, last, "", "--allow-stale");
+        let (started, keys) = back_up_with(&cluster, last, "STALE");
+        assert_eq!(keys.len(), 40);
+        assert_eq!(started["libraries"], Value::Array(vec![Value::bulk(library)]));
+    }
+}
+
+fn at_level(r: usize, level: &str) -> Options {
+    Options::new(3, 3, r, 2).args(&format!("--level {level} --vnodes 4"))
+}
+
+#[test]
+fn last_node_gives_a_stale_backup_at_level_eventual() {
+    simulate(|| check_stale_backup_of_last_node(at_level(1, "eventual"), None));
+}
+
+#[test]
+fn last_node_gives_a_stale_backup_at_level_quorum() {
+    simulate(|| check_stale_backup_of_last_node(at_level(2, "quorum").together(), None));
+}
+
+#[test]
+fn last_node_gives_a_stale_backup_at_level_linear() {
+    simulate(|| check_stale_backup_of_last_node(at_level(2, "linear").together(), None));
+}
+
+#[test]
+fn last_node_gives_a_stale_backup_of_shards() {
+    simulate(|| check_stale_backup_of_last_node(at_level(2, "linear"), None));
+}
+
+#[test]
+fn last_node_gives_a_stale_backup_of_a_linear_keyspace() {
+    simulate(|| {
+        check_stale_backup_of_last_node(at_level(1, "eventual").together(), Some("LEVEL linear"))
+    });
+}
+
+#[test]
+fn stale_backup_reads_the_replica_with_the_newest_log() {
+    simulate(|| {
+        let mut cluster = Cluster::with(Options::new(5, 5, 3, 3).together().args("--level linear"));
+        write_through(&cluster, 1, ["old".to_owned()].into_iter());
+        cluster.partition(&[5], &[1, 2, 3, 4]);
+        write_through(&cluster, 1, ["new".to_owned()].into_iter());
+        thread::sleep(Duration::from_secs(1));
+        (2..=4).for_each(|node| cluster.kill(node));
+        await_refusal(&cluster, 1, "", "--allow-stale");
+        cluster.heal();
+        until("the newer replica is read", WITHIN, || match back_up_with(&cluster, 5, "STALE") {
+            (started, keys) if keys.len() == 2 => Ok(started),
+            other => Err(format!("{other:?}")),
+        });
+    });
+}
+
+#[test]
+fn keys_without_a_replica_are_left_out_only_of_a_partial_backup() {
+    simulate(|| {
+        let mut cluster = Cluster::with(Options::new(2, 1, 1, 1).args("--vnodes 8"));
+        cluster.await_settled();
+        write_through(&cluster, 1, (0..100).map(|number| format!("key:{number}")));
+        cluster.kill(2);
+        await_refusal(&cluster, 1, "STALE", "without n2; --allow-partial");
+        let (started, keys) = back_up_with(&cluster, 1, "PARTIAL");
+        assert!((20..80).contains(&keys.len()), "{}", keys.len());
+        assert!(started["warnings"].text().contains("lacks keys that cannot be read without n2"));
+    });
+}

@@ -43,6 +43,8 @@ pub struct TransferReport {
     skips_unsupported: bool,
     /// Whether a source that may lack writes is only a warning.
     pub allows_stale: bool,
+    /// Whether a backup may do without keys that no reachable node has.
+    pub allows_partial: bool,
     pub(super) is_stale: bool,
     started_at: Instant,
     shown_at: Instant,
@@ -70,6 +72,7 @@ impl TransferReport {
             display,
             skips_unsupported,
             allows_stale: false,
+            allows_partial: false,
             is_stale: false,
             started_at: now,
             shown_at: now,

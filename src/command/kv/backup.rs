@@ -38,5 +38,9 @@ pub const SPEC: Spec = Spec::new("kv.backup", -2, ExecKind::Session(SessionComma
                 "Begins a backup of the cluster on this connection; sent by `kvorum backup`",
             )
         }
-        .args(&[Arg::pure_token("stale", "STALE").optional()]),
+        .args(&[Arg::oneof(
+            "tolerance",
+            &[Arg::pure_token("stale", "STALE"), Arg::pure_token("partial", "PARTIAL")],
+        )
+        .optional()]),
     ]);

@@ -3,6 +3,8 @@
 //! ```text
 //! request   kind u8 │ number v │ flag u8 │ { item v } …                       (v = varint)
 //! block     keys v │ ends a key u8 │ compressed bytes                         none: empty
+//! ranks     { state u8 │ term v │ index v } …                                 one for each vnode
+//! values    { length v │ bytes } …
 //! ```
 
 use crate::base::id::{NodeId, VnodeId};
@@ -34,6 +36,56 @@ pub(super) enum BackupRequest {
     },
     /// The backup that began at this time is stored.
     Done(UnixMs),
+    /// The reply is the rank of the member's copy of each of these vnodes.
+    Rank(Vec<VnodeId>),
+    /// The reply is the values in the member's copy of this hash.
+    Values(CatalogKey),
+}
+
+/// A hash that a backup reads before its keys.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum CatalogKey {
+    Libraries = 0,
+    RestoreMarker = 1,
+}
+
+/// How much of a vnode a member has, from worst to best.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub(super) enum CopyState {
+    #[default]
+    Absent = 0,
+    /// It may have lost any key.
+    Damaged = 1,
+    /// It may have lost its last writes.
+    Behind = 2,
+    Intact = 3,
+}
+
+/// Orders the copies of a vnode: the greatest is the best.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub(super) struct CopyRank {
+    pub(super) state: CopyState,
+    /// In a group, the term and the index of the last entry.
+    pub(super) last_entry: (u64, u64),
+}
+
+impl CopyRank {
+    pub(super) fn encode(self, out: &mut Vec<u8>) {
+        out.put_u8(self.state as u8);
+        out.put_varint(self.last_entry.0);
+        out.put_varint(self.last_entry.1);
+    }
+
+    pub(super) fn decode(at: &mut Cursor<'_>) -> Result<CopyRank, WireError> {
+        let state = match at.u8()? {
+            0 => CopyState::Absent,
+            1 => CopyState::Damaged,
+            2 => CopyState::Behind,
+            3 => CopyState::Intact,
+            _ => return Err(WireError::Malformed("state of a copy")),
+        };
+        Ok(CopyRank { state, last_entry: (at.varint()?, at.varint()?) })
+    }
 }
 
 impl BackupRequest {
@@ -47,6 +99,8 @@ impl BackupRequest {
             Self::Keep { id } => (3, *id, false, Vec::new()),
             Self::End { id } => (4, *id, false, Vec::new()),
             Self::Done(time) => (5, time.0, false, Vec::new()),
+            Self::Rank(vnodes) => (6, 0, false, vnodes.iter().map(|vnode| vnode.0).collect()),
+            Self::Values(key) => (7, *key as u64, false, Vec::new()),
         };
         let mut out = vec![kind];
         out.put_varint(number);
@@ -68,6 +122,9 @@ impl BackupRequest {
             3 => Self::Keep { id },
             4 => Self::End { id },
             5 => Self::Done(UnixMs(id)),
+            6 => Self::Rank(items.into_iter().map(VnodeId).collect()),
+            7 if id == 0 => Self::Values(CatalogKey::Libraries),
+            7 if id == 1 => Self::Values(CatalogKey::RestoreMarker),
             _ => return Err(WireError::Malformed("kind")),
         })
     }
@@ -94,13 +151,16 @@ mod tests {
     #[test]
     fn requests_and_blocks_have_their_layout() {
         let begin = BackupRequest::Begin { id: 9, vnodes: vec![VnodeId(300)], allows_stale: true };
-        let cases: [(_, &[u8]); 6] = [
+        let cases: [(_, &[u8]); 9] = [
             (BackupRequest::Drain(vec![NodeId(2), NodeId(3)]), b"\0\0\0\x02\x03"),
             (begin, b"\x01\x09\x01\xac\x02"),
             (BackupRequest::Read { id: 9 }, b"\x02\x09\0"),
             (BackupRequest::Keep { id: 9 }, b"\x03\x09\0"),
             (BackupRequest::End { id: 9 }, b"\x04\x09\0"),
             (BackupRequest::Done(UnixMs(7)), b"\x05\x07\0"),
+            (BackupRequest::Rank(vec![VnodeId(4)]), b"\x06\0\0\x04"),
+            (BackupRequest::Values(CatalogKey::Libraries), b"\x07\0\0"),
+            (BackupRequest::Values(CatalogKey::RestoreMarker), b"\x07\x01\0"),
         ];
         for (request, bytes) in cases {
             assert_eq!(request.encode(), bytes);
@@ -109,5 +169,9 @@ mod tests {
         let block = KeyBlock { compressed: b"abc".into(), keys: 5, ends_key: true };
         assert_eq!(encode_block(&block), b"\x05\x01abc");
         assert_eq!(decode_block(b"\x05\x01abc"), Ok(block));
+        let (rank, mut bytes) = (CopyRank { state: CopyState::Intact, last_entry: (2, 9) }, vec![]);
+        rank.encode(&mut bytes);
+        assert_eq!(bytes, b"\x03\x02\x09");
+        assert_eq!(CopyRank::decode(&mut Cursor::new(&bytes)), Ok(rank));
     }
 }

@@ -8,8 +8,12 @@
 //! A vnode's *source* is its coordinator or leader. A transaction has one coordinator, so it is whole
 //! at that node's instant. The source has every write that was acknowledged before the run: each member
 //! has delivered its stream and hints, and the vnode is settled. A leader instead waits as for a read.
+//! A backup that tolerates it reads a vnode without either from the best copy that it can reach.
 
+mod backlog;
+mod encoder;
 mod message;
+mod plan;
 pub(crate) mod run;
 mod source;
 
@@ -21,20 +25,33 @@ use crate::base::time::UnixMs;
 use crate::runtime::lock::Mutex;
 use crate::storage::node_state::NodeState;
 
+use backlog::BacklogUsage;
 use source::Capture;
 
 /// The kind of report as which the nodes send these requests.
 pub(crate) const REPORT_KIND: &[u8] = b"backup";
 
+/// What a backup may lack, rather than fail.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum BackupTolerance {
+    Nothing,
+    /// The last writes, and the keys that a restore has yet to write.
+    Stale,
+    /// Also the keys of which no intact copy is reachable.
+    Partial,
+}
+
 /// This node's parts of the running backups, and the time of the last good one.
 pub(crate) struct Backups {
     captures: Mutex<BTreeMap<u64, Arc<Capture>>>,
+    backlogs: Arc<BacklogUsage>,
     last_ms: AtomicU64,
 }
 
 impl Backups {
     pub(super) fn new(state: &NodeState) -> Backups {
-        Backups { captures: Mutex::default(), last_ms: AtomicU64::new(state.last_backup().0) }
+        let last_ms = AtomicU64::new(state.last_backup().0);
+        Backups { captures: Mutex::default(), backlogs: Arc::default(), last_ms }
     }
 
     /// When the last good backup began, of those that this node was told of; 0 without any.

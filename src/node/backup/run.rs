@@ -1,10 +1,11 @@
-//! A backup on the node of its client: chooses the sources, and reads from them in turn.
+//! A backup on the node of its client: starts the sources, and reads from them in turn.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::id::{MemberIndex, NodeId, VnodeId};
+use crate::base::id::{NodeId, VnodeId};
+use crate::base::restore_marker::{RESTORE_MARKER, finishing_command};
 use crate::base::time::UnixMs;
 use crate::base::wire::Cursor;
 use crate::coordinator::reachability::Reachability;
@@ -14,14 +15,14 @@ use crate::node::common::clock;
 use crate::resp::decode::decode;
 use crate::resp::reply::Protocol;
 use crate::resp::value::RespValue;
-use crate::ring::contract::majority;
 use crate::runtime::task::{Task, spawn};
 use crate::runtime::time::{Instant, sleep};
 use crate::transfer::backup::records::KeyBlock;
 
-use super::REPORT_KIND;
-use super::message::{BackupRequest, decode_block};
-use super::source::IDLE_MAX;
+use super::message::{BackupRequest, CatalogKey, decode_block};
+use super::plan::BackupPlan;
+use super::source::{IDLE_MAX, INVALID_REQUEST};
+use super::{BackupTolerance, REPORT_KIND};
 
 /// How long a member has for a request. It may wait for a script or for its disk.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(55);
@@ -38,16 +39,23 @@ pub(crate) struct BackupRun {
     pub(crate) keys: u64,
     /// Why acknowledged writes may be missing.
     pub(crate) warnings: BTreeSet<String>,
+    /// The function libraries, for a stale backup: FUNCTION DUMP may need a majority.
+    pub(crate) libraries: Option<Vec<Vec<u8>>>,
 }
 
 impl BackupRun {
-    /// Takes the instants. With `allows_stale`, a reason why writes may be missing is only a warning.
-    pub(crate) async fn start(node: Arc<Node>, allows_stale: bool) -> Result<BackupRun, String> {
-        let (id, began_at, mut warnings) = (fastrand::u64(..), clock::now(), BTreeSet::new());
-        let (asked_at, plan) = (Instant::now(), node.plan_backup(allows_stale, &mut warnings)?);
-        let sources: Vec<NodeId> = plan.keys().copied().collect();
+    /// Takes the instants. A reason why writes may be missing is only a warning within `tolerance`.
+    pub(crate) async fn start(
+        node: Arc<Node>,
+        tolerance: BackupTolerance,
+    ) -> Result<BackupRun, String> {
+        let (id, began_at, asked_at) = (fastrand::u64(..), clock::now(), Instant::now());
+        let allows_stale = tolerance >= BackupTolerance::Stale;
+        let mut plan = BackupPlan::new(&node, tolerance).await?;
+        let mut warnings = std::mem::take(&mut plan.warnings);
+        let sources: Vec<NodeId> = plan.sources.keys().copied().collect();
         let is_streamed = |vnode: &VnodeId| !node.executor.groups.contains(*vnode);
-        let streamed = plan.iter().filter(|(_, vnodes)| vnodes.iter().any(is_streamed));
+        let streamed = plan.sources.iter().filter(|(_, vnodes)| vnodes.iter().any(is_streamed));
         let streamed: Vec<NodeId> = streamed.map(|(source, _)| *source).collect();
         let members = node.reachable_members().into_iter().filter(|_| !streamed.is_empty());
         let drain = |member| (member, BackupRequest::Drain(streamed.clone()));
@@ -70,14 +78,67 @@ impl BackupRun {
                 }
             }
         }));
-        let sources = sources.into();
-        let mut run = BackupRun { node, id, began_at, sources, keepalive, keys: 0, warnings };
+        let (sources, libraries) = (sources.into(), None);
+        let mut run =
+            BackupRun { node, id, began_at, sources, keepalive, keys: 0, warnings, libraries };
+        // Before and after the instants, since a restore may end or begin in between.
+        run.check_restores(&plan, allows_stale).await?;
         let begin = |(source, vnodes)| (source, BackupRequest::Begin { id, vnodes, allows_stale });
-        let begun = run.node.ask_each(plan.into_iter().map(begin));
-        for (_, keys) in run.node.executor.with_shards_locked(asked_at, begun).await? {
+        let begun = run.node.ask_each(plan.sources.clone().into_iter().map(begin));
+        let begun = match plan.has_leaderless_shard {
+            true => begun.await,
+            false => run.node.executor.with_shards_locked(asked_at, begun).await?,
+        };
+        for (_, keys) in begun {
             run.keys = run.keys.saturating_add(Cursor::new(&keys?).varint().unwrap_or(0));
         }
+        run.check_restores(&plan, allows_stale).await?;
+        if allows_stale {
+            run.libraries = run.read_values(&plan, CatalogKey::Libraries).await?;
+        }
         Ok(run)
+    }
+
+    /// The values of a hash, as its source has them. `None` if that runs an earlier release.
+    async fn read_values(
+        &self,
+        plan: &BackupPlan,
+        key: CatalogKey,
+    ) -> Result<Option<Vec<Vec<u8>>>, String> {
+        let Some(source) = plan.source_of(self.node.cluster.vnode_of(key.stored())) else {
+            return Ok(Some(Vec::new()));
+        };
+        let reply = match self.node.ask(source, BackupRequest::Values(key)).await {
+            Err(why) if why.starts_with(INVALID_REQUEST) => return Ok(None),
+            reply => reply?,
+        };
+        let (mut at, mut values) = (Cursor::new(&reply), Vec::new());
+        while !at.is_empty() {
+            values.push(at.bytes().map_err(|why| format!("ERR {source}: {why}"))?.to_vec());
+        }
+        Ok(Some(values))
+    }
+
+    /// Rejects a cluster that is half restored: its backup would look complete, and replace good ones.
+    async fn check_restores(
+        &mut self,
+        plan: &BackupPlan,
+        allows_stale: bool,
+    ) -> Result<(), String> {
+        const UNFINISHED: &str = "a restore is running or has broken off, so keys are missing";
+        let restores = self.read_values(plan, CatalogKey::RestoreMarker).await?;
+        match restores.unwrap_or_default().first() {
+            None => {}
+            Some(_) if allows_stale => _ = self.warnings.insert(UNFINISHED.into()),
+            Some(restore) => {
+                return Err(format!(
+                    "ERR {UNFINISHED}. Finish it with `{}`, or give it up with `DEL \
+                     {RESTORE_MARKER}`; --allow-stale takes what there is",
+                    finishing_command(restore)
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// The next block; `None` after the last. After an error, blocks may be missing.
@@ -122,57 +183,11 @@ fn without_code(line: &str) -> &str {
     line.split_once(' ').map_or(line, |(_, text)| text)
 }
 
-fn list(nodes: &[NodeId]) -> String {
-    nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
-}
-
 type MemberReply = Result<Vec<u8>, String>;
 
 impl Node {
-    /// The vnodes of each source.
-    fn plan_backup(
-        &self,
-        allows_stale: bool,
-        warnings: &mut BTreeSet<String>,
-    ) -> Result<BTreeMap<NodeId, Vec<VnodeId>>, String> {
-        let (routes, mut plan) = (&self.cluster.routes, BTreeMap::<_, Vec<_>>::new());
-        let version = routes.version();
-        for vnode in self.cluster.used_vnodes() {
-            let replicas = routes.all_replicas(vnode);
-            let is_absent = |peer: &&_| !routes.reachability(**peer).is_quorum_eligible();
-            let absent = replicas.iter().filter(is_absent).map(|&peer| routes.node(peer));
-            let mut absent: Vec<NodeId> = absent.collect();
-            absent.sort_unstable();
-            let Some(source) = self.executor.router.leader_or_coordinator(vnode) else {
-                let missing = if absent.is_empty() { "a leader".into() } else { list(&absent) };
-                return Err(format!("TRYAGAIN some keys cannot be read without {missing}"));
-            };
-            plan.entry(source).or_default().push(vnode);
-            let copies = usize::from(self.cluster.strictest_at(vnode).w_min());
-            let may_hide_writes = |group: &[MemberIndex]| {
-                group.iter().filter(is_absent).count() >= copies.min(group.len())
-            };
-            if !routes.quorum_groups(vnode).any(may_hide_writes)
-                || self.executor.groups.contains(vnode)
-            {
-                continue;
-            }
-            let text = format!("the last writes of some keys may be only on {}", list(&absent));
-            let has_majority =
-                replicas.len() - absent.len() >= majority(replicas.len() as u8).into();
-            if !has_majority && !allows_stale {
-                return Err(format!("TRYAGAIN {text}; --allow-stale does without them"));
-            }
-            warnings.insert(text);
-        }
-        match routes.version() == version {
-            true => Ok(plan),
-            false => Err("TRYAGAIN the coordinators are changing".into()),
-        }
-    }
-
     /// This node, and the members that it has not declared dead.
-    fn reachable_members(&self) -> Vec<NodeId> {
+    pub(super) fn reachable_members(&self) -> Vec<NodeId> {
         let routes = &self.cluster.routes;
         let peers =
             self.cluster.peers().filter(|&it| routes.reachability(it) != Reachability::Down);
@@ -180,7 +195,7 @@ impl Node {
     }
 
     /// Sends the requests at once, and returns the replies.
-    async fn ask_each(
+    pub(super) async fn ask_each(
         self: &Arc<Node>,
         requests: impl Iterator<Item = (NodeId, BackupRequest)>,
     ) -> Vec<(NodeId, MemberReply)> {

@@ -8,22 +8,32 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tracing::warn;
 
+use crate::anti_entropy::recovery::LossExtent;
 use crate::base::id::{NodeId, VnodeId};
+use crate::base::restore_marker::RESTORE_MARKER;
 use crate::base::time::UnixMs;
 use crate::base::wire::WireWrite;
+use crate::linear::replica::GroupRoute;
 use crate::node::Node;
 use crate::node::common::clock;
+use crate::node::common::function_cache::LIBRARIES_KEY;
 use crate::resp::reply::Reply;
-use crate::runtime::task::{RuntimeHandle, spawn, spawn_blocking};
-use crate::runtime::thread;
+use crate::runtime::task::{spawn, spawn_blocking};
 use crate::runtime::time::sleep;
 use crate::storage::store::point_in_time::PointInTime;
-use crate::transfer::backup::records::{KeyBlock, KeyEncoder};
+use crate::transfer::backup::create::SOURCE_FAILED;
+use crate::transfer::backup::records::KeyBlock;
+use crate::value::view::ValueKind;
 
-use super::message::{BackupRequest, encode_block};
+use super::backlog::BlockBacklog;
+use super::encoder::spawn_encoder;
+use super::message::{BackupRequest, CatalogKey, CopyRank, CopyState, encode_block};
 
 /// A capture ends if no request for it arrives for this long.
 pub(super) const IDLE_MAX: Duration = Duration::from_secs(30);
+
+/// How the reply to a request of a later release begins.
+pub(super) const INVALID_REQUEST: &str = "ERR invalid request for a backup";
 
 /// Each one costs every write a copy of its key.
 const CAPTURES_MAX: usize = 4;
@@ -46,7 +56,7 @@ impl Node {
                 Ok(bytes) => reply.bulk(&bytes),
                 Err(line) => reply.error(line),
             },
-            Err(why) => reply.error(format!("ERR invalid request for a backup: {why}")),
+            Err(why) => reply.error(format!("{INVALID_REQUEST}: {why}")),
         }
         reply.bytes.to_vec()
     }
@@ -66,13 +76,15 @@ impl Node {
             BackupRequest::Read { id } => {
                 match self.capture(id)?.blocks.lock().await.recv().await {
                     Some(Ok(block)) => reply = block.as_ref().map(encode_block).unwrap_or_default(),
-                    Some(Err(why)) => return Err(format!("ERR {me} cannot read its keys: {why}")),
+                    Some(Err(why)) => return Err(format!("ERR {me} {SOURCE_FAILED}: {why}")),
                     None => return Err(format!("ERR {me} has failed to read its keys")),
                 }
             }
             BackupRequest::Keep { id } => drop(self.capture(id)?),
             BackupRequest::End { id } => drop(self.backups.captures.lock().remove(&id)),
             BackupRequest::Done(time) => self.record_backup(time).await,
+            BackupRequest::Rank(vnodes) => self.rank_copies(&vnodes, &mut reply),
+            BackupRequest::Values(key) => reply = self.read_hash(key.stored()).await?,
         }
         Ok(reply)
     }
@@ -102,8 +114,13 @@ impl Node {
             let own: Vec<_> =
                 vnodes.extract_if(.., |vnode| group.spec.vnodes.contains(&vnode.0)).collect();
             if !own.is_empty() {
-                let executor = self.executor.clone();
-                reads.push(spawn(async move { executor.read_group_instant(&group, own).await }));
+                let node = self.clone();
+                reads.push(spawn(async move {
+                    match allows_stale && group.route() == GroupRoute::Down {
+                        true => node.linear.read_replica(group.spec.id, own).await,
+                        false => node.executor.read_group_instant(&group, own).await,
+                    }
+                }));
             }
         }
         for read in reads {
@@ -125,33 +142,81 @@ impl Node {
         Ok(parts)
     }
 
-    /// Whether this node serves `vnode`, and knows of no write that it lacks.
+    /// Whether this node serves `vnode`, and knows of no write that it lacks. Any copy will do for
+    /// a stale backup, whose plan has compared them.
     fn is_whole(&self, vnode: VnodeId, allows_stale: bool) -> bool {
+        match self.state_of_copy(vnode) {
+            CopyState::Absent => false,
+            _ if allows_stale => true,
+            state => state == CopyState::Intact && !self.cluster.unsettled.contains(vnode),
+        }
+    }
+
+    /// What this node has of a vnode that is in no group.
+    fn state_of_copy(&self, vnode: VnodeId) -> CopyState {
         let routes = &self.cluster.routes;
-        vnode.0 < routes.vnodes()
-            && !self.engine.is_loading()
-            && routes.is_serving(vnode, routes.me())
-            && routes.reachability(routes.me()).is_quorum_eligible()
-            && (allows_stale || !self.cluster.unsettled.contains(vnode))
+        if vnode.0 >= routes.vnodes()
+            || self.engine.is_loading()
+            || !routes.is_serving(vnode, routes.me())
+        {
+            return CopyState::Absent;
+        }
+        if routes.reachability(routes.me()).is_quorum_eligible() {
+            return CopyState::Intact;
+        }
+        match self.cluster.unsettled.read(|pending| pending.recovery().loss(vnode)) {
+            Some(LossExtent::Anything) => CopyState::Damaged,
+            Some(LossExtent::Tail) | None => CopyState::Behind,
+        }
+    }
+
+    /// Encodes the rank of this node's copy of each of `vnodes`.
+    fn rank_copies(&self, vnodes: &[VnodeId], reply: &mut Vec<u8>) {
+        let views = self.linear.views();
+        for &vnode in vnodes {
+            let rank = match views.iter().find(|view| view.spec.vnodes.contains(&vnode.0)) {
+                None => CopyRank { state: self.state_of_copy(vnode), last_entry: (0, 0) },
+                Some(view) if view.is_loading || view.last.0 == 0 => CopyRank::default(),
+                Some(view) => CopyRank {
+                    state: CopyState::Intact,
+                    last_entry: (view.last_term.0, view.last.0),
+                },
+            };
+            rank.encode(reply);
+        }
+    }
+
+    /// Encodes the values in this node's copy of a hash.
+    async fn read_hash(&self, key: &'static [u8]) -> Result<Vec<u8>, String> {
+        let (me, vnode) = (self.cluster.id(), self.cluster.vnode_of(key));
+        let store = match self.executor.groups.of_vnode(vnode) {
+            Some(group) => group.executor().map(|executor| executor.engine.store.clone()),
+            None => (!self.engine.is_loading()).then(|| self.engine.store.clone()),
+        };
+        let store = store.ok_or_else(|| format!("TRYAGAIN {me} is loading its log"))?;
+        let read = spawn_blocking(move || {
+            let (now, mut reply) = (clock::now(), Vec::new());
+            if let Some(entry) = store.load_entry(vnode, key, now)? {
+                for hash in
+                    entry.collection_views(now).iter().filter(|it| it.kind() == ValueKind::Hash)
+                {
+                    hash.members().for_each(|field| reply.put_bytes(&field.value));
+                }
+            }
+            Ok(reply)
+        });
+        read.await.unwrap_or_else(Err).map_err(|why| format!("ERR {me} {SOURCE_FAILED}: {why}"))
     }
 
     fn start_capture(self: &Arc<Node>, id: u64, parts: Vec<PointInTime>) -> Result<(), String> {
         let (me, (sender, blocks)) = (self.cluster.id(), mpsc::channel(BLOCKS_AHEAD));
-        let runtime = RuntimeHandle::current();
-        let encode = move || {
-            thread::lower_priority();
-            let send =
-                |item| runtime.block_on(sender.send(item)).map_err(|_| io::ErrorKind::BrokenPipe);
-            let encoded = encode_keys(parts, |block| Ok(send(Ok(Some(block)))?));
-            // Nothing waits for this if the backup has ended.
-            let _ = send(encoded.map(|()| None));
-        };
-        thread::spawn("kvorum-backup", encode)
-            .map_err(|why| format!("ERR {me} cannot start a thread: {why}"))?;
         let mut captures = self.backups.captures.lock();
         if captures.len() >= CAPTURES_MAX {
             return Err(format!("TRYAGAIN {me} is busy with {CAPTURES_MAX} other backups"));
         }
+        let backlog = BlockBacklog::new(&self.engine, &self.backups.backlogs, sender);
+        spawn_encoder(parts, backlog)
+            .map_err(|why| format!("ERR {me} cannot start a thread: {why}"))?;
         captures.insert(id, Arc::new(Capture { blocks: blocks.into(), is_used: true.into() }));
         let node = self.clone();
         spawn(async move {
@@ -180,17 +245,12 @@ impl Node {
     }
 }
 
-fn encode_keys(
-    parts: Vec<PointInTime>,
-    emit: impl FnMut(KeyBlock) -> io::Result<()>,
-) -> io::Result<()> {
-    let mut encoder = KeyEncoder::new(emit);
-    for mut part in parts {
-        let now = part.now;
-        while part.read(|key, record| encoder.write(key, record, now))? {
-            // On a busy machine, a client then waits for one step instead of a whole time slice.
-            thread::yield_now();
+impl CatalogKey {
+    /// Its name in the store.
+    pub(super) fn stored(self) -> &'static [u8] {
+        match self {
+            CatalogKey::Libraries => &LIBRARIES_KEY,
+            CatalogKey::RestoreMarker => RESTORE_MARKER.as_bytes(),
         }
     }
-    encoder.flush()
 }

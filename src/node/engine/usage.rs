@@ -11,6 +11,9 @@ use crate::storage::log::disk::{DiskSpace, local_disk};
 use super::Engine;
 use super::maintenance::resident_bytes;
 
+/// `maxdisk` divided by this is left for preallocated segments and the copies of compaction.
+const HEADROOM_DIVISOR: u64 = 8;
+
 /// Usage of the file system of `dir`.
 fn disk_usage(dir: &Path) -> ResourceUsage {
     let DiskSpace { used, free } = local_disk().space(dir).unwrap_or_default();
@@ -28,6 +31,17 @@ impl Engine {
         let groups = self.attached();
         let stores = groups.iter().map(|group| &group.store).chain([&self.store]);
         stores.map(|store| disk_claim(store.stored(|_| true), store.page_stats().0)).sum()
+    }
+
+    /// By how much the node's files may grow within `maxdisk`.
+    pub(in crate::node) fn spare_disk_bytes(&self) -> u64 {
+        match self.data_limits().disk {
+            0 => u64::MAX,
+            limit => {
+                let used = self.persistence().log_bytes + self.memory().paged;
+                limit.saturating_sub(limit / HEADROOM_DIVISOR + used)
+            }
+        }
     }
 
     /// Measures memory and disk usage. Call periodically.

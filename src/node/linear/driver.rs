@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 use tracing::{error, info};
 
 use crate::base::fsync::FsyncPolicy;
-use crate::base::id::NodeId;
+use crate::base::id::{NodeId, VnodeId};
 use crate::base::time::{MonotonicMs, UnixMs};
 use crate::linear::held::Ticket;
 use crate::linear::lane::{Keep, StoredEntries};
@@ -37,11 +37,12 @@ use crate::runtime::task::{Task, consume_budget, spawn, spawn_blocking};
 use crate::runtime::time::{Instant, sleep, sleep_until};
 use crate::storage::log::disk::is_disk_full;
 use crate::storage::log::group_commit::yield_to_queue;
+use crate::storage::store::point_in_time::PointInTime;
 
 use super::catch_up::{CopyOffer, LaneCopies, read_stored};
 use super::copy_message::CopyMessage;
 use super::link::{GroupChannel, GroupLinks, Urgency};
-use super::store::{GroupStore, StoreLoader, spare_disk_bytes};
+use super::store::{GroupStore, StoreLoader};
 use super::stored::PlacedSeal;
 use super::view::GroupView;
 
@@ -84,6 +85,8 @@ pub(super) enum GroupEvent {
     /// Hand leadership to another voter; with `true`, for good. The answer is whether that began.
     Transfer(bool, oneshot::Sender<bool>),
     Recover(oneshot::Sender<Result<NodeId, String>>),
+    /// Take an instant of these vnodes between two entries, if the group has no leader.
+    ReadReplica(Vec<VnodeId>, oneshot::Sender<PointInTime>),
     Stop,
 }
 
@@ -377,6 +380,13 @@ impl GroupDriver {
                 let _ = answer.send(self.replica.transfer_leadership(now.0));
             }
             GroupEvent::Recover(answer) => _ = answer.send(self.feed(now, Replica::recover)),
+            GroupEvent::ReadReplica(vnodes, answer) => {
+                let is_down = self.replica.route(now.0) == GroupRoute::Down;
+                if let Some(GroupStore { executor, .. }) = self.store.as_ref().filter(|_| is_down) {
+                    let _one = executor.local.lock_exclusive_if_multi(&vnodes);
+                    let _ = answer.send(PointInTime::begin(&executor.engine.store, &vnodes, now.1));
+                }
+            }
             GroupEvent::Copy(..) | GroupEvent::Stop => {}
         }
     }
@@ -509,7 +519,7 @@ impl GroupDriver {
                 let done = move |result| handle.post(GroupEvent::CopyFetched(offer, result));
                 let StoreLoader { node, files, .. } = &self.handle.loader;
                 let size_max = if self.replica.can_vacate() {
-                    spare_disk_bytes(&node.engine)
+                    node.engine.spare_disk_bytes()
                 } else {
                     u64::MAX
                 };

@@ -21,7 +21,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tracing::{debug, warn};
 
-use crate::base::id::NodeId;
+use crate::base::id::{NodeId, VnodeId};
 use crate::linear::message::Message;
 use crate::linear::replica::GroupRoute;
 use crate::meta::document::TopologyDocument;
@@ -30,6 +30,7 @@ use crate::ring::topology::groups::GroupId;
 use crate::runtime::lock::{Mutex, RwLock};
 use crate::runtime::task::{Task, TaskSet, spawn, spawn_blocking};
 use crate::runtime::time::{Instant, Ticker, sleep};
+use crate::storage::store::point_in_time::PointInTime;
 
 use super::cluster::keyspace_summary::KeyspaceSummary;
 use super::common::options::Options;
@@ -292,6 +293,18 @@ impl LinearService {
                 "UNCERTAIN {chosen} was asked to lead, but does not yet: see INFO linear"
             )),
         }
+    }
+
+    /// An instant of this node's replica of a group without a leader, committed or not. `None` if
+    /// the group has a leader, or no replica is loaded.
+    pub(super) async fn read_replica(
+        &self,
+        group: GroupId,
+        vnodes: Vec<VnodeId>,
+    ) -> Option<PointInTime> {
+        let (answer, instant) = oneshot::channel();
+        self.driver(group).ok()?.post(GroupEvent::ReadReplica(vnodes, answer));
+        instant.await.ok()
     }
 
     // ---- shutdown ----

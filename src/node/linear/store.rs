@@ -45,9 +45,6 @@ const COMPACTED_SIZE_MIN: u64 = 80 << 20;
 /// least by this much.
 const RETAINED_SIZE_MIN: u64 = 512 << 20;
 
-/// `maxdisk` divided by this is left for preallocated segments and the copies of compaction.
-const HEADROOM_DIVISOR: u64 = 8;
-
 /// A loaded replica.
 #[derive(Clone)]
 pub(super) struct GroupStore {
@@ -74,18 +71,7 @@ impl GroupStore {
         let size_min = COMPACTED_SIZE_MIN.min(store.disk_per_lane() / 4);
         let compacted = (store.stored(|_| true) * 5 / 2).max(size_min);
         let retained = self.log.lane_bytes(0).saturating_sub(compacted);
-        retained > compacted.max(RETAINED_SIZE_MIN) || retained > 0 && spare_disk_bytes(node) == 0
-    }
-}
-
-/// By how much the files of `node` may grow within `maxdisk`.
-pub(super) fn spare_disk_bytes(node: &Engine) -> u64 {
-    match node.data_limits().disk {
-        0 => u64::MAX,
-        limit => {
-            let used = node.persistence().log_bytes + node.memory().paged;
-            limit.saturating_sub(limit / HEADROOM_DIVISOR + used)
-        }
+        retained > compacted.max(RETAINED_SIZE_MIN) || retained > 0 && node.spare_disk_bytes() == 0
     }
 }
 

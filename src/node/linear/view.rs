@@ -25,6 +25,8 @@ pub(crate) struct GroupView {
     /// The last entry and the commit index of this replica.
     pub(crate) last: LogIndex,
     pub(crate) commit: LogIndex,
+    /// The term of that last entry.
+    pub(crate) last_term: Term,
     /// Entries by which this replica is behind the leader; on the leader, the slowest replica.
     pub(crate) lag: u64,
     pub(crate) has_amnesia: bool,
@@ -59,6 +61,7 @@ impl GroupView {
             term: Term(0),
             last: LogIndex(0),
             commit: LogIndex(0),
+            last_term: Term(0),
             lag: 0,
             has_amnesia: false,
             is_stalled: false,
@@ -96,7 +99,7 @@ impl GroupView {
             _ if self.leader.is_some() => "follower",
             _ => "candidate",
         };
-        (self.last, self.commit) = (own.last.index, own.commit);
+        (self.last, self.last_term, self.commit) = (own.last.index, own.last.term, own.commit);
         let is_replica = self.role != "none";
         let behind =
             if is_replica { newest.last.index.0.saturating_sub(own.last.index.0) } else { 0 };

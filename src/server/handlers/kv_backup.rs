@@ -10,6 +10,7 @@ use crate::command::spec::error::CommandError;
 use crate::command::spec::handler::BackupStep;
 use crate::command::spec::parse::is_keyword;
 use crate::node::Node;
+use crate::node::backup::BackupTolerance;
 use crate::node::backup::run::BackupRun;
 use crate::node::common::Submitted;
 use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
@@ -36,9 +37,10 @@ pub(super) fn run(
     args: &[&[u8]],
     out: &mut Reply,
 ) {
-    let allows_stale = match args[2..] {
-        [] => false,
-        [word] if is_keyword(word, "stale") => true,
+    let tolerance = match args[2..] {
+        [] => BackupTolerance::Nothing,
+        [word] if is_keyword(word, "stale") => BackupTolerance::Stale,
+        [word] if is_keyword(word, "partial") => BackupTolerance::Partial,
         _ => return out.error(CommandError::Syntax.line()),
     };
     let calls = session.backup.get_or_insert_with(|| {
@@ -48,7 +50,7 @@ pub(super) fn run(
     });
     let (position, protocol) = (session.replies.reserve(), session.protocol);
     // The task runs as long as the session has this sender.
-    let _ = calls.send(BackupCall { step, allows_stale, position, protocol });
+    let _ = calls.send(BackupCall { step, tolerance, position, protocol });
     session.track_pending(Submitted::Pending, ExpectedReply::Read);
 }
 
@@ -86,7 +88,7 @@ async fn answer(
 ) -> Result<RespValue, String> {
     match (call.step, run.take().filter(|_| call.step != BackupStep::Start)) {
         (BackupStep::Start, _) => {
-            let started = BackupRun::start(node.clone(), call.allows_stale).await?;
+            let started = BackupRun::start(node.clone(), call.tolerance).await?;
             Ok(describe(node, run.insert(started)))
         }
         (BackupStep::Next, Some(mut running)) => {
@@ -111,5 +113,6 @@ fn describe(node: &Node, run: &BackupRun) -> RespValue {
         ("keyspaces", RespValue::array(node.keyspace_definitions().into_iter().map(words))),
         ("keys", integer(run.keys)),
         ("warnings", RespValue::array(run.warnings.iter().cloned().map(RespValue::bulk))),
+        ("libraries", run.libraries.clone().map_or(RespValue::Null, words)),
     ])
 }

@@ -48,6 +48,7 @@ use crate::config::settings::Settings;
 use crate::coordinator::blocked_queue::UnblockReason;
 use crate::coordinator::quorum::QuorumOverride;
 use crate::net::stream::{Stream, StreamWriter};
+use crate::node::backup::BackupTolerance;
 use crate::node::common::batch::Batch;
 use crate::node::common::clock;
 use crate::node::common::reply_queue::ReplyQueue;
@@ -107,7 +108,7 @@ pub(super) enum ReplyMode {
 #[derive(Debug)]
 pub(super) struct BackupCall {
     pub(super) step: BackupStep,
-    pub(super) allows_stale: bool,
+    pub(super) tolerance: BackupTolerance,
     pub(super) position: u64,
     pub(super) protocol: Protocol,
 }

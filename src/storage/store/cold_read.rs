@@ -136,6 +136,23 @@ impl Store {
         }
     }
 
+    /// The full state of a key, which is loaded if it is cold. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// The value cannot be read.
+    pub fn load_entry(&self, vnode: VnodeId, key: &[u8], now: UnixMs) -> io::Result<Option<Entry>> {
+        loop {
+            if let LoadOutcome::Failed(why) = self.load(vnode, key, now, ReadMode::Blocking) {
+                return Err(why);
+            }
+            let hot = self
+                .read(vnode, now, |keys| keys.cold_record(key).is_none().then(|| keys.entry(key)));
+            if let Some(entry) = hot {
+                return Ok(entry);
+            }
+        }
+    }
+
     /// Reads the record of a key that was cold when it was listed, without making it hot. Blocks on
     /// disk I/O.
     ///

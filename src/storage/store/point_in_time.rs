@@ -9,11 +9,13 @@
 //! changed or created since.
 //!
 //! A copy is cheap: a large collection shares its chunks, and a cold value stays in its segment,
-//! which is kept open.
+//! which is kept open. But that keeps memory and disk space from being freed, so a reader that has
+//! to wait goes on reading the copies alone, and watches its [`RetainedBytes`].
 
 use std::io;
 use std::mem;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::BytesMut;
 use hashbrown::HashTable;
@@ -49,6 +51,8 @@ struct KeyBatch {
     ends: Vec<usize>,
     large: Vec<(Vec<u8>, Entry)>,
     cold: Vec<PinnedFrame>,
+    /// The size of the frames in `cold`.
+    cold_size: usize,
 }
 
 impl KeyBatch {
@@ -60,6 +64,7 @@ impl KeyBatch {
         } else {
             let (cold, log) = ColdRecord::of(block).zip(log).expect("a cold key is in the log");
             self.cold.push(log.pin(vnode, cold.position, cold.size));
+            self.cold_size += cold.size;
         }
     }
 
@@ -74,7 +79,28 @@ struct CopyQueue {
     /// `None` once it has exceeded `size_max`.
     batch: Mutex<Option<KeyBatch>>,
     size_max: usize,
+    /// How many segments and old collections the reader has taken, and has yet to visit.
+    taken: AtomicUsize,
     log: Option<Arc<Log>>,
+}
+
+/// What a [`PointInTime`] keeps the store from freeing.
+#[derive(Debug)]
+pub struct RetainedBytes(Arc<CopyQueue>);
+
+impl RetainedBytes {
+    /// Whether reading on would free anything.
+    pub fn is_any(&self) -> bool {
+        let is_empty = |batch: &KeyBatch| batch.size() == 0 && batch.large.is_empty();
+        self.0.taken.load(Ordering::Relaxed) > 0
+            || !self.0.batch.lock().as_ref().is_some_and(is_empty)
+    }
+
+    /// Whether the copies pile up, because they are made faster than they are read.
+    pub fn is_piling_up(&self) -> bool {
+        let is_small = |batch: &KeyBatch| batch.size() + batch.cold_size < COPIES_SIZE_MIN / 8;
+        !self.0.batch.lock().as_ref().is_some_and(is_small)
+    }
 }
 
 /// The progress of one reader in one vnode.
@@ -183,8 +209,8 @@ impl PointInTime {
             budget => (budget / 4).max(COPIES_SIZE_MIN),
         };
         let batch = Mutex::new(Some(KeyBatch::default()));
-        let (copies, mut keys) =
-            (Arc::new(CopyQueue { batch, size_max, log: store.log.clone() }), 0);
+        let (taken, log) = (AtomicUsize::new(0), store.log.clone());
+        let (copies, mut keys) = (Arc::new(CopyQueue { batch, size_max, taken, log }), 0);
         let now = store.txn(vnodes, now, |txn| {
             for &vnode in vnodes {
                 let state = txn.write_vnode(vnode).expect("it is locked").vnode;
@@ -209,8 +235,39 @@ impl PointInTime {
     ) -> io::Result<bool> {
         let scanned = self.scan_step();
         // After the step, so that no copy follows the last one.
+        self.visit_with_copies(scanned, &mut visit)?;
+        Ok(!self.vnodes.is_empty())
+    }
+
+    /// Visits only the keys that have changed since the last call.
+    ///
+    /// # Errors
+    /// As [`PointInTime::read`].
+    pub fn read_copies(
+        &mut self,
+        mut visit: impl FnMut(&[u8], Record<'_>) -> io::Result<()>,
+    ) -> io::Result<()> {
+        self.visit_with_copies(KeyBatch::default(), &mut visit)
+    }
+
+    /// A view of what it retains, which can be asked during a visit.
+    pub fn retained(&self) -> RetainedBytes {
+        RetainedBytes(self.copies.clone())
+    }
+
+    fn visit_with_copies(
+        &self,
+        mut scanned: KeyBatch,
+        visit: &mut dyn FnMut(&[u8], Record<'_>) -> io::Result<()>,
+    ) -> io::Result<()> {
         let copied = self.copies.batch.lock().as_mut().map(mem::take);
-        for batch in [scanned, copied.ok_or_else(|| io::Error::other(OVERRUN))?] {
+        let copied = copied.ok_or_else(|| io::Error::other(OVERRUN))?;
+        // These come last: they retain nothing until they change, and may take long.
+        let unchanged = KeyBatch { large: mem::take(&mut scanned.large), ..KeyBatch::default() };
+        let taken = scanned.cold.len() + copied.cold.len() + copied.large.len();
+        self.copies.taken.store(taken, Ordering::Relaxed);
+        let release = || self.copies.taken.fetch_sub(1, Ordering::Relaxed);
+        for (batch, is_retained) in [(scanned, true), (copied, true), (unchanged, false)] {
             let mut decode = |bytes: &[u8]| {
                 let decoded = record::decode_with_seed(bytes, self.store.seed);
                 let (key, record) = decoded.map_err(io::Error::other)?;
@@ -220,14 +277,20 @@ impl PointInTime {
             for end in batch.ends {
                 decode(&batch.records[mem::replace(&mut start, end)..end])?;
             }
-            for (frame, log) in batch.cold.iter().zip(self.store.log.iter().cycle()) {
-                decode(&log.read_pinned(frame)?)?;
+            for (frame, log) in batch.cold.into_iter().zip(self.store.log.iter().cycle()) {
+                let bytes = log.read_pinned(&frame)?;
+                drop(frame);
+                release();
+                decode(&bytes)?;
             }
             for (key, entry) in batch.large {
                 visit(&key, Record::FullState(entry))?;
+                if is_retained {
+                    release();
+                }
             }
         }
-        Ok(!self.vnodes.is_empty())
+        Ok(())
     }
 
     fn is_own(&self, scan: &VnodeScan) -> bool {

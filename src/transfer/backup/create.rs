@@ -1,18 +1,53 @@
 //! Writes a backup from the replies of one node to KV.BACKUP.
+//!
+//! The instants of a backup are in the memory of its sources. So when one of those restarts, or the
+//! node that collects from them, the backup begins again from its first byte.
 
-use std::io::{self, Write};
+use std::io::{self, ErrorKind, Write};
 
 use crate::base::size::format_bytes;
+use crate::net::resp_connection::RespConnection;
 use crate::resp::value::RespValue;
-use crate::transfer::connection::{Requester, is_temporary, map_field, successful};
+use crate::transfer::connection::{Requester, is_temporary, map_field};
 use crate::transfer::key_scan::{call_patiently, libraries};
 use crate::transfer::report::TransferReport;
-use crate::transfer::target::{OUTAGE_MAX, RetryTimer};
-use crate::transfer::{now_ms, printable};
+use crate::transfer::target::{OUTAGE_MAX, RetryTimer, TargetCluster};
+use crate::transfer::{about, now_ms, printable};
 
 use super::blocks::BlockWriter;
 use super::catalog::Catalog;
 use super::records::end_record;
+
+/// What a node's error says if another attempt would not help.
+pub(crate) const SOURCE_FAILED: &str = "cannot read its keys";
+
+/// Enough for a rolling restart of the usual cluster.
+const ATTEMPTS_MAX: usize = 10;
+
+/// The kind of an error that a node's restart causes.
+const NODE_LOST: ErrorKind = ErrorKind::ConnectionAborted;
+
+/// Where a backup is written.
+pub trait BackupOutput: Write {
+    /// Discards what was written so far.
+    ///
+    /// # Errors
+    /// It cannot be taken back.
+    fn start_over(&mut self) -> io::Result<()>;
+}
+
+/// A connection whose failures differ from those of the output by their kind.
+struct NodeConnection(RespConnection);
+
+impl Requester for NodeConnection {
+    fn send(&mut self, args: &[&[u8]]) {
+        self.0.send(args);
+    }
+
+    fn receive(&mut self) -> io::Result<RespValue> {
+        self.0.receive().map_err(|why| io::Error::new(NODE_LOST, why))
+    }
+}
 
 fn unexpected() -> io::Error {
     io::Error::other("unexpected reply to KV.BACKUP")
@@ -23,22 +58,57 @@ pub(super) fn strings_of(array: &RespValue) -> Option<Vec<Vec<u8>>> {
     array.as_items()?.iter().map(|item| item.as_bytes().map(Vec::from)).collect()
 }
 
-/// Writes a backup of the cluster of `node` to `out`.
+/// Writes a backup of `cluster` to `out`, and begins again when a node fails. Returns the connection
+/// on which to [`confirm`] it.
+pub fn back_up_with_retries(
+    cluster: &TargetCluster,
+    out: &mut dyn BackupOutput,
+    report: &mut TransferReport,
+) -> io::Result<RespConnection> {
+    let mut attempts = 1;
+    loop {
+        let mut node = NodeConnection(cluster.connect()?);
+        let why = match back_up(&mut node, &mut *out, report) {
+            Err(why) if why.kind() == NODE_LOST && attempts < ATTEMPTS_MAX => why,
+            outcome => return outcome.map(|()| node.0),
+        };
+        out.start_over().map_err(|other| about(&why, other))?;
+        report.notice(&format!("beginning again: {why}"));
+        report.reset_counts();
+        cluster.prefer_next_member();
+        attempts += 1;
+    }
+}
+
+/// Makes one attempt to write a backup of the cluster of `node` to `out`.
 pub fn back_up(
     node: &mut dyn Requester,
     out: impl Write,
     report: &mut TransferReport,
 ) -> io::Result<()> {
     let users = strings_of(&call_patiently(node, &[b"ACL", b"LIST"])?).ok_or_else(unexpected)?;
-    let libraries = libraries(node)?;
     let started = start(node, report)?;
+    let libraries = match map_field(&started, "libraries").and_then(strings_of) {
+        Some(mut texts) => {
+            texts.sort();
+            texts
+        }
+        None => libraries(node)?,
+    };
     let (catalog, total) = catalog_of(&started, users, libraries).ok_or_else(unexpected)?;
     report.libraries = catalog.libraries.len() as u64;
     report.begin_step(Some(total));
     let (mut writer, mut keys) = (BlockWriter::create(out)?, 0);
     writer.write_content(&catalog.encode())?;
     loop {
-        let reply = successful(node.ask(&[b"KV.BACKUP", b"NEXT"])?)?;
+        let reply = match node.ask(&[b"KV.BACKUP", b"NEXT"])? {
+            RespValue::Error(text) => {
+                let text = message_of(&text);
+                let kind = if text.contains(SOURCE_FAILED) { ErrorKind::Other } else { NODE_LOST };
+                return Err(io::Error::new(kind, text));
+            }
+            reply => reply,
+        };
         match reply.as_items() {
             Some([RespValue::Integer(count @ 0..), RespValue::Bulk(block)])
                 if !block.is_empty() =>
@@ -65,9 +135,12 @@ pub fn confirm(node: &mut dyn Requester) -> io::Result<()> {
 
 /// Sends KV.BACKUP START, again while the cluster fails over or catches up.
 fn start(node: &mut dyn Requester, report: &mut TransferReport) -> io::Result<RespValue> {
-    let args: &[&[u8]] = &[b"KV.BACKUP", b"START", b"STALE"];
-    let (args, timer) =
-        (&args[..2 + usize::from(report.allows_stale)], RetryTimer::new(OUTAGE_MAX));
+    let args: &[&[u8]] = match (report.allows_partial, report.allows_stale) {
+        (true, _) => &[b"KV.BACKUP", b"START", b"PARTIAL"],
+        (false, true) => &[b"KV.BACKUP", b"START", b"STALE"],
+        (false, false) => &[b"KV.BACKUP", b"START"],
+    };
+    let timer = RetryTimer::new(OUTAGE_MAX);
     loop {
         match node.ask(args)? {
             RespValue::Error(text) if is_temporary(&text) => {
@@ -79,9 +152,15 @@ fn start(node: &mut dyn Requester, report: &mut TransferReport) -> io::Result<Re
                     "the node runs a release without backups; upgrade it",
                 ));
             }
-            reply => return successful(reply),
+            RespValue::Error(text) => return Err(io::Error::other(message_of(&text))),
+            reply => return Ok(reply),
         }
     }
+}
+
+/// A node's error reply at its full length, since it may name a command to run.
+fn message_of(error: &[u8]) -> String {
+    String::from_utf8_lossy(error).replace(char::is_control, "?")
 }
 
 /// Also returns the number of keys to expect.

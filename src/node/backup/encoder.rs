@@ -1,0 +1,88 @@
+//! The thread that turns a source's instants into blocks.
+//!
+//! The scan goes at the pace of the backup's client. The old values of changed keys do not: they are
+//! encoded at once, so that the store can free their memory and their segments, and wait in the
+//! [backlog](super::backlog).
+
+use std::io;
+use std::sync::Arc;
+
+use crate::runtime::lock::Mutex;
+use crate::runtime::thread;
+use crate::storage::store::point_in_time::{PointInTime, RetainedBytes};
+use crate::transfer::backup::records::{KeyBlock, KeyEncoder};
+
+use super::backlog::BlockBacklog;
+
+type BlockSink = Box<dyn FnMut(KeyBlock) -> io::Result<()> + Send>;
+
+struct InstantEncoder {
+    /// The instants that have keys left. The last one is being scanned.
+    parts: Vec<PointInTime>,
+    keys: KeyEncoder<BlockSink>,
+    backlog: Arc<Mutex<BlockBacklog>>,
+}
+
+/// Starts to encode `parts`. That ends when the backlog has lost its receiver.
+pub(super) fn spawn_encoder(parts: Vec<PointInTime>, backlog: BlockBacklog) -> io::Result<()> {
+    let encode = move || {
+        let backlog = Arc::new(Mutex::new(backlog));
+        let encoded = InstantEncoder::new(parts, backlog.clone()).run();
+        backlog.lock().finish(encoded);
+    };
+    thread::spawn("kvorum-backup", encode).map(drop)
+}
+
+impl InstantEncoder {
+    fn new(parts: Vec<PointInTime>, backlog: Arc<Mutex<BlockBacklog>>) -> InstantEncoder {
+        let retained: Vec<RetainedBytes> = parts.iter().map(PointInTime::retained).collect();
+        let shared = backlog.clone();
+        let emit = move |block| {
+            let mut backlog = shared.lock();
+            // A large value need not go to the backlog while waiting costs the node nothing.
+            while !retained.iter().any(RetainedBytes::is_any) && !backlog.wait_for_client()? {}
+            backlog.push(block)
+        };
+        InstantEncoder { parts, keys: KeyEncoder::new(Box::new(emit)), backlog }
+    }
+
+    /// Encodes at a low priority for as long as that keeps up with the writes. A thread cannot raise
+    /// its priority again, so that is another thread.
+    fn run(self) -> io::Result<()> {
+        let shared = Arc::new(Mutex::new((self, Ok(()))));
+        let lent = shared.clone();
+        let background = thread::spawn("kvorum-backup", move || {
+            thread::lower_priority();
+            let (encoder, outcome) = &mut *lent.lock();
+            // This stays if the thread panics.
+            *outcome = Err(io::Error::other("the encoder has failed"));
+            *outcome = encoder.encode_until(|part| part.retained().is_piling_up());
+        });
+        background?.join();
+        let (encoder, outcome) = &mut *shared.lock();
+        std::mem::replace(outcome, Ok(()))?;
+        encoder.encode_until(|_| false)?;
+        encoder.keys.flush()
+    }
+
+    /// Encodes all keys that are left, unless a part `must_stop` first.
+    fn encode_until(&mut self, must_stop: fn(&PointInTime) -> bool) -> io::Result<()> {
+        let InstantEncoder { parts, keys, backlog } = self;
+        while !parts.is_empty() && !parts.iter().any(must_stop) {
+            for part in parts.iter_mut() {
+                let now = part.now;
+                part.read_copies(|key, record| keys.write(key, record, now))?;
+            }
+            let is_awaited = backlog.lock().wait_for_client()?;
+            if let Some(part) = parts.last_mut().filter(|_| is_awaited) {
+                let now = part.now;
+                if !part.read(|key, record| keys.write(key, record, now))? {
+                    parts.pop();
+                }
+            }
+            // On a busy machine, a client then waits for one step instead of a whole time slice.
+            thread::yield_now();
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,166 @@
+//! Chooses the source of each vnode for a backup, and says what the backup may lack.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::base::id::{MemberIndex, NodeId, VnodeId};
+use crate::base::wire::Cursor;
+use crate::linear::replica::GroupRoute;
+use crate::node::Node;
+use crate::ring::contract::majority;
+
+use super::BackupTolerance;
+use super::message::{BackupRequest, CopyRank, CopyState};
+
+/// Where a backup reads.
+#[derive(Default)]
+pub(super) struct BackupPlan {
+    /// The vnodes of each source.
+    pub(super) sources: BTreeMap<NodeId, Vec<VnodeId>>,
+    pub(super) warnings: BTreeSet<String>,
+    /// Whether a shard has no leader, so that the shards cannot be locked.
+    pub(super) has_leaderless_shard: bool,
+}
+
+impl BackupPlan {
+    /// Errors are reply lines.
+    pub(super) async fn new(
+        node: &Arc<Node>,
+        tolerance: BackupTolerance,
+    ) -> Result<BackupPlan, String> {
+        let (version, mut plan) = (node.cluster.routes.version(), BackupPlan::default());
+        let mut unserved = Vec::new();
+        for vnode in node.cluster.used_vnodes() {
+            let group = node.executor.groups.of_vnode(vnode);
+            let source = node.executor.router.leader_or_coordinator(vnode);
+            let is_unserved = match (&group, source) {
+                (Some(group), _) => group.route() == GroupRoute::Down,
+                (None, source) => {
+                    source.is_none_or(|it| absent_replicas(node, vnode).contains(&it))
+                }
+            };
+            match source {
+                _ if is_unserved && tolerance >= BackupTolerance::Stale => unserved.push(vnode),
+                Some(source) => plan.sources.entry(source).or_default().push(vnode),
+                None if is_unserved => return Err(unreadable(node, vnode, "--allow-stale")),
+                None => return Err("TRYAGAIN some keys cannot be read without a leader".into()),
+            }
+            if group.is_none() {
+                plan.check_absent_writes(node, vnode, tolerance)?;
+            }
+        }
+        if node.cluster.routes.version() != version {
+            return Err("TRYAGAIN the coordinators are changing".into());
+        }
+        if !unserved.is_empty() {
+            plan.add_best_copies(node, &unserved, tolerance).await?;
+        }
+        Ok(plan)
+    }
+
+    /// The member that reads `vnode`.
+    pub(super) fn source_of(&self, vnode: VnodeId) -> Option<NodeId> {
+        self.sources.iter().find(|(_, vnodes)| vnodes.contains(&vnode)).map(|(source, _)| *source)
+    }
+
+    /// Warns or fails if acknowledged writes of `vnode` may be only on absent replicas.
+    fn check_absent_writes(
+        &mut self,
+        node: &Node,
+        vnode: VnodeId,
+        tolerance: BackupTolerance,
+    ) -> Result<(), String> {
+        let routes = &node.cluster.routes;
+        let is_absent = |peer: &&MemberIndex| !routes.reachability(**peer).is_quorum_eligible();
+        let copies = usize::from(node.cluster.strictest_at(vnode).w_min());
+        let may_hide_writes = |group: &[MemberIndex]| {
+            group.iter().filter(is_absent).count() >= copies.min(group.len())
+        };
+        if !routes.quorum_groups(vnode).any(may_hide_writes) {
+            return Ok(());
+        }
+        let (absent, replicas) = (absent_replicas(node, vnode), routes.all_replicas(vnode).len());
+        let text = format!("the last writes of some keys may be only on {}", list(&absent));
+        let has_majority = replicas.saturating_sub(absent.len()) >= majority(replicas as u8).into();
+        if !has_majority && tolerance == BackupTolerance::Nothing {
+            return Err(format!("TRYAGAIN {text}; --allow-stale does without them"));
+        }
+        self.warnings.insert(text);
+        Ok(())
+    }
+
+    /// Gives each of `vnodes` to the reachable member with the best copy. Among equals that is always
+    /// the same member, so that a transaction stays whole.
+    async fn add_best_copies(
+        &mut self,
+        node: &Arc<Node>,
+        vnodes: &[VnodeId],
+        tolerance: BackupTolerance,
+    ) -> Result<(), String> {
+        let mut best = vec![(CopyRank::default(), node.cluster.id()); vnodes.len()];
+        let request = |member| (member, BackupRequest::Rank(vnodes.to_vec()));
+        for (member, reply) in
+            node.ask_each(node.reachable_members().into_iter().map(request)).await
+        {
+            let Ok(reply) = reply else { continue };
+            let mut at = Cursor::new(&reply);
+            for best in &mut best {
+                *best = (*best).max((CopyRank::decode(&mut at).unwrap_or_default(), member));
+            }
+        }
+        for (&vnode, (rank, source)) in vnodes.iter().zip(best) {
+            if rank.state <= CopyState::Damaged && tolerance < BackupTolerance::Partial {
+                return Err(unreadable(node, vnode, "--allow-partial"));
+            }
+            let group = node.executor.groups.of_vnode(vnode);
+            let is_shard = group.as_ref().is_some_and(|group| group.spec.shard.is_some());
+            self.has_leaderless_shard |= is_shard;
+            if rank.state > CopyState::Absent {
+                self.sources.entry(source).or_default().push(vnode);
+            }
+            self.warnings.insert(match (rank.state, group) {
+                (CopyState::Absent | CopyState::Damaged, _) => {
+                    format!("it lacks keys that cannot be read without {}", missing(node, vnode))
+                }
+                (_, None) => format!("some keys were read from {source}, which may be behind"),
+                (_, Some(group)) => format!(
+                    "linear keys{} had no leader and were read from {source}: they may lack the \
+                     last writes, or have unacknowledged ones",
+                    match group.spec.prefix.is_empty() {
+                        true => String::new(),
+                        false => format!(" of {}", group.spec.prefix.escape_ascii()),
+                    }
+                ),
+            });
+        }
+        if self.has_leaderless_shard {
+            self.warnings.insert("a transaction across shards may be in it only in part".into());
+        }
+        Ok(())
+    }
+}
+
+/// The replicas of `vnode` that are not quorum-eligible, sorted.
+fn absent_replicas(node: &Node, vnode: VnodeId) -> Vec<NodeId> {
+    let routes = &node.cluster.routes;
+    let replicas = routes.all_replicas(vnode);
+    let absent = replicas.iter().filter(|&&peer| !routes.reachability(peer).is_quorum_eligible());
+    let mut absent: Vec<NodeId> = absent.map(|&peer| routes.node(peer)).collect();
+    absent.sort_unstable();
+    absent
+}
+
+/// What `vnode` would need to be served.
+fn missing(node: &Node, vnode: VnodeId) -> String {
+    let absent = absent_replicas(node, vnode);
+    if absent.is_empty() { "a leader".into() } else { list(&absent) }
+}
+
+fn unreadable(node: &Node, vnode: VnodeId, flag: &str) -> String {
+    let missing = missing(node, vnode);
+    format!("TRYAGAIN some keys cannot be read without {missing}; {flag} takes what there is")
+}
+
+fn list(nodes: &[NodeId]) -> String {
+    nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
+}
