@@ -16,6 +16,7 @@ have() { command -v "$1" >/dev/null || missing+=("${@:2}"); }
 have redis-server redis-server
 have redis-cli redis-tools
 have openssl openssl
+PATH=$PATH:/usr/sbin have ip iproute2
 have python3 python3
 have node nodejs
 have npm npm

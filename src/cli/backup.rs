@@ -9,11 +9,11 @@ use std::time::SystemTime;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
 use crate::transfer::about;
-use crate::transfer::backup::create::{back_up, confirm};
+use crate::transfer::backup::create::{back_up_with_retries, confirm};
 use crate::transfer::report::TransferReport;
 
 use super::client::node_args;
-use super::output_file::write_to;
+use super::output_file::{remove_leftovers, write_to};
 use super::progress::{ConsoleProgress, discover_cluster};
 
 const AFTER_HELP: &str = "The file has all databases with their expiry times and siblings, and the functions, users, keyspaces and layout. It holds every write that was acknowledged before the command began, and each transaction whole or not at all. `kvorum restore` reads it.
@@ -44,11 +44,15 @@ pub(super) fn backup_command() -> Command {
             keep.value_parser(value_parser!(u32).range(1..))
                 .help("Afterwards, delete all but the newest COUNT backups in the directory"),
         )
+        .arg(Arg::new("allow-stale").long("allow-stale").action(ArgAction::SetTrue).help(
+            "Only warn if the last writes may be on unreachable nodes, or a restore is unfinished",
+        ))
         .arg(
-            Arg::new("allow-stale")
-                .long("allow-stale")
+            Arg::new("allow-partial")
+                .long("allow-partial")
                 .action(ArgAction::SetTrue)
-                .help("Only warn if the last writes may be on unreachable nodes"),
+                .conflicts_with("keep")
+                .help("As --allow-stale, and leave out the keys whose replicas are all lost"),
         )
         .args(node_args("The host of any node"))
 }
@@ -57,6 +61,7 @@ pub(super) fn backup_command() -> Command {
 pub(super) fn run_backup(flags: &ArgMatches) -> ExitCode {
     let mut report = TransferReport::new(Box::new(ConsoleProgress::new()), false);
     report.allows_stale = flags.get_flag("allow-stale");
+    report.allows_partial = flags.get_flag("allow-partial");
     // Standard output may be the file.
     match back_up_to_file(flags, &mut report) {
         Ok(()) => {
@@ -80,13 +85,20 @@ fn back_up_to_file(flags: &ArgMatches, report: &mut TransferReport) -> io::Resul
     let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
     let name = format!("{NAME_START}{}{NAME_END}", time.replace(['-', ':'], ""));
     let path = if is_dir { given.join(&name) } else { given.clone() };
-    let mut node = discover_cluster(flags, "kvorum-backup")?.connect()?;
-    write_to(&path, |out| back_up(&mut node, out, report))
+    let cluster = discover_cluster(flags, "kvorum-backup")?;
+    if is_dir {
+        // First, because the volume may have room for only one more backup.
+        remove_leftovers(given, |name| str::from_utf8(name).is_ok_and(is_backup_name));
+    }
+    let mut node = write_to(&path, |out| back_up_with_retries(&cluster, out, report))
         .map_err(|why| io::Error::new(why.kind(), format!("{why}\nNo backup was made.")))?;
     if is_dir {
         report.remark(format!("it is {}", path.display()));
     }
-    if let Err(why) = confirm(&mut node) {
+    // A partial backup must not silence the alert about missing ones.
+    if !report.allows_partial
+        && let Err(why) = confirm(&mut node)
+    {
         report.remark(format!("warning: the cluster's metrics may not show this backup: {why}"));
     }
     let Some(&keep) = keep else { return Ok(()) };
@@ -94,29 +106,23 @@ fn back_up_to_file(flags: &ArgMatches, report: &mut TransferReport) -> io::Resul
     removed.map_err(|why| about("the backup was made, but old ones cannot be removed", why))
 }
 
-/// Removes the backups before `newest` beyond `keep` in all, and what interrupted ones have left.
+/// Removes the backups before `newest` beyond `keep` in all.
 fn remove_old(dir: &Path, newest: &str, keep: usize) -> io::Result<()> {
     let names = fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name().into_string().ok()));
     let mut names: Vec<String> = names.filter_map(Result::transpose).collect::<io::Result<_>>()?;
     names.sort_unstable();
-    let mut kept = 1;
-    for name in names.iter().rev().filter(|name| name.as_str() < newest) {
-        match after_backup_name(name) {
-            Some("") if kept < keep => kept += 1,
-            Some(rest) if rest.is_empty() || rest.ends_with(".partial") => {
-                fs::remove_file(dir.join(name)).map_err(|why| about(name, why))?;
-            }
-            _ => {}
-        }
-    }
-    Ok(())
+    let older = names.iter().rev().filter(|name| name.as_str() < newest && is_backup_name(name));
+    older
+        .skip(keep - 1)
+        .try_for_each(|name| fs::remove_file(dir.join(name)).map_err(|why| about(name, why)))
 }
 
-/// What follows the name of a backup at the start of `name`.
-fn after_backup_name(name: &str) -> Option<&str> {
-    let (time, rest) = name.strip_prefix(NAME_START)?.split_at_checked(TIME_LEN)?;
-    let is_time = time.bytes().all(|byte| byte.is_ascii_digit() || b"TZ".contains(&byte));
-    rest.strip_prefix(NAME_END).filter(|_| is_time)
+/// Whether `name` is that of a backup in a directory.
+fn is_backup_name(name: &str) -> bool {
+    let time = name.strip_prefix(NAME_START).and_then(|rest| rest.strip_suffix(NAME_END));
+    let is_time =
+        |time: &str| time.bytes().all(|byte| byte.is_ascii_digit() || b"TZ".contains(&byte));
+    time.is_some_and(|time| time.len() == TIME_LEN && is_time(time))
 }
 
 #[cfg(test)]
@@ -124,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_older_backups_and_their_leftovers_are_removed() {
+    fn only_older_backups_are_removed() {
         let name = |day: u8, rest: &str| format!("kvorum-202612{day:02}T040000Z.backup{rest}");
         let kept = [
             name(1, ".age"),
@@ -134,7 +140,7 @@ mod tests {
             "kvorum-before-the-moves.backup".into(),
         ];
         let dir = tempfile::tempdir().unwrap();
-        for name in kept.iter().chain(&[name(1, ""), name(2, ""), name(3, ".9.partial")]) {
+        for name in kept.iter().chain(&[name(1, ""), name(2, "")]) {
             fs::write(dir.path().join(name), "").unwrap();
         }
         remove_old(dir.path(), &name(4, ""), 2).unwrap();

@@ -2,13 +2,12 @@
 
 use std::io::{self, ErrorKind};
 use std::process::ExitCode;
-use std::sync::OnceLock;
 use std::time::Duration;
 
-use clap::{Arg, ArgMatches};
+use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use crate::base::invisible_chars;
-use crate::config::environment::{CLI_PASSWORD, CLI_USER, port_of};
+use crate::config::environment::{CLI_PASSWORD, CLI_USER, cli_variable, port_of};
 use crate::net::blocking::{BlockingStream, Timeout};
 use crate::net::resp_connection::RespConnection;
 use crate::resp::value::RespValue;
@@ -16,7 +15,10 @@ use crate::runtime::host::{print_error, print_line};
 use crate::runtime::thread;
 use crate::runtime::time::Instant;
 
-use super::client_tls::{self, tls_args};
+use super::client_tls;
+use super::connection_choice::{
+    TLS_OPTIONS, default_address, given, is_password_optional, password, split_host, user,
+};
 
 /// Timeout for one reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,9 +32,6 @@ const REPLY_SIZE_MAX: usize = 1 << 20;
 
 /// How a TLS port's answer to a plain request ends.
 pub(super) const REQUIRES_TLS: &str = "requires TLS";
-
-/// The value of `--user`.
-static USER: OnceLock<String> = OnceLock::new();
 
 /// A connection to a node, with one request in flight at a time.
 pub(crate) struct Client(RespConnection);
@@ -55,6 +54,7 @@ impl Client {
         let mut client = Client::connect_anonymously(host, port)?;
         if let Some(RespValue::Error(text)) =
             client.authenticate().map_err(|why| explain_timeout(why, REPLY_TIMEOUT))?
+            && !(is_password_optional() && client.call(&["PING"]).is_ok())
         {
             return Err(io::Error::other(explain_login_error(&text)));
         }
@@ -66,11 +66,11 @@ impl Client {
     /// # Errors
     /// The connection failed.
     pub(crate) fn authenticate(&mut self) -> io::Result<Option<RespValue>> {
-        match (user(), password()) {
+        match (user(), password().map(|(password, _)| password)) {
             (None, None) => return Ok(None),
-            (None, Some(password)) => self.round_trip(&["AUTH", &password]),
+            (None, Some(password)) => self.round_trip(&["AUTH", password]),
             (Some(user), password) => {
-                self.round_trip(&["AUTH", user, &password.unwrap_or_default()])
+                self.round_trip(&["AUTH", user, password.unwrap_or_default()])
             }
         }
         .map(Some)
@@ -154,28 +154,45 @@ pub(super) fn call_with_retry(
     }
 }
 
-/// The `--host`, `--port`, `--user` and TLS flags of a command that connects to a node.
+/// The connection flags of a command that connects to a node, named as in redis-cli.
 pub(crate) fn node_args(host_help: &'static str) -> impl Iterator<Item = Arg> {
-    let host = Arg::new("host").long("host").value_name("HOST").default_value("127.0.0.1");
-    let port = Arg::new("port").long("port").value_name("PORT").env("KVORUM_PORT");
+    let arg = |name: &'static str, help: &str| {
+        Arg::new(name).long(name).help(format!("{help} [env: {}]", cli_variable(name)))
+    };
+    let user = Arg::new("user").long("user").value_name("NAME").env(CLI_USER);
+    let port = arg("port", "The node's client port").short('p').value_name("PORT");
+    let tls_options = TLS_OPTIONS.map(|(name, value, help)| arg(name, help).value_name(value));
+    let tls = [arg("tls", "Connect with TLS").action(ArgAction::SetTrue)].into_iter();
     [
-        host.help(host_help),
-        port.help("The node's client port").value_parser(port_of).default_value("6379"),
-        Arg::new("user")
-            .long("user")
-            .value_name("NAME")
-            .env(CLI_USER)
-            .help("The ACL user to log in as; its password is taken from KVORUM_CLI_PASSWORD"),
+        arg("host", host_help).value_name("HOST[:PORT]").default_value("127.0.0.1"),
+        port.env("KVORUM_PORT").value_parser(port_of).default_value("6379"),
+        user.help("The ACL user to log in as; its password is taken from KVORUM_CLI_PASSWORD"),
+        arg("config", "The node's settings file, for its address, TLS files and password")
+            .value_name("FILE"),
     ]
     .into_iter()
-    .chain(tls_args())
+    .chain(tls.chain(tls_options).map(|arg| arg.help_heading("TLS")))
     .map(|arg| arg.global(true))
 }
 
-/// The values of [`node_args`].
+/// Makes `-h` name the host instead of the help, if the command has [`node_args`].
+pub(super) fn with_short_host(command: Command) -> Command {
+    if command.get_arguments().all(|arg| arg.get_id() != "host") {
+        return command;
+    }
+    let help = Arg::new("help").long("help").action(ArgAction::Help).global(true);
+    let shorten = |arg: Arg| if arg.get_id() == "host" { arg.short('h') } else { arg };
+    command.mut_args(shorten).disable_help_flag(true).arg(help.help("Print help"))
+}
+
+/// The host and the port of the node.
 pub(crate) fn node_address(flags: &ArgMatches) -> (&str, u16) {
-    let host: &String = flags.get_one("host").expect("it has a default");
-    (host, *flags.get_one("port").expect("it has a default"))
+    let (default_host, default_port) = default_address();
+    let named = given::<String>(flags, "host").and_then(|text| split_host(text).ok());
+    let host = named.map(|(host, _)| host).or(default_host);
+    let port = named.and_then(|(_, port)| port).or(given(flags, "port").copied()).or(default_port);
+    let host = host.or(flags.get_one("host").map(String::as_str)).expect("it has a default");
+    (host, port.or(flags.get_one("port").copied()).expect("it has a default"))
 }
 
 /// Prints what a command to the node has reported, or why it has failed.
@@ -189,41 +206,13 @@ pub(super) fn fail((host, port): (&str, u16), why: &io::Error) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Applies the flags of [`node_args`] that hold for every connection, if the subcommand has them.
-pub(crate) fn configure(flags: &ArgMatches) {
-    client_tls::enable_from_flags(flags);
-    if let Ok(Some(user)) = flags.try_get_one::<String>("user")
-        && !user.is_empty()
-    {
-        USER.get_or_init(|| user.clone());
-    }
-}
-
-/// The ACL user to log in as, if not the default one.
-pub(crate) fn user() -> Option<&'static str> {
-    USER.get().map(String::as_str)
-}
-
-/// The client password, and its variable. On a node's machine, the node's own variable will do.
-/// An empty variable counts as unset.
-fn password_and_variable() -> Option<(String, &'static str)> {
-    [CLI_PASSWORD, "KVORUM_REQUIREPASS"].into_iter().find_map(|variable| {
-        Some((std::env::var(variable).ok().filter(|password| !password.is_empty())?, variable))
-    })
-}
-
-/// The client password.
-pub(crate) fn password() -> Option<String> {
-    password_and_variable().map(|(password, _)| password)
-}
-
 /// Formats an error reply to AUTH, with advice.
 fn explain_login_error(reply: &[u8]) -> String {
     let reply = explain_error(reply);
     if !reply.starts_with("WRONGPASS ") {
         return reply;
     }
-    let Some((password, variable)) = password_and_variable() else {
+    let Some((password, variable)) = password() else {
         return format!("{reply} Give the password in {CLI_PASSWORD}.");
     };
     let margin = invisible_chars::describe(password.as_bytes());
@@ -235,13 +224,21 @@ fn explain_login_error(reply: &[u8]) -> String {
     format!("{reply} It was taken from {variable}{margin}.{other_user}")
 }
 
-/// Formats an error reply, with advice if the node demands a login or TLS.
-fn explain_error(reply: &[u8]) -> String {
+/// Formats an error reply, with advice if the node demands a login or TLS, or is none.
+pub(super) fn explain_error(reply: &[u8]) -> String {
     let reply = String::from_utf8_lossy(reply);
     match reply.split(' ').next() {
         Some("NOAUTH") => format!("{reply} Give the password in {CLI_PASSWORD}."),
         _ if reply.ends_with(REQUIRES_TLS) => {
             format!("{reply}: use --tls, or for --join give this node --tls-port")
+        }
+        _ if reply
+            .to_ascii_lowercase()
+            .replace('`', "'")
+            .starts_with("err unknown command 'kv.") =>
+        {
+            let (error, _arguments) = reply.split_once(',').unwrap_or((&reply, ""));
+            format!("{error}: this is not a Kvorum node, or one of an earlier release")
         }
         _ => reply.into_owned(),
     }

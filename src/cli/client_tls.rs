@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::sync::OnceLock;
 
-use clap::{Arg, ArgAction, ArgMatches};
+use clap::ArgMatches;
 
 use crate::config::settings::Settings;
 use crate::config::tls::TlsSettings;
@@ -33,26 +33,9 @@ pub(super) fn enable_for_node(settings: &Settings) {
     }
 }
 
-/// The TLS flags, named as in redis-cli.
-pub(super) fn tls_args() -> [Arg; 5] {
-    let option =
-        |name: &'static str, value| Arg::new(name).long(name).value_name(value).requires("tls");
-    [
-        Arg::new("tls").long("tls").action(ArgAction::SetTrue).help("Connect with TLS"),
-        option("cacert", "FILE").help("The authorities to trust, instead of the system's"),
-        option("cert", "FILE").help("The client certificate"),
-        option("key", "FILE").help("Its private key"),
-        option("sni", "NAME").help("The name that the node's certificate must have, if not --host"),
-    ]
-    .map(|arg| arg.help_heading("TLS"))
-}
-
-/// Applies [`tls_args`], if the subcommand has them.
-pub(super) fn enable_from_flags(flags: &ArgMatches) {
-    if matches!(flags.try_get_one("tls"), Ok(Some(true))) {
-        let connector = connector_from_flags(flags, "");
-        CLIENT_TLS.get_or_init(|| ClientTls { connector, is_optional: false });
-    }
+/// Makes a tool connect only with TLS.
+pub(super) fn enable_for_tool(connector: TlsConnector) {
+    CLIENT_TLS.get_or_init(|| ClientTls { connector, is_optional: false });
 }
 
 /// Reads the flags `cacert`, `cert`, `key` and `sni`, whose names start with `prefix`.

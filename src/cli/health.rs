@@ -26,7 +26,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use crate::net::blocking::Timeout;
 
-use super::client::{Client, explain_timeout, node_address, node_args};
+use super::client::{Client, explain_error, explain_timeout, node_address, node_args};
 
 /// Timeout for the whole probe, from connecting to the reply.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -53,7 +53,9 @@ pub(crate) fn run_health(flags: &ArgMatches) -> ExitCode {
     let wants_ready = flags.get_flag("ready");
     let state = match probe((host, port), PROBE_TIMEOUT, wants_ready) {
         Ok(reply) => HealthState::of(&reply).ok_or_else(|| match &reply {
-            RespValue::Error(text) => format!("rejects the probe: {}", text.escape_ascii()),
+            RespValue::Error(text) => {
+                format!("rejects the probe: {}", explain_error(text).replace(char::is_control, "?"))
+            }
             _ => format!("sent an unexpected reply: {reply:?}"),
         }),
         Err(why) => Err(format!("does not answer: {}", explain_timeout(why, PROBE_TIMEOUT))),

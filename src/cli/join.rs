@@ -38,7 +38,7 @@ use crate::ring::member::Member;
 use crate::ring::topology::Topology;
 use crate::runtime::task::spawn_blocking;
 use crate::runtime::thread;
-use crate::runtime::time::sleep;
+use crate::runtime::time::{Instant, sleep};
 use crate::storage::node_state::{self, decommission};
 
 use super::client::{Client, REQUIRES_TLS};
@@ -46,6 +46,10 @@ use super::pre_join::{PreJoinState, connect_to, own_member};
 
 /// Delay before retrying when a node is unreachable or busy with a change.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a node's secret or id may be refused before it gives up. A proof fails when the topology
+/// has just changed, and a member that has moved counts as running until it is found to be dead.
+const REFUSAL_MAX: Duration = Duration::from_secs(20);
 
 /// Maximum interval between attempts to discover missing members.
 const DISCOVERY_INTERVAL_MAX: Duration = Duration::from_secs(30);
@@ -75,6 +79,7 @@ pub(crate) fn join(
     waiting.begin();
     super::systemd::notify_started("waiting to join a cluster");
     let (mut hosts, mut last_warning) = (hosts.split(',').cycle(), String::new());
+    let mut refusal = RefusalTimer::default();
     let (host, topology) = loop {
         let host = hosts.next().expect("there is one at least");
         match request_join(host, settings, secrets, &own) {
@@ -83,6 +88,11 @@ pub(crate) fn join(
                 return Err(SetupError(why.to_string()).into());
             }
             Err(why) if SetupError::is_cause_of(&why) || is_permanent(&why) => return Err(why),
+            Err(why) if refusal.has_lasted(&why.to_string(), Instant::now()) => {
+                let why = why.to_string();
+                let why = why.split_once(' ').map_or(&*why, |(_code, text)| text);
+                return Err(SetupError(format!("{host} refuses this node: {why}")).into());
+            }
             Err(why) => {
                 let why = format!("cannot join through {host} yet, retrying: {why}");
                 if why != last_warning {
@@ -98,6 +108,24 @@ pub(crate) fn join(
     node_state::join(dir, &topology)?;
     tracing::info!("joined the cluster through {host}; receiving this node's share of the data");
     Ok(())
+}
+
+/// Since when the cluster has refused a joining node for its secret or its id.
+#[derive(Default)]
+struct RefusalTimer(Option<Instant>);
+
+impl RefusalTimer {
+    /// Takes the error of an attempt. Returns whether it is a refusal that has lasted too long.
+    fn has_lasted(&mut self, error: &str, now: Instant) -> bool {
+        if error.starts_with("WRONGPASS ") || error.ends_with("an id that was never used") {
+            return now.duration_since(*self.0.get_or_insert(now)) >= REFUSAL_MAX;
+        }
+        // That member may admit the node. One that is silent or waits to join says nothing.
+        if ["TRYAGAIN ", "UNCERTAIN ", "LOADING "].iter().any(|code| error.starts_with(code)) {
+            self.0 = None;
+        }
+        false
+    }
 }
 
 /// Whether this node's last known state says that it was removed from the cluster.
@@ -244,6 +272,16 @@ fn is_permanent(why: &io::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn refusal_is_final_only_if_no_member_has_given_hope_meanwhile() {
+        let (mut timer, start) = (RefusalTimer::default(), Instant::now());
+        let mut lasted =
+            |error, seconds| timer.has_lasted(error, start + Duration::from_secs(seconds));
+        assert!(!lasted("WRONGPASS the secret", 0) && !lasted("TRYAGAIN a change is running", 10));
+        assert!(!lasted("WRONGPASS the secret", 25) && !lasted("Connection refused", 50));
+        assert!(lasted("WRONGPASS the secret", 51));
+    }
 
     #[test]
     fn join_with_an_unknown_outcome_is_repeated() {

@@ -1,17 +1,20 @@
 //! The `kvorum` command line: `server` runs a node, and the other subcommands are tools for
 //! operators.
 
+use std::ffi::OsString;
 use std::process::ExitCode;
 
 use crate::config::descriptor::server_command;
 use crate::config::redaction::redact_arguments;
 use crate::config::settings::Settings;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{ArgMatches, Command};
 
 mod backup;
 mod client;
 mod client_tls;
 mod cluster;
+mod connection_choice;
 mod dev;
 mod export;
 mod generate;
@@ -33,6 +36,7 @@ mod repair;
 mod restore;
 pub(crate) mod serve;
 mod status;
+mod stop_signals;
 mod systemd;
 
 /// The exit code for an invalid command line or invalid settings.
@@ -40,12 +44,40 @@ const EXIT_USAGE: u8 = 2;
 
 /// Parses the command line and runs the subcommand.
 pub fn main() -> ExitCode {
-    run(&command().try_get_matches().unwrap_or_else(|error| without_secrets(error).exit()))
+    let matches = command().try_get_matches_from(arguments());
+    let matches = matches.unwrap_or_else(|error| with_server_tip(without_secrets(error)).exit());
+    let handles_signals = match matches.subcommand() {
+        Some(("import", flags)) => flags.get_flag("follow"),
+        other => matches!(other, Some(("server" | "dev", _))),
+    };
+    if std::process::id() == 1
+        && !handles_signals
+        && let Err(why) = stop_signals::exit_on_signal()
+    {
+        eprintln!("kvorum: warning: SIGTERM will not stop this process: {why}");
+    }
+    run(&matches)
+}
+
+/// The command line. `-h` names a host, but asks for help if only subcommands precede it and nothing
+/// follows.
+fn arguments() -> Vec<OsString> {
+    let mut arguments: Vec<OsString> = std::env::args_os().collect();
+    if let [_, names @ .., last] = &mut arguments[..]
+        && last == "-h"
+        && let root = command()
+        && names.iter().try_fold(&root, |command, name| command.find_subcommand(name)).is_some()
+    {
+        *last = "--help".into();
+    }
+    arguments
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> ExitCode {
-    if let Some((_, flags)) = matches.subcommand() {
-        client::configure(flags);
+    if let Some((name, flags)) = matches.subcommand()
+        && let Err(why) = connection_choice::configure(name, flags)
+    {
+        return usage_error(name, &why);
     }
     match matches.subcommand() {
         Some(("server", flags)) => match Settings::from_command_line(flags) {
@@ -72,7 +104,7 @@ pub(crate) fn run(matches: &ArgMatches) -> ExitCode {
 pub(crate) fn command() -> Command {
     Command::new("kvorum")
         .version(env!("CARGO_PKG_VERSION"))
-        .about("A leaderless key-value store that speaks the Redis protocol")
+        .about("A replicated key-value store that speaks the Redis protocol")
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommand(server_command())
@@ -89,6 +121,25 @@ pub(crate) fn command() -> Command {
         .subcommand(import::import_command())
         .subcommand(export::export_command())
         .subcommand(generate::generate_command())
+        .mut_subcommands(client::with_short_host)
+}
+
+/// Adds a tip to the error for a node that is started as Redis is.
+fn with_server_tip(mut error: clap::Error) -> clap::Error {
+    let is_server = std::env::args_os().nth(1).is_some_and(|name| name == "server");
+    let tip = match error.get(ContextKind::InvalidArg) {
+        _ if !is_server || error.kind() != ErrorKind::UnknownArgument => return error,
+        Some(ContextValue::String(word)) if word == "--dir" => {
+            "the data directory is given as '--data-dir DIR'"
+        }
+        Some(ContextValue::String(word)) if !word.starts_with('-') => {
+            "a settings file or a redis.conf is given as '--config FILE'"
+        }
+        _ => return error,
+    };
+    error.remove(ContextKind::SuggestedArg);
+    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    error
 }
 
 /// The parser quotes the argument that it rejects, which may be a secret or a part of one.
@@ -111,6 +162,11 @@ fn usage_error(subcommand: &str, why: &dyn std::fmt::Display) -> ExitCode {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn command_definition_is_valid() {
+        command().debug_assert();
+    }
 
     /// `--port` and `KVORUM_PORT` go through the same parser.
     #[test]

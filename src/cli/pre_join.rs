@@ -325,5 +325,6 @@ pub(super) fn connect_to(host: &str) -> io::Result<Client> {
 /// This node as it presents itself in a join request.
 pub(super) fn own_member(settings: &Settings) -> Member {
     let own = settings.own_member().clone();
-    Member { zone: settings.zone.clone().unwrap_or(own.zone), ..own }
+    let weight = settings.weight.unwrap_or(own.weight);
+    Member { zone: settings.zone.clone().unwrap_or(own.zone), weight, ..own }
 }

@@ -1,6 +1,6 @@
 //! Shows the progress of a tool that moves data on standard error, and connects it to its cluster.
 
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, ErrorKind, IsTerminal, Write};
 use std::time::Duration;
 
 use clap::ArgMatches;
@@ -9,8 +9,9 @@ use crate::transfer::connection::{Credentials, ServerAddress};
 use crate::transfer::report::ProgressDisplay;
 use crate::transfer::target::TargetCluster;
 
-use super::client::{node_address, password, user};
+use super::client::node_address;
 use super::client_tls;
+use super::connection_choice::{is_password_optional, password, user};
 
 /// Returns to the start of the line, and clears it.
 const CLEAR_LINE: &str = "\r\x1b[K";
@@ -55,14 +56,16 @@ impl ProgressDisplay for ConsoleProgress {
 /// Contacts the node that `--host` and `--port` name.
 pub(super) fn discover_cluster(flags: &ArgMatches, client_name: &str) -> io::Result<TargetCluster> {
     let (host, port) = node_address(flags);
-    let credentials = Credentials {
-        user: user().map(Vec::from),
-        password: password().map(Vec::from),
-        tls: client_tls::configured().map(|tls| tls.connector.clone()),
+    let discover = |password| {
+        let tls = client_tls::configured().map(|tls| tls.connector.clone());
+        let credentials = Credentials { user: user().map(Vec::from), password, tls };
+        let address = ServerAddress { host: host.into(), port };
+        TargetCluster::discover(address, credentials, client_name.into())
     };
-    TargetCluster::discover(
-        ServerAddress { host: host.into(), port },
-        credentials,
-        client_name.into(),
-    )
+    match discover(password().map(|(password, _)| password.into())) {
+        Err(why) if why.kind() == ErrorKind::PermissionDenied && is_password_optional() => {
+            discover(None).map_err(|_| why)
+        }
+        cluster => cluster,
+    }
 }

@@ -1,7 +1,7 @@
 //! The `bind` setting: the IP addresses that a node listens on, in Redis's notation.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs, UdpSocket};
 
 /// Maximum number of addresses, as in Redis.
 const ADDRESSES_MAX: usize = 16;
@@ -84,6 +84,22 @@ impl BindAddresses {
     /// The first address that other machines can connect to.
     pub(crate) fn exposed(&self) -> Option<IpAddr> {
         self.iter().map(|address| address.ip).find(|ip| !ip.is_loopback())
+    }
+
+    /// Whether a connection to `ip` would arrive here, if that is an address of this machine.
+    pub(super) fn covers(&self, ip: IpAddr) -> bool {
+        self.iter().any(|address| match address.ip {
+            bound if !bound.is_unspecified() => bound == ip,
+            IpAddr::V4(_) => ip.is_ipv4(),
+            IpAddr::V6(_) => ip.is_ipv6() || !address.is_v6_only,
+        })
+    }
+
+    /// Whether `host` leads to one of these addresses on this machine. Blocks to look a name up.
+    pub(super) fn serves(&self, host: &str) -> bool {
+        // Only an address of this machine can be bound. Nothing is sent.
+        let mut addresses = (host, 0).to_socket_addrs().into_iter().flatten();
+        addresses.any(|address| self.covers(address.ip()) && UdpSocket::bind(address).is_ok())
     }
 
     /// The loopback addresses among those that these cover, if any.

@@ -29,6 +29,9 @@ pub const CLI_USER: &str = "KVORUM_CLI_USER";
 /// The password of [`CLI_USER`].
 pub const CLI_PASSWORD: &str = "KVORUM_CLI_PASSWORD";
 
+/// The flags of the tools that have a [variable](cli_variable), besides the login.
+const CLI_FLAGS: [&str; 8] = ["config", "host", "port", "tls", "cacert", "cert", "key", "sni"];
+
 /// Known variables that are not settings. The last is used by the project's scripts.
 const NON_SETTINGS: [&str; 5] = [STOP_WITH_STDIN, LOG_COLOR, CLI_USER, CLI_PASSWORD, "KVORUM_BIN"];
 
@@ -55,6 +58,7 @@ pub(super) fn read(
             .find(|descriptor| descriptor.variables().any(|variable| variable == name));
         let Some(descriptor) = descriptor else {
             if !NON_SETTINGS.contains(&name.as_str())
+                && !CLI_FLAGS.iter().any(|flag| cli_variable(flag) == name)
                 && !is_service_link(rest, &value.to_string_lossy())
             {
                 parsed.warnings.push(check_unknown(&name, rest)?);
@@ -95,6 +99,18 @@ fn check_unknown(name: &str, rest: &str) -> Result<String, ConfigError> {
         }
         None => Ok(format!("the environment variable {name} is not a setting and is ignored")),
     }
+}
+
+/// The variable for a connection flag of the command-line tools.
+pub(crate) fn cli_variable(flag: &str) -> String {
+    format!("{PREFIX}CLI_{}", flag.to_uppercase())
+}
+
+/// The value of that variable, unless it is empty or Kubernetes has made it.
+pub(crate) fn read_cli_variable(flag: &str) -> Option<String> {
+    debug_assert!(CLI_FLAGS.contains(&flag), "a node would not know it");
+    let text = std::env::var(cli_variable(flag)).ok()?;
+    (!text.is_empty() && !is_service_link(&flag.to_uppercase(), &text)).then_some(text)
 }
 
 /// Parses `KVORUM_PORT` for the command-line tools, by this module's rules.

@@ -18,6 +18,7 @@ pub(crate) mod given;
 pub(crate) mod keywords;
 pub mod members;
 pub(crate) mod memory_limit;
+pub(crate) mod node_contact;
 pub(crate) mod output_limit;
 pub(crate) mod parse;
 pub(crate) mod redaction;

@@ -31,10 +31,13 @@ impl Settings {
         Settings::read(&SettingSources::gather(flags, std::env::vars_os())?)
     }
 
-    /// Resolves the settings from `sources`. Reads secret files if any are named.
-    pub fn read(sources: &SettingSources) -> Result<Settings, ConfigError> {
+    /// Parses the given text or the default of each of `descriptors`.
+    fn parse(
+        sources: &SettingSources,
+        descriptors: &mut dyn Iterator<Item = &'static SettingDescriptor>,
+    ) -> Result<Settings, ConfigError> {
         let mut settings = Settings::default();
-        for descriptor in SETTINGS {
+        for descriptor in descriptors {
             let given = match (sources.get(descriptor.name), descriptor.default) {
                 (Some(given), _) => given,
                 (None, SettingDefault::Value(text)) => by_default(descriptor, text),
@@ -43,6 +46,21 @@ impl Settings {
             (descriptor.read)(&mut settings, &given.text)
                 .map_err(|why| given.reject(why.startup_message))?;
         }
+        Ok(settings)
+    }
+
+    /// Resolves only what a client needs: the node's addresses and ports. A tool may be unable to
+    /// read the cluster's secret.
+    pub(super) fn read_for_tool(sources: &SettingSources) -> Result<Settings, ConfigError> {
+        let mut descriptors = SETTINGS.iter().filter(|descriptor| !descriptor.is_peer_secret());
+        let mut settings = Settings::parse(sources, &mut descriptors)?;
+        settings.split_off_founders(sources);
+        settings.resolve_identity(sources).map(|()| settings)
+    }
+
+    /// Resolves the settings from `sources`. Reads secret files if any are named.
+    pub fn read(sources: &SettingSources) -> Result<Settings, ConfigError> {
+        let mut settings = Settings::parse(sources, &mut SETTINGS.iter())?;
         settings.without_effect = sources.remarks.clone();
         settings.redis_files = sources.redis_files.clone();
         if sources.get("requirepass").is_some_and(|given| given.text.is_empty()) {
@@ -196,9 +214,27 @@ impl Settings {
             true => member.node == self.node,
             false => hosts.contains(&member.host) && member.client_port == port,
         };
-        match (self.members.iter().find(is_own), &*self.members) {
-            (Some(own), _) | (None, [own]) => Ok(own.clone()),
-            _ => Err(ConfigError::NodeUnknown { address: format!("{}:{port}", hosts[0]) }),
+        if let (Some(own), _) | (None, [own]) = (self.members.iter().find(is_own), &*self.members) {
+            return Ok(own.clone());
+        }
+        let is_announced = self.announce_peer.is_some() || self.announce_host.is_some();
+        let Some(exposed) = self.bind.exposed().filter(|_| !is_announced) else {
+            return Err(ConfigError::NodeUnknown { address: format!("{}:{port}", hosts[0]) });
+        };
+        let is_here =
+            |member: &&Member| member.client_port == port && self.bind.serves(&member.host);
+        match self.members.iter().filter(is_here).collect::<Vec<_>>()[..] {
+            [own] => Ok(own.clone()),
+            [] if !exposed.is_unspecified() => {
+                Err(ConfigError::NodeUnknown { address: format!("{exposed}:{port}") })
+            }
+            [] => Err(ConfigError::NodeUnknown {
+                address: format!("on port {port} of an address of this machine"),
+            }),
+            [one, other, ..] => Err(given_or(sources, "bind", &self.bind).reject(format!(
+                "covers the addresses of {} and {}: set --node-id to this node's id",
+                one.node, other.node
+            ))),
         }
     }
 

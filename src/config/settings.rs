@@ -83,6 +83,8 @@ pub struct Settings {
     pub rejoin: bool,
     /// This node's zone, if configured separately from `members`.
     pub zone: Option<String>,
+    /// The weight with which it joins a cluster, if not the default.
+    pub weight: Option<u32>,
     /// This node's region, if configured separately from `members`.
     pub region: Option<String>,
     /// The home of the default keyspace in a new cluster, if configured.
@@ -440,6 +442,11 @@ pub static SETTINGS: &[SettingDescriptor] = &[
              changed to this one",
         read: |to, text| set(&mut to.zone, name(text).map(Some)),
         print: |of| of.zone.clone().unwrap_or_default(), ..CLUSTER },
+    SettingDescriptor { name: "weight", value: "NUMBER", default: Described("1"),
+        help: "The share of the data that this node asks for when it joins, from 0 to 1000; with 0 \
+             it stores none. Later, kvorum cluster commit weight changes it",
+        read: |to, text| set(&mut to.weight, count(text, 0..=1_000).map(Some)),
+        print: |of| of.weight.map(|weight| weight.to_string()).unwrap_or_default(), ..CLUSTER },
     SettingDescriptor { name: "region", value: "NAME", default: Described("the region that the cluster has recorded"),
         help: "This node's region, a site far from the others. A node can join only a region that \
                the cluster has: see kvorum cluster commit region add",

@@ -1,5 +1,7 @@
 //! Warnings about settings that are valid but probably unintended.
 
+use std::net::IpAddr;
+
 use crate::base::invisible_chars::{self, strip_byte_order_mark};
 use crate::ring::layout::Layout;
 
@@ -29,6 +31,21 @@ impl Settings {
                 "this node listens on {} and {}, but --members lists {} and {}",
                 self.port, self.peer_port, own.client_port, own.peer_port
             ));
+        }
+        let is_deaf = match own.host.parse::<IpAddr>() {
+            Ok(ip) => !self.bind.covers(ip),
+            Err(_) => own.host != "localhost" && self.bind.exposed().is_none(),
+        };
+        if is_deaf && self.members.len() > 1 && self.announce_peer.is_none() {
+            warnings.push(format!(
+                "this node listens on {}, but --members lists it at {}: unless that address is \
+                 forwarded, the other nodes cannot connect; set --bind",
+                self.bind, own.host
+            ));
+        }
+        if self.weight.is_some() && self.join.is_none() {
+            let warning = "weight has no effect, because this node joins no cluster: see --members";
+            warnings.push(warning.to_owned());
         }
         let exposed = self.bind.exposed().filter(|_| self.has_tcp_clients());
         if exposed.is_some() && self.is_protected() && !self.acl.has_users() {

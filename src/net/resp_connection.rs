@@ -53,7 +53,24 @@ impl RespConnection {
         if !self.unsent.is_empty() {
             self.flush()?;
         }
-        self.frames.next_frame()?.ok_or_else(closed)
+        let reply = self.frames.next_frame().and_then(|frame| frame.ok_or_else(closed));
+        reply.map_err(|why| self.explain_other_port(why))
+    }
+
+    /// Rewords a failure of the first reply that suggests another of a node's ports.
+    fn explain_other_port(&self, why: io::Error) -> io::Error {
+        let text = match (why.kind(), self.frames.buffered()) {
+            _ if self.frames.consumed() > 0 => return why,
+            (ErrorKind::InvalidData, reply) if reply.starts_with(b"HTTP/") => {
+                "this is an HTTP port, such as the admin port; use the client port"
+            }
+            (ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset, []) => {
+                "the connection was closed without a reply; if this is the peer port, use the \
+                 client port, by default 10000 lower"
+            }
+            _ => return why,
+        };
+        io::Error::new(why.kind(), text)
     }
 }
 

@@ -417,6 +417,32 @@ fn a_cluster_has_up_to_250_members() {
 }
 
 #[test]
+fn node_on_all_addresses_finds_itself_by_an_address_of_its_machine() {
+    // Linux has all of 127.0.0.0/8, and 240.0.0.0/4 is reserved.
+    let flags = |members| ["--bind", "0.0.0.0", "--members", members];
+    let none = error_of(&flags("240.0.0.1:6379,240.0.0.2:6379"), &[]);
+    assert!(none.contains("no member is on port 6379 of an address of this machine"), "{none}");
+    if cfg!(target_os = "linux") {
+        assert_eq!(read(&flags("240.0.0.1:6379,127.0.0.2:6379"), &[]).unwrap().node.0, 2);
+        let both = error_of(&flags("127.0.0.2:6379,127.0.0.3:6379"), &[]);
+        assert!(both.contains("of n1 and n2: set --node-id"), "{both}");
+    }
+}
+
+#[test]
+fn node_that_does_not_listen_on_its_own_entry_warns() {
+    let warns = |bind, members| {
+        let settings = read(&["--node-id", "1", "--bind", bind, "--members", members], &[]);
+        settings.unwrap().warnings().iter().any(|line| line.ends_with("set --bind"))
+    };
+    let (by_address, by_name) = ("10.0.0.1:6379,10.0.0.2:6379", "a:6379,b:6379");
+    assert!(warns("127.0.0.1", by_address) && warns("10.0.0.2", by_address));
+    assert!(warns("::*", by_address) && warns("127.0.0.1", by_name));
+    assert!(!["10.0.0.1", "0.0.0.0", "::"].iter().any(|bind| warns(bind, by_address)));
+    assert!(!warns("10.0.0.1", by_name) && !warns("127.0.0.1", "localhost:6379,b:6379"));
+}
+
+#[test]
 fn risky_settings_give_warnings() {
     let two = read(&["--members", "127.0.0.1:6379,127.0.0.1:6380", "--bind", "0.0.0.0"], &[]);
     let warnings = two.unwrap().warnings();
@@ -481,7 +507,7 @@ fn a_child_reads_the_same_settings() {
         "--tls-port", "8", "--tls-cert-file", "a", "--tls-key-file", "b", "--tls-ca-cert-file", "c", "--tls-ca-cert-dir", "d",
         "--tls-client-cert-file", "e", "--tls-client-key-file", "f", "--tls-protocols", "TLSv1.3", "--tls-auth-clients", "optional",
         "--peer-port", "9001", "--announce-host", "me", "--announce-client", "you:7", "--announce-peer", "[::1]", "--data-dir", "/d", "--threads", "3",
-        "--cluster", "c", "--join", "h:7", "--region", "eu", "--home", "us", "--zone", "b", "--secret", "s", "--vnodes", "64", "--n", "5", "--r", "3", "--w", "3",
+        "--cluster", "c", "--join", "h:7", "--region", "eu", "--home", "us", "--zone", "b", "--weight", "0", "--secret", "s", "--vnodes", "64", "--n", "5", "--r", "3", "--w", "3",
         "--layout", "spread", "--level", "quorum", "--secret-also", "t", "--r-also", "2", "--w-also", "4",
         "--maxmemory", "100mb", "--appendfsync", "always", "--segment-size", "2mb", "--lanes", "7",
         "--accept-damage", "yes", "--request-timeout-ms", "9", "--exchange-interval", "4", "--exchange-rate", "2mb", "--hints-max", "9mb", "--remove-lost-after", "9", "--requirepass", "p", "--maxclients", "8", "--timeout", "7",

@@ -1,6 +1,7 @@
 //! Moving data from a real Redis and back: payloads, files, following a live server; and backups.
 
 mod backup;
+mod backup_faults;
 mod export;
 mod files;
 mod follow;

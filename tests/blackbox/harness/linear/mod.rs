@@ -10,7 +10,7 @@
 //! checked. At the end of a run all keys are read and checked again. Further tests show that
 //! these clients, faults and checks tell a correct system from a broken one.
 
-mod backup;
+pub(crate) mod backup;
 mod check;
 mod group;
 pub(crate) mod history;

@@ -1,0 +1,54 @@
+//! Ends a tool on Ctrl-C or SIGTERM where the signal's default action does not do: process 1 of a
+//! container has none, and a partial file must be removed first.
+
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::{fs, process, thread};
+
+use tokio::signal::unix::{SignalKind, signal};
+
+/// The files to remove on a signal; `None` before the handlers are installed.
+static REMOVABLE: Mutex<Option<Vec<PathBuf>>> = Mutex::new(None);
+
+fn removable() -> MutexGuard<'static, Option<Vec<PathBuf>>> {
+    REMOVABLE.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Makes both signals end the process, with the exit code that a shell would report.
+pub(super) fn exit_on_signal() -> io::Result<()> {
+    let mut files = removable();
+    if files.is_some() {
+        return Ok(());
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    let (mut interrupt, mut terminate) = {
+        let _context = runtime.enter();
+        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?)
+    };
+    thread::Builder::new().name("signals".into()).spawn(move || {
+        let kind = runtime.block_on(async {
+            tokio::select! {
+                _ = interrupt.recv() => SignalKind::interrupt(),
+                _ = terminate.recv() => SignalKind::terminate(),
+            }
+        });
+        // It stays locked, so that no other file is created.
+        let files = removable();
+        files.iter().flatten().for_each(|file| _ = fs::remove_file(file));
+        let _ = writeln!(io::stderr(), "\nkvorum: stopped by a signal before it was done");
+        process::exit(128 + kind.as_raw_value());
+    })?;
+    *files = Some(Vec::new());
+    Ok(())
+}
+
+/// Runs `create`, and from then on removes the file at `path` on a signal.
+pub(super) fn create_removable<T>(
+    path: &Path,
+    create: impl FnOnce() -> io::Result<T>,
+) -> io::Result<T> {
+    exit_on_signal()?;
+    let mut files = removable();
+    create().inspect(|_| files.get_or_insert_default().push(path.to_owned()))
+}
