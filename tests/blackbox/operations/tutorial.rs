@@ -35,6 +35,8 @@ fn tutorial_prints_what_the_page_shows() {
     let (dev, _) = DevCluster::start("--nodes 3", &dir.path().join("data"), "");
     let mut shell = Command::new("bash");
     shell.current_dir(&dir).env_clear().env("PATH", std::env::var_os("PATH").unwrap());
+    // Where qemu-user finds the C library of a program for another architecture.
+    shell.envs(std::env::var_os("QEMU_LD_PREFIX").map(|dir| ("QEMU_LD_PREFIX", dir)));
     shell.env("PROGRAM", std::path::absolute(program().get_program()).unwrap());
     shell.env("KVORUM_PORT", dev.ports[0].to_string());
     let mut shell = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
