@@ -114,8 +114,8 @@ fn backup_under_transfers_with_a_node_down_is_restored_into_five_nodes() {
             assert!(status.success(), "{output}");
         });
         drop(cluster);
-        let five = Options::new(5, 3, r, 2).args(&level);
-        let copy = Cluster::with(if r == 2 { five.together() } else { five });
+        // They have no --layout, so the restore gives them the backup's.
+        let copy = Cluster::with(Options::new(5, 3, r, 2).together().args(&level));
         succeed(&copy, &["restore", &file]);
         bank.check(&copy, &[1, 5], "after the restore");
     }
