@@ -35,6 +35,7 @@ use super::response::{HttpResponse, with_body, with_line};
 const ALLOWED: &[&[&str]] = &[
     &["GETRANGE"],
     &["HLEN"],
+    &["KV.DIAGNOSE"],
     &["KV.DIVERGENCE"],
     &["KV.EXPLAIN"],
     &["KV.GET"],

@@ -4,12 +4,17 @@ use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use crate::diagnosis::problem::ProblemKind;
+use crate::node::topology::progress::WARNING;
 use crate::resp::value::RespValue;
 use crate::runtime::host::{print_error, print_line};
 use crate::runtime::thread;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
+use super::EXIT_USAGE;
 use super::client::{Client, call_with_retry, fail, node_address, node_args};
+use super::confirmation::{warn_and_confirm, yes_arg};
+use super::problems::ProblemList;
 use super::recover::{recover_command, run_recover};
 
 /// Interval between status polls.
@@ -23,6 +28,11 @@ const INIT_TIME_MAX: Duration = Duration::from_secs(120);
 
 /// Width of the progress bar, in characters.
 const BAR_WIDTH: usize = 40;
+
+/// The first words of changes. They are hidden subcommands, because the parser would otherwise
+/// suggest `recover` for `remove`.
+const CHANGE_WORDS: [&str; 8] =
+    ["add", "remove", "replace", "weight", "zone", "region", "home", "layout"];
 
 const AFTER_HELP: &str = "CHANGE is one of these; several can be combined:
   add n4=HOST:PORT          add n4, which takes its share of the data; @PEERPORT, ';zone=NAME' and
@@ -39,7 +49,7 @@ const AFTER_HELP: &str = "CHANGE is one of these; several can be combined:
                             commands over several keys then need a common {hash tag}
   layout together           a single coordinator, like standalone Redis; N members hold the keys
 
-A new node that is started with --join adds itself. The client password is read from KVORUM_CLI_PASSWORD.";
+A change that lowers N or W is announced by a warning, and a terminal is asked first. A new node that is started with --join adds itself. The client password is read from KVORUM_CLI_PASSWORD.";
 
 const ABANDON_HELP: &str = "A membership change needs a majority of the voters (kvorum cluster status lists them). If that majority is permanently lost, the remaining nodes serve what they can, but the lost ones cannot be removed or replaced. This command declares them lost for good, and the remaining nodes continue without them.
 
@@ -80,7 +90,7 @@ pub(crate) fn cluster_command() -> Command {
         .subcommand(
             Command::new("commit")
                 .about("Start a change")
-                .args([changes(), watch()])
+                .args([changes(), watch(), yes_arg()])
                 .after_help(AFTER_HELP),
         )
         .subcommand(Command::new("abort").about("Roll back the running change").arg(watch()))
@@ -101,6 +111,11 @@ pub(crate) fn cluster_command() -> Command {
                 .about("Show the members and the progress of a running change")
                 .arg(watch()),
         )
+        .subcommands(
+            CHANGE_WORDS.map(|word| {
+                Command::new(word).hide(true).args([changes().required(false), watch()])
+            }),
+        )
 }
 
 /// Runs `kvorum cluster`.
@@ -109,44 +124,96 @@ pub(crate) fn run_cluster(flags: &ArgMatches) -> ExitCode {
     if what == "recover" {
         return run_recover(flags);
     }
-    let (host, port) = node_address(flags);
     let changes = flags.try_get_many::<String>("change").ok().flatten().into_iter().flatten();
-    let is_set =
-        |flag| flags.try_get_one::<bool>(flag).ok().flatten().is_some_and(|is_set| *is_set);
-    let forever = is_set("forever").then_some("FOREVER");
-    let words: Vec<&str> = ["KV.CLUSTER", what]
-        .into_iter()
-        .chain(changes.map(String::as_str))
-        .chain(forever)
-        .collect();
-    // Without `--forever` no change starts, so there is nothing to watch.
-    let watches = is_set("watch") && (what != "abandon" || forever.is_some());
-    if what == "commit" {
-        warn_of_spreading(host, port, &words[2..]);
+    let changes: Vec<&str> = changes.map(String::as_str).collect();
+    if CHANGE_WORDS.contains(&what) {
+        print_error(format_args!(
+            "kvorum: `{what}` is a change: see its effect with `kvorum cluster plan {what} ...`, and \
+             start it with `kvorum cluster commit {what} ...`. Nothing was done"
+        ));
+        return ExitCode::from(EXIT_USAGE);
     }
-    let done = call(host, port, &words).and_then(|text| {
-        if !watches || what != "status" {
-            let is_shown = |line: &&str| is_set("list-vnodes") || !line.starts_with("vnode ");
-            print_line(with_bar(&text.lines().filter(is_shown).collect::<Vec<_>>().join("\n")))?;
-        }
-        if watches { watch(host, port, epoch(&text)) } else { Ok(()) }
-    });
-    match done {
+    match run(what, &changes, flags) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(why) => fail((host, port), &why),
+        Err(why) => fail_with_cause(flags, &why),
     }
 }
 
-/// Prints the plan's warning if `changes` end the layout `together`. Errors are left to the commit.
-fn warn_of_spreading(host: &str, port: u16, changes: &[&str]) {
-    let words = [&["KV.CLUSTER", "plan"], changes].concat();
-    let plan =
-        Client::connect(host, port).and_then(|mut client| format_reply(&client.call(&words)?));
-    if let Some(line) =
-        plan.unwrap_or_default().lines().find(|line| line.starts_with("layout changes"))
-    {
+/// Prints why a change has failed. If it may be retried, the problems that hold it up follow.
+pub(super) fn fail_with_cause(flags: &ArgMatches, why: &io::Error) -> ExitCode {
+    let code = fail(node_address(flags), why);
+    if why.to_string().starts_with("TRYAGAIN ") {
+        let problems = ProblemList::fetch_or_empty(flags);
+        if !problems.is_empty() {
+            print_error(problems.render(flags));
+        }
+    }
+    code
+}
+
+fn run(what: &str, changes: &[&str], flags: &ArgMatches) -> io::Result<()> {
+    let (host, port) = node_address(flags);
+    let is_set =
+        |flag| flags.try_get_one::<bool>(flag).ok().flatten().is_some_and(|is_set| *is_set);
+    let dry_run = |what| {
+        let reply = Client::connect(host, port)?.call(&[&["KV.CLUSTER", what], changes].concat());
+        format_reply(&reply?)
+    };
+    let starts_change = matches!(what, "commit" | "abort") || is_set("forever");
+    // The errors of a dry run are left to the real one.
+    if what == "commit" {
+        announce_commit(&dry_run("plan").unwrap_or_default(), flags)?;
+    } else if is_set("forever") {
+        for warning in warnings(&dry_run(what).unwrap_or_default()) {
+            print_error(format_args!("kvorum: {WARNING}{warning}"));
+        }
+    }
+    let forever: &[&str] = if is_set("forever") { &["FOREVER"] } else { &[] };
+    let text = call(host, port, &[&["KV.CLUSTER", what], changes, forever].concat())?;
+    if what == "status" {
+        return match is_set("watch") {
+            true => watch(flags, epoch(&text)),
+            false => print_line(with_problems(describe_status(&text), &problems(flags), flags)),
+        };
+    }
+    let is_shown = |line: &&str| is_set("list-vnodes") || !line.starts_with("vnode ");
+    print_line(text.lines().filter(is_shown).collect::<Vec<_>>().join("\n"))?;
+    if starts_change && is_set("watch") {
+        return watch(flags, epoch(&text));
+    }
+    if starts_change {
+        let blocking = problems(flags).blocking_changes();
+        if !blocking.is_empty() {
+            print_error(blocking.render(flags));
+        }
+    }
+    Ok(())
+}
+
+/// The warnings among the lines of a dry run.
+fn warnings(dry_run: &str) -> Vec<String> {
+    dry_run.lines().filter_map(|line| line.strip_prefix(WARNING)).map(str::to_owned).collect()
+}
+
+/// Says what the `plan` of a commit weakens, and why the commit may have to wait.
+fn announce_commit(plan: &str, flags: &ArgMatches) -> io::Result<()> {
+    if let Some(line) = plan.lines().find(|line| line.starts_with("layout changes")) {
         print_error(format_args!("kvorum: {line}"));
     }
+    warn_and_confirm(flags, &warnings(plan))?;
+    if let Some(summary) = problems(flags).summary_of(ProblemKind::VotersLost) {
+        print_error(format_args!("kvorum: {summary} Waiting briefly for them"));
+    }
+    Ok(())
+}
+
+/// The cluster's problems. That a change runs is none here.
+fn problems(flags: &ArgMatches) -> ProblemList {
+    ProblemList::fetch_or_empty(flags).without(ProblemKind::Change)
+}
+
+fn with_problems(text: String, problems: &ProblemList, flags: &ArgMatches) -> String {
+    if problems.is_empty() { text } else { format!("{text}\n{}", problems.render(flags)) }
 }
 
 /// Sends a request, and formats its reply.
@@ -162,25 +229,32 @@ fn epoch(text: &str) -> u64 {
 }
 
 /// Shows the status until the change that began at epoch `since` has ended. On a terminal it
-/// redraws in place; otherwise it prints the progress whenever that changes.
-fn watch(host: &str, port: u16, since: u64) -> io::Result<()> {
+/// redraws in place; otherwise it prints the progress and the problems whenever they change.
+fn watch(flags: &ArgMatches, since: u64) -> io::Result<()> {
+    let (host, port) = node_address(flags);
     let is_terminal = io::stdout().is_terminal();
-    let (mut failed_polls, mut last) = (0, String::new());
+    let (mut failed_polls, mut last_bar, mut last_problems) = (0, String::new(), Vec::new());
     loop {
         match call(host, port, &["KV.CLUSTER", "status"]) {
             Ok(text) => {
                 failed_polls = 0;
                 // The queried node may not have seen the change yet.
-                let is_done =
-                    epoch(&text) >= since && text.lines().any(|line| line == "change none");
-                let bar = bar(&text).unwrap_or_default();
-                if is_terminal {
-                    print_line(format_args!("\x1b[2J\x1b[H{}", with_bar(&text)))?;
-                } else if is_done {
-                    print_line(with_bar(&text))?;
-                } else if bar != last {
-                    print_line(&bar)?;
-                    last = bar;
+                let is_current = epoch(&text) >= since;
+                let is_done = is_current && text.lines().any(|line| line == "change none");
+                let problems = if is_current { problems(flags) } else { ProblemList::default() };
+                if is_terminal || is_done {
+                    let clear = if is_terminal { "\x1b[2J\x1b[H" } else { "" };
+                    let status = with_problems(describe_status(&text), &problems, flags);
+                    print_line(format_args!("{clear}{status}"))?;
+                } else {
+                    let (bar, identity) = (bar(&text).unwrap_or_default(), problems.identity());
+                    if bar != last_bar {
+                        print_line(&bar)?;
+                    }
+                    if identity != last_problems && !problems.is_empty() {
+                        print_line(format_args!("{}\n", problems.render(flags)))?;
+                    }
+                    (last_bar, last_problems) = (bar, identity);
                 }
                 if is_done {
                     return Ok(());
@@ -211,14 +285,27 @@ const PLAIN_PHRASES: [(&str, &str); 3] = [
     ),
 ];
 
-/// The text for an operator, followed by a progress bar if a change is running.
-fn with_bar(text: &str) -> String {
+/// The lines about the layout, and where their explanation begins. `plan` shows that.
+const LAYOUT_LINES: [(&str, &str); 3] =
+    [("layout spread", ": "), ("the layout stays", "; "), ("the layout becomes", ", unless ")];
+
+/// Explains the first lines. They stay as they are, because scripts match them.
+const LEGEND: &str =
+    "  (the epoch counts changes of the topology; the voters decide those, under their leader)";
+
+/// The status for an operator, followed by a progress bar if a change is running.
+fn describe_status(text: &str) -> String {
     let reword = |line: &str| match parse_progress(line) {
         Some(("back", done, all)) => format!("rolling back: {done} of {all} vnodes moved"),
         Some((_, done, all)) => format!("rebalancing: {done} of {all} vnodes moved"),
-        None => PLAIN_PHRASES
-            .iter()
-            .fold(line.to_owned(), |line, (sent, plain)| line.replace(sent, plain)),
+        None if line.starts_with("voters ") => format!("{line}\n{LEGEND}"),
+        None => {
+            let layout = LAYOUT_LINES.iter().find(|(start, _)| line.starts_with(start));
+            let line = layout.and_then(|(_, end)| line.split(end).next()).unwrap_or(line);
+            PLAIN_PHRASES
+                .iter()
+                .fold(line.to_owned(), |line, (sent, plain)| line.replace(sent, plain))
+        }
     };
     text.lines().map(reword).chain(bar(text)).collect::<Vec<_>>().join("\n")
 }
@@ -256,15 +343,25 @@ mod tests {
         let text = "epoch 7\nchange forth, 16 of 64 vnodes are there\nsent about 5 MB of 20 MB";
         let bar = format!("[{}{}] 25 %, sent about 5 MB of 20 MB", "#".repeat(10), ".".repeat(30));
         let shown = "epoch 7\nrebalancing: 16 of 64 vnodes moved\nsent about 5 MB of 20 MB";
-        assert_eq!(with_bar(text), format!("{shown}\n{bar}"));
-        let back = with_bar("change back, 1 of 2 vnodes are there");
+        assert_eq!(describe_status(text), format!("{shown}\n{bar}"));
+        let back = describe_status("change back, 1 of 2 vnodes are there");
         assert!(back.starts_with("rolling back: 1 of 2 vnodes moved\n["), "{back}");
-        assert_eq!(with_bar("n2 is no member any more"), "n2 is no longer a member");
-        assert_eq!(with_bar("epoch 7\nchange none"), "epoch 7\nchange none");
+        assert_eq!(describe_status("n2 is no member any more"), "n2 is no longer a member");
+        assert_eq!(describe_status("epoch 7\nchange none"), "epoch 7\nchange none");
         assert_eq!(
             [epoch(text), epoch("change started at epoch 12; and so on"), epoch("")],
             [7, 12, 0]
         );
+    }
+
+    #[test]
+    fn status_names_the_layout_without_its_explanation() {
+        assert_eq!(
+            describe_status("layout spread: transactions answer CROSSSLOT"),
+            "layout spread"
+        );
+        let becomes = "the layout becomes spread with more than N members";
+        assert_eq!(describe_status(&format!("{becomes}, unless a script runs")), becomes);
     }
 
     #[test]

@@ -2,15 +2,29 @@
 //! consistency level, N, R, W or layout.
 
 use std::fmt::Write;
+use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use crate::node::topology::prefix_move::PREFIX_MOVE_TIMEOUT;
 use crate::resp::value::RespValue;
+use crate::runtime::host::{print_error, print_line};
 use crate::transfer::connection::map_field;
 use clap::{Arg, ArgMatches, Command};
 
-use super::client::{call_with_retry, conclude, node_address, node_args};
+use super::EXIT_USAGE;
+use super::client::{call_with_retry, node_address, node_args};
+use super::cluster::fail_with_cause;
+use super::confirmation::{warn_and_confirm, yes_arg};
+use super::keyspace_advice::{self, OPTIONS, USAGE};
+
+const LIST_HELP: &str = "States:
+  holds     its guarantee is in effect
+  settling  it is new; the earlier guarantee applies until all replicas have been compared
+  ending    it was dropped, and its guarantee applies until then
+  shifting  its prefix is moving to other replicas
+
+`kvorum status` shows whether a keyspace serves now.";
 
 const AFTER_HELP: &str = "Use LEVEL quorum for keys that must never be read stale, LEVEL eventual for keys that must \
      stay available during a network partition, or R 2 W 2 for explicit quorums. N 1 or N 5 sets \
@@ -32,7 +46,7 @@ const AFTER_HELP: &str = "Use LEVEL quorum for keys that must never be read stal
 /// The command-line definition of `kvorum keyspace`.
 pub(crate) fn keyspace_command() -> Command {
     let word = |name, value, help| Arg::new(name).value_name(value).required(true).help(help);
-    let prefix = || word("prefix", "PREFIX", "The key prefix");
+    let prefix = || word("prefix", "PREFIX", "The bytes with which its keys begin; no pattern");
     let options = word(
         "option",
         "OPTION",
@@ -48,7 +62,9 @@ pub(crate) fn keyspace_command() -> Command {
         .subcommand(
             Command::new("create")
                 .about("Create a keyspace")
-                .args([prefix(), options])
+                .args([prefix(), options.required(false).required_unless_present_any(OPTIONS), yes_arg()])
+                // Only so that `--level` gets a better error than the parser's.
+                .args(OPTIONS.map(|name| Arg::new(name).long(name).hide(true)))
                 .after_help(AFTER_HELP),
         )
         .subcommand(
@@ -61,26 +77,53 @@ pub(crate) fn keyspace_command() -> Command {
         .subcommand(
             Command::new("drop")
                 .about("Drop a keyspace; its keys stay. One with its own N or layout, or of level linear, must be empty")
-                .arg(prefix()),
+                .args([prefix(), yes_arg()]),
         )
         .subcommand(
             Command::new("list")
-                .about("List the keyspaces, and whether their guarantees are in effect"),
+                .about("List the keyspaces, and whether their guarantees are in effect")
+                .after_help(LIST_HELP),
         )
 }
 
 /// Runs `kvorum keyspace`.
 pub(crate) fn run_keyspace(flags: &ArgMatches) -> ExitCode {
     let (what, flags) = flags.subcommand().expect("one is required");
-    let (host, port) = node_address(flags);
+    let is_given = |name: &&str| what == "create" && flags.contains_id(name);
+    if let Some(name) = OPTIONS.into_iter().find(is_given) {
+        let word = name.to_uppercase();
+        print_error(format_args!("kvorum: write {word} without dashes, not --{name}. {USAGE}"));
+        return ExitCode::from(EXIT_USAGE);
+    }
+    match run(what, flags).and_then(print_line) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(why) => fail_with_cause(flags, &why),
+    }
+}
+
+fn run(what: &str, flags: &ArgMatches) -> io::Result<String> {
+    let address = node_address(flags);
     let words = ["prefix", "option"]
         .into_iter()
         .flat_map(|name| flags.try_get_many::<String>(name).ok().flatten().into_iter().flatten());
     let words: Vec<&str> =
         ["KV.KEYSPACE", what].into_iter().chain(words.map(String::as_str)).collect();
-    let longer = if what == "list" { Duration::ZERO } else { PREFIX_MOVE_TIMEOUT };
-    let reply = call_with_retry((host, port), &words, longer);
-    conclude((host, port), reply.map(|reply| format_reply(&reply)))
+    let [_, _, prefix, options @ ..] = &words[..] else {
+        return call_with_retry(address, &words, Duration::ZERO).map(|reply| format_reply(&reply));
+    };
+    match what {
+        "create" => warn_and_confirm(flags, keyspace_advice::of_pattern(prefix).as_slice())?,
+        "drop" => warn_and_confirm(flags, keyspace_advice::of_drop(address, prefix).as_slice())?,
+        _ => {}
+    }
+    let reply = call_with_retry(address, &words, PREFIX_MOVE_TIMEOUT)
+        .map_err(|why| keyspace_advice::explain(why, address, prefix, options))?;
+    if what == "create"
+        && let Some(warning) = keyspace_advice::of_capping(address, prefix, options)
+    {
+        print_error(format_args!("kvorum: warning: {warning}"));
+    }
+    Ok(format_reply(&reply))
 }
 
 /// Formats a confirmation, or one line per keyspace.
@@ -103,6 +146,9 @@ fn format_reply(reply: &RespValue) -> String {
         let scope = text("home")
             .zip(text("regions"))
             .map_or(String::new(), |(home, regions)| format!("  home {home}, in {regions}"));
+        // Scripts wait for the bare word.
+        let is_explained = state == "holds" && io::stdout().is_terminal();
+        let state = if is_explained { "holds (in effect)" } else { &state };
         let contract = format!("{level:<8} N={n} R={r} W={w}");
         let _ = writeln!(out, "{shown:<24} {contract}  {layout:<8}  {state}{policy}{scope}");
     }

@@ -1,8 +1,9 @@
-//! `kvorum status`: the cluster's members and their state, as one node sees them.
+//! `kvorum status`: the cluster's members as one node sees them, and its problems.
 //!
 //! ```text
 //!  KV.STATUS ──▶ one row per member ──▶ a table, or JSON      exit 0: all members are up
 //!      └───────▶ no reply, a member is not up, or no leader   exit 1
+//!  KV.DIAGNOSE ──▶ the problems, worst first, below the tables
 //! ```
 
 use std::collections::BTreeMap;
@@ -22,8 +23,9 @@ use comfy_table::{CellAlignment, ColumnConstraint, ContentArrangement, Table};
 use serde_json::Value;
 
 use super::client::{Client, fail, node_address, node_args};
+use super::problems::ProblemList;
 
-const AFTER_HELP: &str = "The first line gives the level and layout of the cluster, and the keys in database 0.
+const AFTER_HELP: &str = "The first line gives the level and layout of the cluster, its coordinator if it has only one, and the keys in database 0.
 
 Columns (phi, behind, last exchange and clock only with --wide):
   node           * marks the node that was asked; the other columns show its view
@@ -42,16 +44,12 @@ A further table lists the Raft groups of level linear, if there are any; #N mark
   role           the part that the asked node has in the group
   lag            entries by which that node is behind the leader; on the leader, the slowest replica
 
-Below it stand the requests across shards that are in doubt: their keys wait for another shard.
+The problems follow, worst first, each with what fails and what to do. The steps of a problem are alternatives. Fill in words in capitals, run the commands after `$`, and ask again for the next step.
 
 Exit code 0 if every member is up, no disk has stalled and every linear group has a leader, 1 if not or if the node does not answer. The client password is read from KVORUM_CLI_PASSWORD.";
 
 /// The field of KV.STATUS that lists the groups of level `linear`.
 const GROUPS: &str = "linear-groups";
-
-/// The advice for a group whose voters are reachable and have no leader.
-const STALLED: &str = "has a majority, but no leader. A replica that was restored or lost its data \
-    (amnesiac) does not vote;\nif most are, `kvorum cluster recover` continues from the newest log";
 
 /// The advice for a cluster of exactly two regions.
 const TWO_REGIONS: &str = "\nOne of two regions has the majority of the voters. So that members can be changed after losing\n\
@@ -87,7 +85,7 @@ pub(crate) fn status_command() -> Command {
     let json = Arg::new("json").long("json").action(ArgAction::SetTrue);
     let watch = Arg::new("watch").long("watch").value_name("SECONDS");
     Command::new("status")
-        .about("Show the cluster's members as one node sees them")
+        .about("Show the cluster's members, its problems, and what to do about them")
         .after_help(AFTER_HELP)
         .args(node_args("The node's host"))
         .args([
@@ -135,11 +133,19 @@ type MemberFields = Vec<(String, RespValue)>;
 fn report(host: &str, port: u16, flags: &ArgMatches) -> io::Result<(String, bool)> {
     let mut client = Client::connect(host, port)?;
     let members = read(&client.call(&["KV.STATUS"])?)?;
-    let text = match flags.get_flag("json") {
-        true => json(&members),
+    let is_json = flags.get_flag("json");
+    let summary = if is_json { String::new() } else { summary(&mut client, &members) };
+    // Last, because a connection is unusable after a timeout.
+    let problems = ProblemList::fetch(&mut client);
+    let text = match is_json {
+        true => json(&members, problems.ok().as_ref()),
         false => {
-            let table = table(&members, flags.get_flag("wide"));
-            summary(&mut client, &members) + &table + &in_doubt(&mut client, &members)
+            let problems = match problems {
+                Ok(problems) if problems.is_empty() => "no problems".to_owned(),
+                Ok(problems) => problems.render(flags),
+                Err(why) => format!("{}no diagnosis from this node: {why}", own_notes(&members)),
+            };
+            format!("{summary}{}\n{problems}", table(&members, flags.get_flag("wide")))
         }
     };
     Ok((text, is_healthy(&members)))
@@ -160,23 +166,25 @@ fn summary(client: &mut Client, members: &[MemberFields]) -> String {
         value("cluster").map(|name| format!("cluster {name}")),
         level(),
         value("cluster_layout").map(|layout| format!("layout {layout}")),
+        members
+            .iter()
+            .find(|member| *field(member, "coordinator") == RespValue::Integer(1))
+            .map(|member| format!("coordinator {}", text(field(member, "node")))),
         value("home").map(|home| format!("home {home}")),
         keys.map(|count| format!("keys {}", text(&count))),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join(", ") + "\n"
 }
 
-/// A line for each node whose shards have requests in doubt. Only a shard's leader knows them.
-fn in_doubt(client: &mut Client, members: &[MemberFields]) -> String {
-    let has_shards = groups(members).iter().any(|group| *field(group, "shard") != RespValue::Null);
-    let reply = has_shards.then(|| client.call(&["KV.REPORT", "STATS"]).ok()).flatten();
-    let nodes = reply.as_ref().and_then(RespValue::as_items).unwrap_or_default().chunks_exact(2);
-    let line = |node: &[RespValue]| {
-        let stats = read(&RespValue::array([node[1].clone()])).ok()?;
-        let RespValue::Integer(count @ 1..) = *field(&stats[0], "in-doubt") else { return None };
-        Some(format!("\nrequests in doubt in the shards that {} leads: {count}", text(&node[0])))
+/// What KV.STATUS itself says of the asked node's problems, a line for each. It is all that a node
+/// of an earlier release can tell.
+fn own_notes(members: &[MemberFields]) -> String {
+    let note = |member, name, link| {
+        let (node, what) = (text(field(member, "node")), field(member, name));
+        (*what != RespValue::Null).then(|| format!("{node}{link} {}\n", text(what)))
     };
-    nodes.filter_map(line).collect()
+    let notes = |one| [note(one, "waits-for", " is not ready: it"), note(one, "remembers", "")];
+    members.iter().flat_map(notes).flatten().collect()
 }
 
 fn read(reply: &RespValue) -> io::Result<Vec<MemberFields>> {
@@ -199,6 +207,11 @@ fn field<'a>(member: &'a MemberFields, name: &str) -> &'a RespValue {
 fn all_up(members: &[MemberFields]) -> bool {
     let is_up = |member| field(member, "state").as_bytes() == Some(b"up");
     members.iter().all(|member| is_up(member) && !is_disk_stalled(member))
+}
+
+/// The figures of any other member are those of its last heartbeat.
+fn is_reachable(member: &MemberFields) -> bool {
+    !matches!(text(field(member, "state")).as_str(), "down" | "awaited")
 }
 
 fn is_disk_stalled(member: &MemberFields) -> bool {
@@ -280,9 +293,8 @@ fn table(members: &[MemberFields], is_wide: bool) -> String {
     for member in members {
         let is_me = *field(member, "me") == RespValue::Integer(1);
         let plain = |name| text(field(member, name));
-        // An unreachable member's figures are those of its last heartbeat.
-        let is_reachable = !matches!(plain("state").as_str(), "down" | "awaited");
-        let current = |cell: Option<String>| cell.filter(|_| is_reachable).unwrap_or("–".into());
+        let current =
+            |cell: Option<String>| cell.filter(|_| is_reachable(member)).unwrap_or("–".into());
         let last = match field(member, "last-exchange-ms") {
             RespValue::Null => "–".to_owned(),
             ms => format!("{} ago", duration(ms)),
@@ -304,33 +316,17 @@ fn table(members: &[MemberFields], is_wide: bool) -> String {
             duration(field(member, "clock-ms")),
         ]));
     }
-    let waits = members.iter().filter(|member| *field(member, "waits-for") != RespValue::Null);
-    let waits = waits.map(|member| {
-        let (node, why) = (text(field(member, "node")), text(field(member, "waits-for")));
-        format!("\n{node} is not ready: it {why}")
-    });
-    let tombstones = members.iter().filter(|member| *field(member, "remembers") != RespValue::Null);
-    let tombstones = tombstones.map(|member| {
-        format!("\n{} {}", text(field(member, "node")), text(field(member, "remembers")))
-    });
     let fullest = ["memory", "disk"].into_iter().filter_map(|what| {
-        let usages = members.iter().filter_map(|member| Some((member, usage_of(member, what)?)));
+        let reachable = members.iter().filter(|member| is_reachable(member));
+        let usages = reachable.filter_map(|member| Some((member, usage_of(member, what)?)));
         let (member, usage) = fullest(usages)?;
         let (node, [used, limit]) =
             (text(field(member, "node")), [usage.used, usage.limit].map(format_bytes));
         Some(format!("\nhighest {what} use: {node}, {used} of {limit}"))
     });
     let groups = groups(members);
-    let stalled = groups.iter().filter(|group| *field(group, "stalled") == RespValue::Integer(1));
-    let stalled = stalled.map(|group| format!("\n{} {STALLED}", keyspace_name(group)));
     let groups = (!groups.is_empty()).then(|| format!("\n{}", group_table(&groups, is_wide)));
-    let rest = region_table(members, is_wide)
-        .into_iter()
-        .chain(groups)
-        .chain(stalled)
-        .chain(fullest)
-        .chain(waits)
-        .chain(tombstones);
+    let rest = region_table(members, is_wide).into_iter().chain(groups).chain(fullest);
     table.to_string() + &rest.collect::<String>()
 }
 
@@ -415,24 +411,28 @@ fn percent(usage: ResourceUsage) -> String {
     format!("{:.0}", usage.percent())
 }
 
-fn json(members: &[MemberFields]) -> String {
-    let rows: Vec<String> = members.iter().map(object).collect();
+/// The asked node's object gets the `problems`, so that the whole stays an array of members.
+fn json(members: &[MemberFields], problems: Option<&ProblemList>) -> String {
+    let row =
+        |member| object(member, problems.filter(|_| *field(member, "me") == RespValue::Integer(1)));
+    let rows: Vec<String> = members.iter().map(row).collect();
     format!("[{}]", rows.join(","))
 }
 
 /// Joins the fields by hand, because a `serde_json` object would sort them.
-fn object(member: &MemberFields) -> String {
+fn object(member: &MemberFields, problems: Option<&ProblemList>) -> String {
     let field = |(name, value): &(String, RespValue)| {
         let value = match value {
             // RESP2 has no floating-point type, so this number arrives as text.
             value if name == "phi" => text(value),
             // It has no maps either.
-            value if name == GROUPS => json(&read(value).unwrap_or_default()),
+            value if name == GROUPS => json(&read(value).unwrap_or_default(), None),
             value => json_value(value).to_string(),
         };
         format!("{}:{value}", Value::from(name.as_str()))
     };
-    let fields: Vec<String> = member.iter().map(field).collect();
+    let problems = problems.map(|problems| format!("\"problems\":{}", problems.to_json()));
+    let fields: Vec<String> = member.iter().map(field).chain(problems).collect();
     format!("{{{}}}", fields.join(","))
 }
 
@@ -481,7 +481,7 @@ mod tests {
         assert!(shown.contains("12 s") && shown.contains("0.25"), "{shown}");
         assert!(shown.ends_with("\nhighest memory use: n1, 0.8 kB of 1.0 kB"), "{shown}");
         assert_eq!(
-            json(&members[..1]),
+            json(&members[..1], None),
             "[{\"node\":\"n1\",\"state\":\"up\",\"gossip\":\"alive\",\"phi\":0.25,\"lag-ms\":12345,\
              \"last-exchange-ms\":null,\"suspected-by\":[\"a \\\"b\\\"\\n\"],\
              \"memory-used\":800,\"memory-limit\":1000}]"
@@ -493,6 +493,8 @@ mod tests {
         let reply = RespValue::array([member("n1", "up"), member("n2", "down")]);
         let shown = table(&read(&reply).expect("a valid reply"), false);
         assert!(shown.contains(" 80 ") && !shown.contains(" 65 "), "{shown}");
+        let alone = table(&read(&reply).expect("a valid reply")[1..], false);
+        assert!(!alone.contains("highest"), "{alone}");
     }
 
     #[test]

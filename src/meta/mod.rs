@@ -18,6 +18,7 @@
 //! | [`prefix_move`] | creating and dropping keyspaces |
 //! | [`vnode_transfer`] | vnodes that a member must still fetch, and their sources |
 //! | [`users`] | the ACL users, a second document |
+//! | [`weakening`] | the guarantees that a change lowers |
 //! | [`voters`] | voter selection |
 //! | [`abandon`] | recovery from the loss of the voter majority |
 //! | [`amnesia`] | voting safety after a member has lost its disk |
@@ -40,6 +41,7 @@ pub mod region_change;
 pub mod users;
 pub mod vnode_transfer;
 pub mod voters;
+pub mod weakening;
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -37,6 +37,7 @@ pub(crate) mod disk_watchdog;
 pub(crate) mod engine;
 mod gossip;
 mod gossip_hello;
+pub(crate) mod health;
 pub(crate) mod linear;
 mod peer_handler;
 pub(crate) mod pubsub;

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::fmt::Display;
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::io::{self, IsTerminal, Read, Write};
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
@@ -103,6 +103,19 @@ pub fn print_line(line: impl Display) -> io::Result<()> {
 pub fn print_error(line: impl Display) {
     if_simulated!(drop(print_line(line)));
     let _ = writeln!(io::stderr(), "{line}");
+}
+
+/// Asks a question on the terminal, and returns whether the answer is yes. A process with any
+/// redirected stream is part of a script: it is not asked, and goes on.
+pub fn confirm(question: &str) -> bool {
+    if_simulated!(true);
+    if !(io::stdin().is_terminal() && io::stdout().is_terminal() && io::stderr().is_terminal()) {
+        return true;
+    }
+    let _ = write!(io::stderr(), "{question} [y/N] ");
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer).is_ok()
+        && ["y", "yes"].iter().any(|yes| answer.trim().eq_ignore_ascii_case(yes))
 }
 
 /// Handlers for Ctrl-C and SIGTERM. Once they are installed, neither signal ends the process by

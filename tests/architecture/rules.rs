@@ -31,6 +31,7 @@ pub(crate) const MODULES: &[Module] = &[
     module(2, "ring", SANS_IO),
     module(3, "anti_entropy", SANS_IO),
     module(3, "config", DOES_IO),
+    module(3, "diagnosis", SANS_IO),
     module(3, "meta", SANS_IO),
     module(3, "script", SANS_IO),
     module(4, "net", DOES_IO),

@@ -29,10 +29,10 @@ function encode(args) {
 
 /** Nodes are numbered from 1. One beyond the founders joins when it is started. */
 export class Cluster {
-  static async start(founders, flags = [], label = "zone") {
-    const cluster = Object.assign(new Cluster(), { label });
+  static async start(founders, flags = [], label = "zone", places = "abc") {
+    const cluster = Object.assign(new Cluster(), { label, places });
     const home = mkdtempSync(join(tmpdir(), "kvorum-console-"));
-    Object.assign(cluster, { founders, flags, home, children: [], ports: await freePorts(12) });
+    Object.assign(cluster, { founders, flags, home, children: [], ports: await freePorts(18) });
     for (let id = 1; id <= founders; id++) cluster.launch(id);
     for (let id = 1; id <= founders; id++) {
       await until(`n${id} is ready`, async () => (await fetch(`${cluster.url(id)}readyz`)).ok);
@@ -51,7 +51,7 @@ export class Cluster {
   launch(id) {
     const members = Array.from({ length: this.founders }, (_, at) => {
       const [client, peer] = this.portsOf(at + 1);
-      return `${at + 1}=127.0.0.1:${client}@${peer};${this.label}=${"abc"[at]}`;
+      return `${at + 1}=127.0.0.1:${client}@${peer};${this.label}=${this.places[at]}`;
     });
     const [client, peer, admin] = this.portsOf(id);
     const args = [

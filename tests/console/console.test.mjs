@@ -178,6 +178,13 @@ test("a cluster of three", async (t) => {
     const keys = Number((await cluster.send(1, ["DBSIZE"])).match(/\d+/)[0]);
     await shows(later.page, "#tiles", `Keys${Number((keys / 1000).toFixed(1))}k`);
     await shows(later.page, "#nodes", /its log: [1-9]/);
+    const memory = later.page.locator("#charts section", { hasText: /^Memory/ });
+    const legend = await memory.locator(".legend span").allTextContents();
+    assert.deepEqual(
+      legend.map((entry) => entry.split(" ")[0]),
+      ["n1", "n2", "n3", "n4"],
+    );
+    assert.match(await memory.locator(".trace").nth(2).getAttribute("d"), /L/, "the past of n3");
     await photograph(later.page, "reopened");
     assert.deepEqual(later.problems, []);
   });
@@ -198,10 +205,39 @@ test("regions are shown with their lag", async (t) => {
   assert.deepEqual(problems, []);
 });
 
+test("a dead region is named first, with what fails and the way out", async (t) => {
+  const cluster = await Cluster.start(6, ["--vnodes=64"], "region", "eu eu eu us us us".split(" "));
+  t.after(() => cluster.stop());
+  for (const words of ["bank: LEVEL linear", "stock: LEVEL quorum", "user: REGIONS eu"]) {
+    await until(`${words} is created`, async () =>
+      /^\+OK|exists/.test(await cluster.send(1, ["KV.KEYSPACE", "CREATE", ...words.split(" ")])),
+    );
+  }
+  const { page, problems } = await open(t, cluster.url(4));
+  await shows(page, "#health", "All 6 nodes are up and ready");
+  await shows(page, "#nodes tr:has-text('n1')", "coordinator");
+  for (const id of [1, 2, 3]) await cluster.kill(id);
+  await shows(page, "#health .problem:nth-of-type(1)", "Region eu is down");
+  await shows(page, "#health .problem:nth-of-type(2)", "The majority of the voters is lost");
+  await shows(page, "#health pre", "kvorum cluster abandon n1 n2 n3 --forever");
+  await shows(page, "#health pre", "kvorum cluster recover");
+  assert.doesNotMatch(await page.locator("#health").textContent(), /replace/);
+  await shows(page, "#nodes tr:has-text('n4')", "coordinator");
+  await photograph(page, "region-dead");
+  await page.goto(`${cluster.url(4)}#data`);
+  await shows(page, "#keyspaces tr:has-text('All other keys')", "serves");
+  for (const prefix of ["bank:", "stock:", "user:"]) {
+    await shows(page, `#keyspaces tr:has-text('${prefix}')`, "down");
+  }
+  await photograph(page, "region-dead-data");
+  assert.deepEqual(problems, []);
+});
+
 test("shards are shown with their leaders", async (t) => {
   const cluster = await Cluster.start(3, ["--level=linear", "--layout=spread"]);
   t.after(() => cluster.stop());
   const { page, problems } = await open(t, cluster.url(1));
+  await shows(page, "#events", /^\d+ elections in the shards of/);
   await page.goto(`${cluster.url(1)}#data`);
   await shows(page, "#keyspaces", /^16 shards/);
   await shows(page, "#keyspaces", /^n1: [56], n2: [56], n3: [56]$/);

@@ -12,7 +12,7 @@ import { toBinary } from "./format.js";
  * @typedef {{node: string, host: string, port: number, me: number, state: string,
  *   "lag-ms": number, hints: number, "memory-used": number | null, "memory-limit": number | null,
  *   "disk-used": number | null, "disk-limit": number | null, "clock-off": number,
- *   "disk-stalled"?: number,
+ *   "disk-stalled"?: number, coordinator?: number,
  *   "linear-groups"?: Group[], region?: string, "region-lag-ms"?: number}} Member
  * @typedef {{rollback: number, vnodes: number, "vnodes-done": number, bytes: number,
  *   "bytes-done": number, "seconds-left": number | null}} Change
@@ -25,8 +25,11 @@ import { toBinary } from "./format.js";
  * @typedef {Counters & {version: string, "waits-for": string | null, unsettled: number[],
  *   "latency-bounds-ns": number[], "vnode-keys"?: Record<string, number>,
  *   "maxmemory-policy"?: string, "in-doubt"?: number}} Stats
+ * @typedef {{severity: "critical" | "warning" | "info", summary: string, effects: string[],
+ *   outages: {prefix: string, reads: number, partial: number}[],
+ *   steps: {text: string, commands: string[]}[]}} Problem
  * @typedef {{members?: Reply<Member[]>, ring?: Reply<Ring>, keyspaces?: Reply<Keyspace[]>,
- *   stats?: Reply<Record<string, Stats>>}} Cluster
+ *   stats?: Reply<Record<string, Stats>>, problems?: Reply<Problem[]>}} Cluster
  */
 
 /** The node wants another login. */

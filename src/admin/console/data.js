@@ -49,6 +49,30 @@ function renderLeaders(groups) {
   );
 }
 
+/**
+ * What a keyspace's state means, unless its guarantee is simply in effect.
+ * @type {Record<string, string>}
+ */
+const TRANSITIONS = {
+  settling: "guarantee not in effect yet",
+  ending: "being dropped",
+  shifting: "moving to other replicas",
+};
+
+/**
+ * Whether a keyspace serves, according to the diagnosis.
+ * @type {(keyspace: import("./api.js").Keyspace, cluster: Cluster) => Node}
+ */
+function renderService({ prefix, state }, { problems }) {
+  const outages = problems?.value?.flatMap((one) => one.outages) ?? [];
+  const own = outages.filter((one) => one.prefix === prefix);
+  const failing = own.some((one) => one.reads) ? "down" : "rejects writes";
+  const part = own.every((one) => one.partial) ? "partly " : "";
+  const verdict = own.length > 0 ? badge("bad", part + failing) : badge("good", "serves");
+  const transition = TRANSITIONS[state] && html("small", TRANSITIONS[state]);
+  return html("div", problems?.value ? verdict : UNKNOWN, transition);
+}
+
 /** @type {(cluster: Cluster) => Node} */
 function renderKeyspaces(cluster) {
   const { keyspaces, members } = cluster;
@@ -69,7 +93,7 @@ function renderKeyspaces(cluster) {
           one.layout,
           own.length > 0 ? renderLeaders(own) : UNKNOWN,
           policyInForce(one.prefix, cluster),
-          badge(one.state === "holds" ? "good" : "info", one.state),
+          renderService(one, cluster),
         ];
       }),
     ),
@@ -137,9 +161,13 @@ function renderBigKeys(lists) {
     .sort((a, b) => b.bytes - a.bytes)
     .slice(0, ROWS_MAX);
   if (top.length === 0) return note("There are no keys.");
-  return table(
-    ["Key", "Type", "Size"],
-    top.map((one) => [keyLink(one.key, one.db), one.type, bytes(one.bytes)]),
+  return html(
+    "div",
+    table(
+      ["Key", "Type", "Stored size"],
+      top.map((one) => [keyLink(one.key, one.db), one.type, bytes(one.bytes)]),
+    ),
+    note("Stored sizes may be compressed, and may include metadata. A client reads other sizes."),
   );
 }
 

@@ -39,6 +39,12 @@ export const plural = (number, noun) => `${count(number)} ${noun}${number === 1 
 /** @type {(values: (number | null | undefined)[]) => number} */
 export const sum = (values) => values.map((value) => value || 0).reduce((a, b) => a + b, 0);
 
+/**
+ * Orders the names of nodes, n2 before n10.
+ * @type {(one: string, other: string) => number}
+ */
+export const byNumber = (one, other) => Number(one.slice(1)) - Number(other.slice(1));
+
 /** @type {(text: string) => string} */
 export const toBinary = (text) =>
   Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join("");

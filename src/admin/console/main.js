@@ -86,6 +86,12 @@ async function refreshTopology() {
 }
 
 /** @type {() => Promise<void>} */
+async function refreshProblems() {
+  cluster.problems = await runOne("KV.DIAGNOSE");
+  render();
+}
+
+/** @type {() => Promise<void>} */
 async function refreshStats() {
   const past = cluster.stats?.value ? {} : await runOne("KV.REPORT", "HISTORY");
   cluster.stats = await runOne("KV.REPORT", "STATS");
@@ -137,6 +143,7 @@ byId("compare").addEventListener("click", compareReplicas);
 addEventListener("hashchange", openView);
 
 poll(700, () => phase !== "login", refreshTopology);
+poll(700, () => phase === "live", refreshProblems);
 poll(1000, () => phase === "live", refreshStats);
 poll(2000, () => isShown("overview"), refreshEvents);
 poll(4000, () => isShown("data"), refreshActivity);

@@ -3,7 +3,7 @@
 import { isReachable } from "./api.js";
 import { chart, WINDOW_MS } from "./chart.js";
 import { badge, html, meter, panel, show, table } from "./dom.js";
-import { bytes, count, seconds, sum, toText, UNKNOWN } from "./format.js";
+import { byNumber, bytes, count, seconds, sum, toText, UNKNOWN } from "./format.js";
 import { nodeTone, renderChange, renderRing } from "./ring.js";
 
 /**
@@ -37,10 +37,14 @@ function quantile(share, boundsNs, counts) {
   return undefined;
 }
 
-/** @type {(stats: Record<string, Counters>, boundsNs: number[], time: number) => void} */
-export function recordSample(stats, boundsNs, time) {
+/**
+ * `heard` has figures for the nodes that are missing from `stats`.
+ * @type {(stats: Record<string, Counters>, boundsNs: number[], time: number,
+ *   heard?: Sample["nodes"]) => void}
+ */
+export function recordSample(stats, boundsNs, time, heard = {}) {
   /** @type {Sample} */
-  const sample = { time, nodes: {} };
+  const sample = { time, nodes: { ...heard } };
   /** @type {number[]} */
   const latencies = [];
   for (const [node, now] of Object.entries(stats)) {
@@ -74,12 +78,17 @@ export function recordSample(stats, boundsNs, time) {
 }
 
 /**
- * Starts the charts again from the samples that the nodes have kept, oldest first.
- * @type {(lists: Record<string, (Counters & {"age-ms": number})[]>, boundsNs: number[]) => void}
+ * Starts the charts from the samples that the nodes have kept, oldest first. The past of a node
+ * that has died comes from its peers.
+ * @type {(lists: Record<string, (Counters & {"age-ms": number,
+ *   "lost-members"?: Sample["nodes"]})[]>, boundsNs: number[]) => void}
  */
 export function recordHistory(lists, boundsNs) {
+  if (history.length > 0) return;
   /** @type {Record<string, Counters>[]} */
   const byAge = [];
+  /** @type {Sample["nodes"][]} */
+  const heardByAge = [];
   for (const [node, samples] of Object.entries(lists)) {
     // Rounding each sample's own age could put two into one step, and none into the next.
     let [step, youngerMs] = [0, 0];
@@ -87,12 +96,13 @@ export function recordHistory(lists, boundsNs) {
       step += Math.max(1, Math.round((sample["age-ms"] - youngerMs) / NODE_SAMPLE_MS));
       youngerMs = sample["age-ms"];
       byAge[step] = { ...byAge[step], [node]: sample };
+      heardByAge[step] = { ...heardByAge[step], ...sample["lost-members"] };
     }
   }
-  [history.length, previous] = [0, {}];
   const now = performance.now();
   for (let step = byAge.length - 1; step > 0; step--) {
-    recordSample(byAge[step] ?? {}, boundsNs, now - (step - 0.5) * NODE_SAMPLE_MS);
+    const time = now - (step - 0.5) * NODE_SAMPLE_MS;
+    recordSample(byAge[step] ?? {}, boundsNs, time, heardByAge[step]);
   }
 }
 
@@ -173,7 +183,7 @@ const renderNodes = ({ members, ring, stats }) =>
         const name = html(`b.swatch.${nodeTone(node)}`, node);
         return [
           html("div", name, html("small", `${toText(member.host)}:${member.port}`)),
-          stateBadge(member),
+          html("div", stateBadge(member), !!member.coordinator && html("small", "coordinator")),
           place(member, toText(ring?.value?.members[node]?.zone ?? "") || UNKNOWN),
           count(history.at(-1)?.nodes[node]?.calls),
           count(own?.metrics.keys),
@@ -193,6 +203,7 @@ const renderNodes = ({ members, ring, stats }) =>
 function renderCharts() {
   const times = history.map((sample) => sample.time);
   const nodes = [...new Set(history.flatMap((sample) => Object.keys(sample.nodes)))];
+  nodes.sort(byNumber);
   /**
    * @type {(name: string, tone: string, of: (s: Sample) => number | undefined) =>
    *   import("./chart.js").Series}

@@ -7,27 +7,40 @@ import { bytes, seconds } from "./format.js";
 /** @typedef {import("./api.js").Cluster} Cluster */
 
 /** The tone of each state of a vnode. */
-const TONES = { replicated: "good", moving: "info", degraded: "warn", unavailable: "bad" };
+const TONES = { replicated: "good", moving: "info", degraded: "warn", unreachable: "bad" };
 
 /** With more replicas than this, only the first ones get a track. */
-const TRACKS_MAX = 5;
+const TRACKS_MAX = 6;
+
+/** The number of colours for nodes in the style sheet. */
+const NODE_TONES = 12;
+
+/** @type {Map<string, number>} */
+const tones = new Map();
 
 /**
- * The colour class that stands for a node everywhere on the page.
+ * The colour class that stands for a node everywhere on the page: that of its number, or the next
+ * that is free.
  * @type {(node: string) => string}
  */
-export const nodeTone = (node) => `c${(Number(node.slice(1)) + 5) % 6}`;
+export function nodeTone(node) {
+  if (!tones.has(node)) {
+    const [first, taken] = [Number(node.slice(1)) - 1, new Set(tones.values())];
+    const choices = Array.from({ length: NODE_TONES }, (_, at) => (first + at) % NODE_TONES);
+    tones.set(node, choices.find((tone) => !taken.has(tone)) ?? choices[0]);
+  }
+  return `c${tones.get(node)}`;
+}
 
 /** @type {(cluster: Cluster) => (keyof TONES)[]} */
-export function vnodeStates({ members, ring, stats, keyspaces }) {
+export function vnodeStates({ members, ring, stats }) {
   if (!members?.value || !ring?.value) return [];
   const serving = members.value.filter((one) => isReachable(one) && one.state !== "recovering");
   const up = new Set(serving.map((one) => one.node));
   const unsettled = new Set(Object.values(stats?.value ?? {}).flatMap((one) => one.unsettled));
-  const { r = 1, w = 1 } = keyspaces?.value?.[0] ?? {};
   return ring.value.vnodes.map(({ replicas, pending }, vnode) => {
     const live = replicas.filter((node) => up.has(node)).length;
-    if (live < Math.min(Math.max(r, w), replicas.length)) return "unavailable";
+    if (live === 0) return "unreachable";
     if (pending.length > 0) return "moving";
     return live < replicas.length || unsettled.has(vnode) ? "degraded" : "replicated";
   });

@@ -1,4 +1,4 @@
-//! `KV.REPORT` and `KV.RING`: their command specs.
+//! `KV.REPORT`, `KV.DIAGNOSE` and `KV.RING`: their command specs.
 
 use crate::command::spec::common_args::{BY_SUBCOMMAND, CONSTANT, KEY, PER_NODE};
 use crate::command::spec::docs::CommandGroup;
@@ -83,6 +83,18 @@ pub const SPEC: Spec = Spec::new("kv.report", -2, ExecKind::Session(SessionComma
         )
         .flags(&[Noscript, NoMulti, Loading, Stale], &[AclCategory::Dangerous]),
     ]);
+
+/// Spec of KV.DIAGNOSE.
+pub const DIAGNOSE_SPEC: Spec =
+    Spec::new("kv.diagnose", 1, ExecKind::Session(SessionCommand::Kv(Kv::Diagnose)))
+        .flags(&[Noscript, NoMulti, Loading, Stale], &[AclCategory::Connection])
+        .tips(&["nondeterministic_output"])
+        .docs(
+            CommandGroup::Kvorum,
+            "0.3.0",
+            PER_NODE,
+            "Lists the cluster's problems, worst first, each with what fails and what to do",
+        );
 
 /// Spec of KV.RING.
 pub const RING_SPEC: Spec =

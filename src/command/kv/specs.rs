@@ -197,6 +197,7 @@ pub const SPECS: &[Spec] = &[
     restore::SPEC,
     restore::PART_SPEC,
     super::backup::SPEC,
+    report::DIAGNOSE_SPEC,
     report::RING_SPEC,
     Spec::new("kv.status", 1, ExecKind::Session(SessionCommand::Kv(Kv::Status)))
         .flags(&[Loading, Stale], &[AclCategory::Connection])

@@ -107,6 +107,7 @@ command_names! {
 pub enum Kv {
     Backup(BackupStep),
     Compare,
+    Diagnose,
     Explain,
     Quorum,
     Ready,

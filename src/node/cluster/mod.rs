@@ -180,6 +180,12 @@ impl Cluster {
         self.routes.expected_coordinator(vnode).map(|peer| self.routes.node(peer))
     }
 
+    /// The node that coordinates the whole main ring, if that is `together` and has no leader.
+    pub fn sole_coordinator(&self) -> Option<NodeId> {
+        let has_one = self.layout() == Layout::Together && !self.is_default_linear();
+        self.coordinator(VnodeId(0)).filter(|_| has_one)
+    }
+
     /// A number that changes whenever placement, coordinators, reachability or addresses may have
     /// changed.
     pub fn version(&self) -> u64 {

@@ -16,11 +16,12 @@ use std::sync::Arc;
 use crate::base::id::NodeId;
 use crate::command::spec::parse::is_keyword;
 use crate::meta::abandon::AbandonOutcome;
+use crate::meta::document::TopologyDocument;
 use crate::resp::reply::Reply;
 
 use super::commands::{parse_node_id, write_lines};
 use super::meta_driver::{MetaView, REMOVED_ERROR};
-use super::progress::format_nodes;
+use super::progress::{format_nodes, weakening_lines};
 use crate::node::Node;
 use crate::node::common::batch::ReplyTo;
 use crate::node::common::{DONE, Request, RequestOutcome, reply_error};
@@ -49,7 +50,7 @@ impl Node {
             Err(why) => return reply_error(out, why),
         };
         if !is_confirmed {
-            write_lines(&describe_abandon(&rest, &lost), out);
+            write_lines(&describe_abandon(&view.document, &rest, &lost), out);
             return DONE;
         }
         let node = self.clone();
@@ -106,7 +107,11 @@ impl Node {
 }
 
 /// Formats the dry-run report, one line per entry.
-fn describe_abandon(rest: &AbandonOutcome, lost: &BTreeSet<NodeId>) -> Vec<String> {
+fn describe_abandon(
+    before: &TopologyDocument,
+    rest: &AbandonOutcome,
+    lost: &BTreeSet<NodeId>,
+) -> Vec<String> {
     let topology = &rest.document.topology;
     let (lost, remaining) =
         (format_nodes(lost.iter().copied()), topology.members().iter().map(|one| one.node));
@@ -120,6 +125,7 @@ fn describe_abandon(rest: &AbandonOutcome, lost: &BTreeSet<NodeId>) -> Vec<Strin
             "no replica is left of {gone} of {all} vnodes: their keys would be lost"
         ));
     }
+    lines.extend(weakening_lines(before, rest.document.target()));
     lines.push(format!("if {lost} returned, the others would reject the connection"));
     lines.push("nothing was done; to proceed, repeat with FOREVER (--forever)".to_owned());
     lines

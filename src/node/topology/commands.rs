@@ -42,7 +42,7 @@ use crate::runtime::time::{Instant, sleep};
 
 use super::join_settings::JoinSettings;
 use super::meta_driver::{MetaView, REMOVED_ERROR};
-use super::progress::{describe_change, planned_layout};
+use super::progress::{WARNING, describe_change, planned_layout, weakening_lines};
 use crate::node::Node;
 use crate::node::common::batch::ReplyTo;
 use crate::node::common::reply_queue::ReplyBytes;
@@ -211,8 +211,12 @@ impl Node {
                 });
                 match change {
                     Ok(change) => {
-                        let mut lines = describe_change(&change, &self.vnode_sizes());
-                        lines.extend(planned_layout(&facts, &change, &view.document.topology));
+                        let (topology, to) = (&view.document.topology, &change.to);
+                        let mut lines =
+                            describe_change(&change, topology.main_vnodes(), &self.vnode_sizes());
+                        lines.extend(planned_layout(&facts, &change, topology));
+                        lines.extend(weakening_lines(&view.document, (&to.members, &to.regions)));
+                        lines.extend(self.address_clashes(&to.members));
                         write_lines(&lines, out);
                     }
                     Err(why) => return reply_error(out, why),
@@ -250,6 +254,27 @@ impl Node {
         let node = self.clone();
         let committed = async move { node.propose_with_retry(proposal).await };
         self.reply_when_committed(request.protocol, reply_to(), committed)
+    }
+
+    /// Warns of each new one among `members` that has the address of a running member.
+    fn address_clashes(&self, members: &[Member]) -> Vec<String> {
+        let topology = self.cluster.topology();
+        let clash = |new: &Member| {
+            let is_there = |old: &&Member| {
+                old.host == new.host
+                    && (old.client_port == new.client_port || old.peer_port == new.peer_port)
+                    && self.is_member_alive(old.node)
+            };
+            let old = topology.members().iter().find(is_there)?;
+            Some(format!(
+                "{WARNING}{} is running at {}, so {} cannot start there, and the change would wait \
+                 for it",
+                old.node,
+                old.endpoints(),
+                new.node
+            ))
+        };
+        members.iter().filter(|one| topology.member(one.node).is_none()).filter_map(clash).collect()
     }
 
     /// Builds the request for a change, unless it must record the layout during a rolling upgrade:

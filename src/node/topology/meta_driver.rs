@@ -600,6 +600,9 @@ impl Node {
             if before.is_some_and(|before| before != document.epoch()) {
                 info!(epoch = document.epoch().0, "topology change committed");
             }
+            for weakening in view.iter().flat_map(|it| it.document.weakenings(document.target())) {
+                warn!("with this change of members, {weakening}");
+            }
             let voters = group.members().voters.clone();
             let target =
                 |document: &TopologyDocument| document.change.as_ref().map(|one| one.to.clone());

@@ -9,8 +9,9 @@ use crate::base::id::{NodeId, VnodeId};
 use crate::base::size::format_bytes;
 use crate::base::time::MonotonicMs;
 use crate::coordinator::reachability::Reachability;
-use crate::meta::document::{RingState, TopologyChange};
+use crate::meta::document::{RingState, TopologyChange, TopologyDocument};
 use crate::meta::layout::LayoutFacts;
+use crate::meta::weakening::Membership;
 use crate::ring::layout::{Layout, SPREAD_COMMAND, SPREAD_RESTRICTS};
 use crate::ring::member::{DEFAULT_ZONE, Member};
 use crate::ring::region::Regions;
@@ -21,6 +22,9 @@ use super::meta_driver::MetaView;
 use crate::node::Node;
 
 const TOGETHER_COMMAND: &str = "kvorum cluster commit layout together";
+
+/// How a line of a dry run begins that the operator must see before the real one.
+pub const WARNING: &str = "warning: ";
 
 /// Progress of a topology change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -54,12 +58,36 @@ fn max_load_ratio(side: &RingState) -> f64 {
     side.members.iter().filter(|member| member.weight > 0).map(of).fold(0.0, f64::max)
 }
 
+/// A warning for each guarantee that is lowered if `document` heads for `next`.
+pub(super) fn weakening_lines(document: &TopologyDocument, next: Membership<'_>) -> Vec<String> {
+    document.weakenings(next).iter().map(|weakening| format!("{WARNING}{weakening}")).collect()
+}
+
 /// Describes a change line by line: the total, each member, each vnode, and the bytes to send
-/// according to `sizes`.
-pub(in crate::node) fn describe_change(change: &TopologyChange, sizes: &[u64]) -> Vec<String> {
+/// according to `sizes`. The counts are those of the `main` ring's vnodes, which users configure.
+pub(in crate::node) fn describe_change(
+    change: &TopologyChange,
+    main: u16,
+    sizes: &[u64],
+) -> Vec<String> {
     let moves = change.moves();
-    let mut lines = vec![format!("{} vnodes move", moves.len())];
-    for (node, share) in change.shares() {
+    let count = |is_main: bool, is_sent: bool| {
+        moves
+            .iter()
+            .filter(|one| (one.vnode.0 < main, !one.to.is_empty()) == (is_main, is_sent))
+            .count()
+    };
+    let mut lines = vec![format!("{} vnodes move", count(true, true))];
+    for (count, what) in [
+        (count(true, false), "vnodes only lose a replica"),
+        (count(false, true), "further vnodes move, of keyspaces with their own replicas"),
+    ] {
+        lines.extend((count > 0).then(|| format!("{count} {what}")));
+    }
+    let mut main_ring = change.clone();
+    main_ring.from.lists.lists.truncate(main.into());
+    main_ring.to.lists.lists.truncate(main.into());
+    for (node, share) in main_ring.shares() {
         let gets = if share.incoming > 0 {
             format!(", receives {}", share.incoming)
         } else {
@@ -311,6 +339,7 @@ impl Node {
                 lines.push(format!("{node} is out of reach: what it is to hold waits for it"));
             }
         }
+        lines.extend(self.cluster.sole_coordinator().map(|node| format!("coordinator {node}")));
         lines.extend(self.layout_lines(view));
         if view.document.change.is_some() {
             lines.extend(self.disk_stall_lines());
@@ -352,7 +381,7 @@ mod tests {
     #[test]
     fn plan_reports_bytes_sent_per_member() {
         let change = plan(&document(4), &[TopologyOp::Replace(NodeId(2), member(9))]).unwrap();
-        let lines = describe_change(&change, &[1_000_000; 64]);
+        let lines = describe_change(&change, 64, &[1_000_000; 64]);
         let held = change.shares()[&NodeId(2)].before;
         assert_eq!(lines[0], format!("{held} vnodes move"));
         let last = &lines[lines.len() - 3..];
@@ -361,8 +390,17 @@ mod tests {
         assert_eq!(last[2], "highest load: 1.00 times the fair share now, 1.00 afterwards");
         let grown =
             plan(&document(3), &[TopologyOp::Add(member(4)), TopologyOp::Weight(NodeId(1), 3)]);
-        let balance = describe_change(&grown.unwrap(), &[0; 64]).pop().unwrap();
+        let balance = describe_change(&grown.unwrap(), 64, &[0; 64]).pop().unwrap();
         assert!(balance.contains("load: 1.00 times") && balance.contains("now, 1."), "{balance}");
+    }
+
+    #[test]
+    fn plan_counts_no_move_for_a_replica_that_is_only_dropped() {
+        let change = plan(&document(3), &[TopologyOp::Remove(NodeId(3))]).unwrap();
+        let lines = describe_change(&change, 60, &[1; 64]);
+        let expected =
+            ["0 vnodes move", "60 vnodes only lose a replica", "n1 holds 60 vnodes, then 60"];
+        assert_eq!(lines[..3], expected);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use crate::node::request::explain::{KeyExplanation, LocalKeyState};
 use crate::resp::reply::Reply;
 use crate::resp::value::{self, RespValue};
 
-use super::{kv_backup, kv_report, kv_ring, kv_status};
+use super::{kv_backup, kv_diagnose, kv_report, kv_ring, kv_status};
 use crate::server::Server;
 use crate::server::session::Session;
 use crate::server::session::flow_control::ExpectedReply;
@@ -28,6 +28,7 @@ pub(in crate::server) fn run(
 ) {
     match what {
         Kv::Backup(step) => kv_backup::run(server, session, step, args, out),
+        Kv::Diagnose => kv_diagnose::run(server, session),
         Kv::Status => kv_status::run(server, out),
         Kv::Ready => kv_status::ready(server, session.is_authenticated(), out),
         Kv::Report(report) => kv_report::run(server, session, report, args),

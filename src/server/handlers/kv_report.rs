@@ -3,10 +3,11 @@
 //! Invariant: a node writes one report of each kind at a time, on a blocking thread. Requests that
 //! have waited for one share it, so many consoles cost no more than one.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::id::VnodeId;
+use crate::base::id::{NodeId, VnodeId};
 use crate::command::spec::handler::Report;
 use crate::metrics::exposition::MetricSet;
 use crate::metrics::latency_buckets::BOUNDS_NS;
@@ -20,12 +21,12 @@ use crate::ring::database::{Database, name_of};
 use crate::runtime::task::{spawn, spawn_blocking};
 use crate::runtime::time::Instant;
 
-use super::info_metrics;
 use super::stats_sampler::application_calls;
+use super::{info_metrics, kv_diagnose};
 use crate::server::Server;
 use crate::server::session::Session;
 use crate::server::session::flow_control::ExpectedReply;
-use crate::server::stats::history::SAMPLED_METRICS;
+use crate::server::stats::history::{PeerSample, SAMPLED_METRICS};
 
 /// Each report, its name between nodes, and how many seconds a peer has for it.
 const REPORTS: [(Report, &str, u64); 7] = [
@@ -59,6 +60,9 @@ pub(in crate::server) fn install(server: &Arc<Server>) {
     server.node.executor.set_report_source(move |kind, key| {
         if kind == backup::REPORT_KIND {
             return Box::pin(writer.server.node.clone().answer_backup_request(key.to_vec()));
+        }
+        if kind == kv_diagnose::REPORT_KIND {
+            return Box::pin(kv_diagnose::write_report(writer.server.clone()));
         }
         let at = REPORTS.iter().position(|(_, name, _)| name.as_bytes() == kind);
         Box::pin(writer.clone().write(at, key.to_vec()))
@@ -166,9 +170,25 @@ fn stats(server: &Server) -> RespValue {
     ])
 }
 
-/// The samples, oldest first, with the fields that they have in [`stats`].
+/// The samples, oldest first, with the fields that they have in [`stats`]. A member that has been
+/// unreachable may have lost its own, so what its heartbeats said is added.
 fn history(server: &Server) -> RespValue {
-    let samples = server.history.samples().into_iter().map(|sample| {
+    let samples = server.history.samples();
+    let is_lost = |node: &NodeId| {
+        !server.node.cluster.reachability(*node).is_linked()
+            || samples
+                .windows(2)
+                .any(|two| two[0].peers.contains_key(node) && !two[1].peers.contains_key(node))
+    };
+    let known: BTreeSet<NodeId> =
+        samples.iter().flat_map(|one| one.peers.keys().copied()).collect();
+    let lost: Vec<NodeId> = known.into_iter().filter(is_lost).collect();
+    let samples = samples.iter().map(|sample| {
+        let lost = lost.iter().filter_map(|node| {
+            let PeerSample { commands_per_s, memory } = *sample.peers.get(node)?;
+            let figures = fields([("calls", integer(commands_per_s)), ("memory", integer(memory))]);
+            Some((RespValue::bulk(node.to_string()), figures))
+        });
         let metrics = SAMPLED_METRICS.into_iter().zip(sample.metrics);
         let metrics =
             metrics.map(|(name, value)| (RespValue::bulk(name), RespValue::Double(value)));
@@ -177,6 +197,7 @@ fn history(server: &Server) -> RespValue {
             ("calls", integer(sample.calls)),
             ("latency-counts", RespValue::array(sample.latencies.0.map(integer))),
             ("metrics", RespValue::Map(metrics.collect())),
+            ("lost-members", RespValue::Map(lost.collect())),
         ])
     });
     RespValue::array(samples)

@@ -28,6 +28,7 @@ pub(in crate::server) fn run(server: &Server, out: &mut Reply) {
     let groups = server.node.linear.views();
     let statuses = server.node.member_statuses();
     let regions = server.node.region_statuses(&statuses);
+    let coordinator = server.node.cluster.sole_coordinator();
     let rows = statuses.into_iter().filter_map(|status| {
         let member = topology.member(status.node)?;
         let since = |at: crate::base::time::UnixMs| now.0.saturating_sub(at.0);
@@ -45,6 +46,7 @@ pub(in crate::server) fn run(server: &Server, out: &mut Reply) {
             fields.push((RespValue::bulk("remembers"), remembers));
             fields.push((RespValue::bulk("given-up"), flag(declared_dead.contains(&status.node))));
             fields.push((RespValue::bulk("disk-stalled"), flag(status.is_disk_stalled())));
+            fields.push((RespValue::bulk("coordinator"), flag(coordinator == Some(status.node))));
             if let Some(region) = regions.iter().find(|region| region.name == member.region) {
                 fields.push((RespValue::bulk("region"), RespValue::bulk(region.name.clone())));
                 fields.push((RespValue::bulk("region-lag-ms"), integer(region.lag_ms)));

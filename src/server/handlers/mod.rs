@@ -12,6 +12,7 @@ pub(super) mod info;
 pub(crate) mod info_metrics;
 pub(super) mod kv;
 mod kv_backup;
+mod kv_diagnose;
 pub(super) mod kv_report;
 mod kv_ring;
 pub(super) mod kv_status;

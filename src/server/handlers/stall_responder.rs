@@ -26,14 +26,14 @@ use crate::server::origin::ConnectionOrigin;
 use crate::server::session::{self, Session, SessionPrelude};
 use crate::storage::log::group_commit::yield_to_queue;
 
-use super::{info, kv_status};
+use super::{info, kv_diagnose, kv_status};
 
 /// Commands that touch only their connection.
 const CONNECTION_COMMANDS: [&str; 7] =
     ["ping", "auth", "hello", "select", "client|setinfo", "client|setname", "command|docs"];
 
 /// Commands that report on the node.
-const REPORT_COMMANDS: [&str; 3] = ["info", "kv.status", "kv.ready"];
+const REPORT_COMMANDS: [&str; 4] = ["info", "kv.diagnose", "kv.status", "kv.ready"];
 
 /// A longer request is left to the runtime, which enforces the limits on input.
 const INPUT_SIZE_MAX: usize = 64 << 10;
@@ -159,6 +159,7 @@ async fn report(
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
         match name {
             "info" => info::run(server, &client, Info::Info, &args, &mut out),
+            "kv.diagnose" => kv_diagnose::run_alone(server, &mut out),
             "kv.status" => kv_status::run(server, &mut out),
             _ => kv_status::ready(server, is_authenticated, &mut out),
         }

@@ -10,7 +10,7 @@ use crate::runtime::time::{Instant, Ticker};
 
 use super::info_metrics;
 use crate::server::Server;
-use crate::server::stats::history::{SAMPLE_INTERVAL, SAMPLED_METRICS, StatsSample};
+use crate::server::stats::history::{PeerSample, SAMPLE_INTERVAL, SAMPLED_METRICS, StatsSample};
 
 /// Takes samples until it is cancelled.
 pub(in crate::server) async fn sample_loop(server: Arc<Server>) {
@@ -30,7 +30,15 @@ fn take_sample(server: &Server) -> StatsSample {
     info_metrics::collect_own(server, &mut set);
     let value = |name| set.unlabelled().find(|one| one.0 == name).map_or(0.0, |one| one.1);
     let (calls, latencies) = application_calls(&server.node);
-    StatsSample { taken: Instant::now(), calls, latencies, metrics: SAMPLED_METRICS.map(value) }
+    let statuses = server.node.member_statuses().into_iter();
+    let peers =
+        statuses.filter(|one| !one.is_me && one.reachability.is_linked()).filter_map(|one| {
+            let report = one.report?;
+            let memory = report.fullness?.memory.used;
+            Some((one.node, PeerSample { commands_per_s: report.commands_per_s, memory }))
+        });
+    let (metrics, peers) = (SAMPLED_METRICS.map(value), peers.collect());
+    StatsSample { taken: Instant::now(), calls, latencies, metrics, peers }
 }
 
 /// The calls and latencies of all commands but those that watch the cluster, which would be all
@@ -38,6 +46,7 @@ fn take_sample(server: &Server) -> StatsSample {
 pub(super) fn application_calls(node: &Node) -> (u64, LatencyBuckets) {
     let is_monitoring = |name: &str| {
         name.starts_with("kv.report")
+            || name == "kv.diagnose"
             || ["kv.ring", "kv.status", "kv.keyspace|list", "hello", "client|no-touch", "info"]
                 .contains(&name)
     };

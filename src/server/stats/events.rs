@@ -110,7 +110,12 @@ impl EventLog {
     fn record(&self, event: ClusterEvent) {
         let mut events = self.0.lock();
         if events.len() == EVENTS_MAX {
-            events.pop_front();
+            // One failover of a sharded keyspace has many elections, which must not push out its
+            // cause.
+            let is_election = |(_, event): &(UnixMs, ClusterEvent)| event.kind == "election";
+            let has_many = 2 * events.iter().filter(|one| is_election(one)).count() > EVENTS_MAX;
+            let oldest = events.iter().position(|one| !has_many || is_election(one));
+            events.remove(oldest.unwrap_or(0));
         }
         events.push_back((clock::now(), event));
     }
@@ -143,6 +148,15 @@ mod tests {
             coordinator: Some(NodeId(leader)),
             is_rebalancing: members.len() > 3,
         }
+    }
+
+    #[test]
+    fn elections_do_not_push_out_a_failure() {
+        let log = EventLog::default();
+        let record = |kind| log.record(ClusterEvent { kind, text: String::new() });
+        record("failure");
+        (0..2 * EVENTS_MAX).for_each(|_| record("election"));
+        assert_eq!((log.recent().len(), log.recent()[0].1.kind), (EVENTS_MAX, "failure"));
     }
 
     #[test]

@@ -1,8 +1,9 @@
 //! The node's main counters over the last minutes, which fill the console's charts when it opens.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use crate::base::id::NodeId;
 use crate::metrics::latency_buckets::LatencyBuckets;
 use crate::runtime::lock::Mutex;
 use crate::runtime::time::Instant;
@@ -28,6 +29,15 @@ pub(in crate::server) struct StatsSample {
     pub(in crate::server) latencies: LatencyBuckets,
     /// The values of [`SAMPLED_METRICS`].
     pub(in crate::server) metrics: [f64; SAMPLED_METRICS.len()],
+    /// The reachable peers, whose own samples end with their processes.
+    pub(in crate::server) peers: BTreeMap<NodeId, PeerSample>,
+}
+
+/// What a peer's last heartbeat said.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::server) struct PeerSample {
+    pub(in crate::server) commands_per_s: u32,
+    pub(in crate::server) memory: u64,
 }
 
 /// The samples, oldest first.

@@ -104,7 +104,7 @@ impl Cluster {
     }
 
     /// Whether `node` was started, and has not been seen to end since.
-    pub(super) fn is_started(&self, node: usize) -> bool {
+    pub(crate) fn is_started(&self, node: usize) -> bool {
         self.hosts.children[node - 1].is_some()
     }
 
@@ -137,6 +137,21 @@ impl Cluster {
         let machine = self.hosts.machines.get(node - 1).expect("start the cluster on machines");
         assert!(machine.has_hosted(), "the node has not loaded the machine's library");
         machine
+    }
+
+    /// Starts a stopped node with more arguments than the others, this once.
+    pub(crate) fn launch_with(&mut self, node: usize, args: &[&str]) {
+        let usual = self.options.args.len();
+        self.add_args(args);
+        self.launch(node);
+        self.options.args.truncate(usual);
+    }
+
+    /// Kills `node`, and leaves its data directory as a power cut would.
+    pub(crate) fn cut_power(&mut self, node: usize) {
+        self.kill(node);
+        let dir = self.data_dir(node);
+        self.hosts.machines[node - 1].cut_power(&dir, &mut fastrand::Rng::with_seed(node as u64));
     }
 
     /// Freezes the process with SIGSTOP: its sockets stay open and silent. The signal reaches one

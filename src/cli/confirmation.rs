@@ -1,0 +1,26 @@
+//! Warns before a command that weakens a guarantee or can lose data. Scripts are never asked,
+//! because earlier releases ran these commands at once.
+
+use std::io;
+
+use clap::{Arg, ArgAction, ArgMatches};
+
+use crate::runtime::host::{confirm, print_error};
+
+/// The flag `--yes`.
+pub(super) fn yes_arg() -> Arg {
+    let help = "After a warning, continue without asking; only a terminal is asked";
+    Arg::new("yes").long("yes").action(ArgAction::SetTrue).help(help)
+}
+
+/// Prints the warnings, and asks on a terminal whether to continue.
+///
+/// # Errors
+/// The operator has declined.
+pub(super) fn warn_and_confirm(flags: &ArgMatches, warnings: &[String]) -> io::Result<()> {
+    warnings.iter().for_each(|warning| print_error(format_args!("kvorum: warning: {warning}")));
+    match warnings.is_empty() || flags.get_flag("yes") || confirm("Continue?") {
+        true => Ok(()),
+        false => Err(io::Error::other("cancelled, nothing was done")),
+    }
+}

@@ -1,0 +1,189 @@
+//! The warnings of `kvorum keyspace`, and its explanations of the node's errors. Those errors keep
+//! their text for programs, and do not know what the operator has typed.
+
+use std::io;
+use std::time::Duration;
+
+use crate::diagnosis::wording::keyspace_name;
+use crate::resp::value::RespValue;
+use crate::ring::contract::ConsistencyLevel;
+use crate::ring::prefix_move::MoveFailure;
+use crate::runtime::time::Instant;
+use crate::transfer::connection::map_field;
+
+use super::client::Client;
+
+/// The options of `create`.
+pub(super) const OPTIONS: [&str; 9] =
+    ["level", "n", "r", "w", "layout", "fsync", "policy", "home", "regions"];
+
+pub(super) const USAGE: &str = "Each option is a name and one value, as in `kvorum keyspace create \
+    cart: LEVEL quorum N 3 REGIONS eu,us`. Nothing was done";
+
+/// How long the search for a key with the prefix may take.
+const SEARCH_TIME_MAX: Duration = Duration::from_secs(5);
+
+type NodeAddress<'a> = (&'a str, u16);
+
+/// One entry of KV.KEYSPACE LIST.
+struct ListedKeyspace(RespValue);
+
+impl ListedKeyspace {
+    /// All keyspaces, each before those that are nested in it; none if the node does not tell.
+    fn fetch((host, port): NodeAddress<'_>) -> Vec<ListedKeyspace> {
+        match Client::connect(host, port).and_then(|mut it| it.call(&["KV.KEYSPACE", "LIST"])) {
+            Ok(RespValue::Array(all)) => all.into_iter().map(ListedKeyspace).collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    fn bytes(&self, name: &str) -> &[u8] {
+        map_field(&self.0, name).and_then(RespValue::as_bytes).unwrap_or_default()
+    }
+
+    fn prefix(&self) -> &[u8] {
+        self.bytes("prefix")
+    }
+
+    fn number(&self, name: &str) -> i64 {
+        if let Some(RespValue::Integer(number)) = map_field(&self.0, name) { *number } else { 0 }
+    }
+
+    fn level(&self) -> Option<ConsistencyLevel> {
+        ConsistencyLevel::from_name(self.bytes("level"))
+    }
+
+    fn describe(&self) -> String {
+        let [n, r, w] = ["n", "r", "w"].map(|name| self.number(name));
+        format!("level {} (N={n} R={r} W={w})", self.bytes("level").escape_ascii())
+    }
+}
+
+/// A warning if `prefix` is written like a pattern of SCAN or an ACL rule.
+pub(super) fn of_pattern(prefix: &str) -> Option<String> {
+    let meant = prefix[..prefix.find('*')?].trim_start_matches('~');
+    let advice = match meant {
+        "" => String::new(),
+        meant => format!("; for all keys that begin with {meant:?}, write just that"),
+    };
+    Some(format!("a prefix is no pattern: {prefix:?} covers only keys with a literal `*`{advice}"))
+}
+
+/// A warning if the keys with `prefix` have weaker guarantees once their keyspace is dropped.
+pub(super) fn of_drop(address: NodeAddress<'_>, prefix: &str) -> Option<String> {
+    let mut chain = ListedKeyspace::fetch(address);
+    chain.retain(|one| prefix.as_bytes().starts_with(one.prefix()));
+    let own = chain.pop().filter(|own| own.prefix() == prefix.as_bytes())?;
+    let outer = chain.last()?;
+    let is_weaker = outer.level() < own.level()
+        || ["n", "w"].iter().any(|name| outer.number(name) < own.number(name));
+    let outer_policy = chain.iter().map(|one| one.bytes("policy")).rfind(|it| !it.is_empty());
+    let is_protected = own.bytes("policy") == b"noeviction" && outer_policy != Some(b"noeviction");
+    let losses = [
+        is_weaker.then(|| format!("{} instead of {}", outer.describe(), own.describe())),
+        is_protected.then(|| "its eviction policy instead of noeviction".to_owned()),
+        (outer.bytes("regions") != own.bytes("regions"))
+            .then(|| format!("regions {}", outer.bytes("regions").escape_ascii())),
+    ];
+    let losses: Vec<String> = losses.into_iter().flatten().collect();
+    let outer = keyspace_name(outer.prefix());
+    (!losses.is_empty())
+        .then(|| format!("keys with prefix {prefix:?} will follow {outer}: {}", losses.join(", ")))
+}
+
+/// A warning if the keyspace that was just created has a lower N than `options` ask for.
+pub(super) fn of_capping(
+    address: NodeAddress<'_>,
+    prefix: &str,
+    options: &[&str],
+) -> Option<String> {
+    let asked = options.chunks_exact(2).rfind(|option| option[0].eq_ignore_ascii_case("n"))?;
+    let asked: i64 = asked[1].parse().ok()?;
+    let own =
+        ListedKeyspace::fetch(address).into_iter().find(|it| it.prefix() == prefix.as_bytes())?;
+    (own.number("n") < asked).then(|| {
+        format!("too few members for N={asked}: until more join, it has {}", own.describe())
+    })
+}
+
+/// Rewords the errors of `create` and `drop` that do not name their cause.
+pub(super) fn explain(
+    why: io::Error,
+    address: NodeAddress<'_>,
+    prefix: &str,
+    options: &[&str],
+) -> io::Error {
+    let reason = match why.to_string().strip_prefix("ERR ") {
+        Some("syntax error") => misplaced_word(options).map(|what| format!("{what}. {USAGE}")),
+        Some(text) if text == MoveFailure::KeysExist.to_string() => {
+            Some(occupied_prefix(address, prefix, options))
+        }
+        _ => None,
+    };
+    reason.map_or(why, |reason| io::Error::other(format!("ERR {reason}")))
+}
+
+/// The first word of `options` that is no option, or lacks its value.
+fn misplaced_word(options: &[&str]) -> Option<String> {
+    let is_name = |word: &str| OPTIONS.iter().any(|name| word.eq_ignore_ascii_case(name));
+    options.chunks(2).find_map(|option| match option {
+        [name] if is_name(name) => Some(format!("syntax error: {name} lacks its value")),
+        [word, ..] if !is_name(word) => Some(format!("syntax error: {word:?} is not an option")),
+        _ => None,
+    })
+}
+
+/// Says which of `options` need an empty prefix, and names a key. Without options it is a drop.
+fn occupied_prefix(address: NodeAddress<'_>, prefix: &str, options: &[&str]) -> String {
+    let needs_own_replicas = |option: &&[&str]| {
+        let is = |word: &str, name: &str| word.eq_ignore_ascii_case(name);
+        ["n", "layout", "home", "regions"].iter().any(|name| is(option[0], name))
+            || is(option[0], "level") && is(option[1], "linear")
+    };
+    let causes: Vec<String> =
+        options.chunks_exact(2).filter(needs_own_replicas).map(|option| option.join(" ")).collect();
+    let cause = match (options, &causes[..]) {
+        ([], _) => "this keyspace has replicas of its own".to_owned(),
+        (_, []) => format!("here {} needs replicas of its own", options.join(" ")),
+        _ => format!("with {} the keyspace gets replicas of its own", causes.join(" and ")),
+    };
+    let example = find_key(address, prefix).map_or(String::new(), |(database, key)| {
+        format!(", such as \"{}\" in database {database}", key.escape_ascii())
+    });
+    format!(
+        "there are keys with this prefix{example}, and {cause}. Keys do not move between replicas \
+         by themselves, so the prefix must be empty in every database: back its keys up, delete \
+         them, and restore them afterwards with `kvorum restore --prefix`. Nothing was done"
+    )
+}
+
+/// A key with `prefix` outside of the keyspaces that are nested in it, and its database.
+fn find_key(address: NodeAddress<'_>, prefix: &str) -> Option<(u8, Vec<u8>)> {
+    let mut nested = ListedKeyspace::fetch(address);
+    nested.retain(|one| one.prefix().len() > prefix.len());
+    let is_own = |key: &&[u8]| !nested.iter().any(|one| key.starts_with(one.prefix()));
+    let escape = |letter| if "*?[]\\".contains(letter) { vec!['\\', letter] } else { vec![letter] };
+    let pattern: String = prefix.chars().flat_map(escape).chain(['*']).collect();
+    let mut client = Client::connect(address.0, address.1).ok()?;
+    let deadline = Instant::after(SEARCH_TIME_MAX);
+    for database in 0..u8::MAX {
+        // The first database that the node lacks ends the search.
+        client.call(&["SELECT", &database.to_string()]).ok()?;
+        let mut cursor = "0".to_owned();
+        loop {
+            let page = client.call(&["SCAN", &cursor, "MATCH", &pattern, "COUNT", "1000"]).ok()?;
+            let [next, keys] = page.as_items()? else { return None };
+            if let Some(key) = keys.as_items()?.iter().filter_map(RespValue::as_bytes).find(is_own)
+            {
+                return Some((database, key.to_vec()));
+            }
+            cursor = String::from_utf8_lossy(next.as_bytes()?).into_owned();
+            if Instant::now() >= deadline {
+                return None;
+            } else if cursor == "0" {
+                break;
+            }
+        }
+    }
+    None
+}

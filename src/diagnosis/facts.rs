@@ -1,0 +1,139 @@
+//! The input of the diagnosis: the cluster as the asked node sees it, and the members' reports.
+
+use std::collections::BTreeSet;
+
+use crate::base::id::NodeId;
+use crate::membership::usage::MemberUsage;
+use crate::ring::member::{Address, Member};
+use crate::ring::topology::groups::GroupId;
+
+use super::health_report::HealthReport;
+
+/// Everything that the diagnosis looks at.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ClusterFacts {
+    /// The asked node.
+    pub(crate) me: NodeId,
+    /// Why it is not ready, if that also keeps it from its peers: it is loading, was removed, has
+    /// met none of them, or has conflicting settings.
+    pub(crate) isolation: Option<String>,
+    pub(crate) members: Vec<MemberFacts>,
+    /// The voters of the metadata group; empty while they are not known.
+    pub(crate) voters: BTreeSet<NodeId>,
+    /// The default keyspace's N, as configured.
+    pub(crate) replication_factor: usize,
+    pub(crate) regions: Vec<RegionFacts>,
+    pub(crate) keyspaces: Vec<KeyspaceFacts>,
+    /// The `linear` groups of which the asked node knows no leader.
+    pub(crate) leaderless_groups: Vec<GroupFacts>,
+    pub(crate) change: Option<ChangeFacts>,
+}
+
+/// How the asked node sees a member.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Presence {
+    Serving,
+    /// Linked, but not quorum-eligible.
+    CatchingUp,
+    /// Without a link, though its heartbeats arrive: it has stepped down.
+    HeartbeatsOnly,
+    Unreachable,
+}
+
+/// One member.
+#[derive(Clone, Debug)]
+pub(crate) struct MemberFacts {
+    pub(crate) member: Member,
+    /// Where clients reach it.
+    pub(crate) address: Address,
+    pub(crate) presence: Presence,
+    pub(crate) is_disk_stalled: bool,
+    pub(crate) is_log_failing: bool,
+    pub(crate) is_clock_skewed: bool,
+    /// The age of the oldest write that it has not acknowledged.
+    pub(crate) lag_ms: u64,
+    pub(crate) usage: MemberUsage,
+    /// `None` if it has not answered in time, or runs an earlier release.
+    pub(crate) report: Option<HealthReport>,
+}
+
+impl MemberFacts {
+    pub(super) fn node(&self) -> NodeId {
+        self.member.node
+    }
+
+    pub(super) fn is_linked(&self) -> bool {
+        matches!(self.presence, Presence::Serving | Presence::CatchingUp)
+    }
+}
+
+/// One region, which may have no member.
+#[derive(Clone, Debug)]
+pub(crate) struct RegionFacts {
+    pub(crate) name: String,
+    /// The age of its oldest write that no other region has.
+    pub(crate) lag_ms: u64,
+}
+
+/// One keyspace.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct KeyspaceFacts {
+    /// Empty for the default keyspace.
+    pub(crate) prefix: Vec<u8>,
+    /// The number of vnodes in its ring.
+    pub(crate) vnodes: u16,
+    /// How many of them have no reachable coordinator or leader.
+    pub(crate) uncoordinated: u16,
+    /// The replicas of any of them. Empty if no member is left in the keyspace's `REGIONS`.
+    pub(crate) replicas: BTreeSet<NodeId>,
+    pub(crate) home: Option<String>,
+}
+
+/// A `linear` group without a leader.
+#[derive(Clone, Debug)]
+pub(crate) struct GroupFacts {
+    pub(crate) id: GroupId,
+    pub(crate) prefix: Vec<u8>,
+    /// The replicas that the topology gives it. Its voters may be others.
+    pub(crate) planned: BTreeSet<NodeId>,
+}
+
+/// The running change of members.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ChangeFacts {
+    pub(crate) joining: BTreeSet<NodeId>,
+    pub(crate) leaving: BTreeSet<NodeId>,
+    pub(crate) leaving_regions: BTreeSet<String>,
+}
+
+impl ClusterFacts {
+    pub(super) fn member(&self, node: NodeId) -> Option<&MemberFacts> {
+        self.members.iter().find(|member| member.node() == node)
+    }
+
+    pub(super) fn is_linked(&self, node: NodeId) -> bool {
+        self.member(node).is_some_and(MemberFacts::is_linked)
+    }
+
+    /// The members that have sent a report.
+    pub(super) fn reports(&self) -> impl Iterator<Item = (&MemberFacts, &HealthReport)> {
+        self.members.iter().filter_map(|member| Some((member, member.report.as_ref()?)))
+    }
+
+    /// The members for which `is_wanted` holds.
+    pub(super) fn nodes(&self, is_wanted: impl Fn(&MemberFacts) -> bool) -> BTreeSet<NodeId> {
+        self.members.iter().filter(|member| is_wanted(member)).map(MemberFacts::node).collect()
+    }
+
+    /// The command that starts `node` with the settings in `FILE`. With `--join` an empty node
+    /// cannot take itself for a new cluster.
+    pub(super) fn start_command(&self, node: NodeId) -> String {
+        let is_other = |member: &&MemberFacts| member.node() != node && member.is_linked();
+        let others = self.members.iter().filter(is_other);
+        let other = others.min_by_key(|other| other.presence != Presence::Serving);
+        let join = other.map_or(String::new(), |other| {
+            format!(" --join {}", super::wording::shell_word(other.address.to_string().as_bytes()))
+        });
+        format!("kvorum server --config FILE --node-id {}{join}", node.0)
+    }
+}

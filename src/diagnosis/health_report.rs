@@ -1,0 +1,215 @@
+//! What only a member itself knows about its health, and how that is sent to the asked node.
+//!
+//! ```text
+//!  unready s │ awaited: v × u16 │ damaged vnodes v │ in doubt v │ maxmemory v │ maxdisk v
+//!  │ hints are nearly full u8 │ tombstones s │ certificate days + 1 v │ log error s
+//!  │ v × (prefix s │ cause u8 │ rejects reads u8 │ vnodes u16)
+//!  │ v × (group u64 │ state u8 │ voters: v × u16) │ v × restore s
+//! ```
+//!
+//! `v` is a varint, and `s` a string with its length, which is 0 for none. Further bytes are
+//! ignored, so that a later release can append fields.
+
+use std::collections::BTreeSet;
+
+use crate::base::id::NodeId;
+use crate::base::wire::{Cursor, WireError, WireWrite};
+use crate::ring::topology::groups::GroupId;
+
+/// A member's report about itself.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct HealthReport {
+    /// Why it is not ready, phrased to follow "it …".
+    pub(crate) unready: Option<String>,
+    /// The members that may hold writes or metadata that it has lost.
+    pub(crate) awaited: BTreeSet<NodeId>,
+    /// Vnodes that have lost records which no replica can restore.
+    pub(crate) damaged_vnodes: u64,
+    /// Requests across shards that are in doubt in the shards that it leads.
+    pub(crate) in_doubt: u64,
+    /// The settings of these names; 0 for no limit.
+    pub(crate) maxmemory: u64,
+    pub(crate) maxdisk: u64,
+    pub(crate) are_hints_nearly_full: bool,
+    /// Its overdue tombstones, phrased to follow its name.
+    pub(crate) tombstones: Option<String>,
+    /// Whole days for which its TLS certificate is still valid.
+    pub(crate) certificate_days: Option<u32>,
+    /// Why one of its logs is not writable.
+    pub(crate) log_error: Option<String>,
+    pub(crate) rejections: Vec<KeyspaceRejection>,
+    /// Its part in the groups of which it knows no leader.
+    pub(crate) leaderless_groups: Vec<GroupReport>,
+    /// The commands that finish the unfinished restores, if it coordinates their marker. Clients
+    /// can write that key.
+    pub(crate) restores: Vec<String>,
+}
+
+/// Vnodes of a keyspace for which the member, as their coordinator or leader, rejects writes.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct KeyspaceRejection {
+    pub(crate) prefix: Vec<u8>,
+    pub(crate) cause: RejectionCause,
+    pub(crate) includes_reads: bool,
+    pub(crate) vnodes: u16,
+}
+
+/// Why a coordinator rejects requests.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum RejectionCause {
+    TooFewReplicas,
+    Maxmemory,
+    Maxdisk,
+    LogError,
+    Damage,
+}
+
+/// A member's part in a `linear` group.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct GroupReport {
+    pub(crate) id: GroupId,
+    pub(crate) state: VoterState,
+    /// The voters according to its log; empty if it has none.
+    pub(crate) voters: BTreeSet<NodeId>,
+}
+
+/// Whether a replica can take part in an election.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum VoterState {
+    Ready,
+    Loading,
+    /// It has no log, or may have lost a part of it.
+    LostData,
+}
+
+impl HealthReport {
+    pub(crate) fn to_bytes(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        put_text(self.unready.as_deref(), &mut out);
+        put_nodes(&self.awaited, &mut out);
+        for number in [self.damaged_vnodes, self.in_doubt, self.maxmemory, self.maxdisk] {
+            out.put_varint(number);
+        }
+        out.put_u8(self.are_hints_nearly_full.into());
+        put_text(self.tombstones.as_deref(), &mut out);
+        out.put_varint(self.certificate_days.map_or(0, |days| u64::from(days) + 1));
+        put_text(self.log_error.as_deref(), &mut out);
+        out.put_varint(self.rejections.len() as u64);
+        for rejection in &self.rejections {
+            out.put_bytes(&rejection.prefix);
+            out.put_u8(rejection.cause as u8);
+            out.put_u8(rejection.includes_reads.into());
+            out.put_u16(rejection.vnodes);
+        }
+        out.put_varint(self.leaderless_groups.len() as u64);
+        for group in &self.leaderless_groups {
+            out.put_u64(group.id.0);
+            out.put_u8(group.state as u8);
+            put_nodes(&group.voters, &mut out);
+        }
+        out.put_varint(self.restores.len() as u64);
+        self.restores.iter().for_each(|command| put_text(Some(command), &mut out));
+        out
+    }
+
+    /// # Errors
+    /// The input is malformed.
+    pub(crate) fn decode(bytes: &[u8]) -> Result<HealthReport, WireError> {
+        let at = &mut Cursor::new(bytes);
+        Ok(HealthReport {
+            unready: decode_text(at)?,
+            awaited: decode_nodes(at)?,
+            damaged_vnodes: at.varint()?,
+            in_doubt: at.varint()?,
+            maxmemory: at.varint()?,
+            maxdisk: at.varint()?,
+            are_hints_nearly_full: at.u8()? != 0,
+            tombstones: decode_text(at)?,
+            certificate_days: at.varint()?.checked_sub(1).and_then(|days| days.try_into().ok()),
+            log_error: decode_text(at)?,
+            rejections: decode_list(at, decode_rejection)?,
+            leaderless_groups: decode_list(at, decode_group)?,
+            restores: decode_list(at, |at| Ok(decode_text(at)?.unwrap_or_default()))?,
+        })
+    }
+}
+
+fn put_text(text: Option<&str>, out: &mut Vec<u8>) {
+    out.put_bytes(text.unwrap_or_default().as_bytes());
+}
+
+fn put_nodes(nodes: &BTreeSet<NodeId>, out: &mut Vec<u8>) {
+    out.put_varint(nodes.len() as u64);
+    nodes.iter().for_each(|node| out.put_u16(node.0));
+}
+
+/// Control characters become spaces, because the text ends on a terminal.
+fn decode_text(at: &mut Cursor<'_>) -> Result<Option<String>, WireError> {
+    let text = String::from_utf8_lossy(at.bytes()?).replace(char::is_control, " ");
+    Ok((!text.is_empty()).then_some(text))
+}
+
+/// Each item takes at least a byte, so a false count ends with the input.
+fn decode_list<T, List: FromIterator<T>>(
+    at: &mut Cursor<'_>,
+    decode: fn(&mut Cursor<'_>) -> Result<T, WireError>,
+) -> Result<List, WireError> {
+    (0..at.varint()?).map(|_| decode(at)).collect()
+}
+
+fn decode_nodes(at: &mut Cursor<'_>) -> Result<BTreeSet<NodeId>, WireError> {
+    decode_list(at, |at| at.u16().map(NodeId))
+}
+
+fn decode_rejection(at: &mut Cursor<'_>) -> Result<KeyspaceRejection, WireError> {
+    use RejectionCause::{Damage, LogError, Maxdisk, Maxmemory, TooFewReplicas};
+    let prefix = at.bytes()?.to_vec();
+    let cause = [TooFewReplicas, Maxmemory, Maxdisk, LogError, Damage].get(usize::from(at.u8()?));
+    let cause = *cause.ok_or(WireError::Malformed("cause of a rejection"))?;
+    Ok(KeyspaceRejection { prefix, cause, includes_reads: at.u8()? != 0, vnodes: at.u16()? })
+}
+
+fn decode_group(at: &mut Cursor<'_>) -> Result<GroupReport, WireError> {
+    use VoterState::{Loading, LostData, Ready};
+    let id = GroupId(at.u64()?);
+    let state = [Ready, Loading, LostData].get(usize::from(at.u8()?));
+    let state = *state.ok_or(WireError::Malformed("state of a voter"))?;
+    Ok(GroupReport { id, state, voters: decode_nodes(at)? })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn report_round_trips_and_a_truncated_one_is_rejected() {
+        let nodes = BTreeSet::from([NodeId(2), NodeId(7)]);
+        let report = HealthReport {
+            unready: Some("is loading its log".to_owned()),
+            awaited: nodes.clone(),
+            damaged_vnodes: 1,
+            in_doubt: 2,
+            maxmemory: 3 << 30,
+            maxdisk: 4,
+            are_hints_nearly_full: true,
+            tombstones: None,
+            certificate_days: Some(0),
+            log_error: Some("No space left on device".to_owned()),
+            rejections: vec![KeyspaceRejection {
+                prefix: b"q:".to_vec(),
+                cause: RejectionCause::Damage,
+                includes_reads: true,
+                vnodes: 9,
+            }],
+            leaderless_groups: vec![GroupReport {
+                id: GroupId(5),
+                state: VoterState::LostData,
+                voters: nodes,
+            }],
+            restores: vec!["kvorum restore -".to_owned()],
+        };
+        let bytes = report.to_bytes();
+        assert_eq!(HealthReport::decode(&[&bytes[..], b"later"].concat()), Ok(report));
+        assert!((0..bytes.len()).all(|end| HealthReport::decode(&bytes[..end]).is_err()));
+    }
+}

@@ -1,0 +1,299 @@
+//! Problems of members that run: their disks, limits, logs and clocks; and of the data as a whole.
+
+use std::collections::BTreeSet;
+
+use crate::base::restore_marker::RESTORE_MARKER;
+use crate::base::size::format_bytes;
+use crate::membership::usage::{ResourceUsage, fullest};
+
+use super::availability::outages_without;
+use super::facts::{ClusterFacts, MemberFacts, Presence};
+use super::health_report::{HealthReport, RejectionCause};
+use super::outage::reported;
+use super::problem::{KeyspaceOutage, Problem, ProblemKind, Severity};
+use super::wording::{is_one_command, keyspace_name, shell_word, subject};
+
+/// The thresholds of the warnings.
+const LAG_MS_MAX: u64 = 10_000;
+const DISK_PERCENT_MAX: f64 = 85.0;
+const MEMORY_PERCENT_MAX: f64 = 90.0;
+const CERTIFICATE_DAYS_MIN: u32 = 14;
+
+/// All problems of this module.
+pub(super) fn problems(facts: &ClusterFacts) -> Vec<Problem> {
+    let (mut problems, no_report) = (Vec::new(), HealthReport::default());
+    for member in &facts.members {
+        let report = member.report.as_ref().unwrap_or(&no_report);
+        let node = NodeHealth { facts, member, report };
+        if member.is_disk_stalled {
+            problems.push(node.disk_stalled());
+        } else if member.presence != Presence::Unreachable {
+            problems
+                .extend(node.disk_failing().or_else(|| node.log_damaged()).or(node.not_ready()));
+            problems.extend(node.memory_full());
+            problems.extend(node.warnings());
+            problems.extend(report.restores.iter().map(|command| node.restore(command)));
+        }
+    }
+    problems.extend(maxdisk_reached(facts));
+    problems.extend(region_lags(facts));
+    problems.extend(pattern_prefixes(facts));
+    let silent = facts.nodes(|one| one.is_linked() && !one.is_disk_stalled && one.report.is_none());
+    if !silent.is_empty() {
+        let summary = format!("{} sent no health report.", subject(&silent, "has", "have"));
+        problems.push(
+            Problem::new(ProblemKind::NoReport, Severity::Info, summary)
+                .effect("A busy node, or one of an earlier release, may have unlisted problems."),
+        );
+    }
+    problems
+}
+
+/// One member, with its report or an empty one.
+struct NodeHealth<'a> {
+    facts: &'a ClusterFacts,
+    member: &'a MemberFacts,
+    report: &'a HealthReport,
+}
+
+impl NodeHealth<'_> {
+    /// The command that sends `words` to this member.
+    fn redis_cli(&self, words: &str) -> String {
+        let address = &self.member.address;
+        format!("redis-cli -h {} -p {} {words}", shell_word(address.host.as_bytes()), address.port)
+    }
+
+    /// Adds what does not serve because this member does not count toward quorums.
+    fn without_its_replicas(&self, problem: Problem) -> Problem {
+        problem.stopping(outages_without(self.facts, &BTreeSet::from([self.member.node()])))
+    }
+
+    fn disk_stalled(&self) -> Problem {
+        let node = self.member.node();
+        let summary = format!("The disk of {node} has stalled.");
+        let mut problem = Problem::new(ProblemKind::DiskStalled, Severity::Critical, summary);
+        if let Some(why) = &self.report.unready {
+            problem = problem.effect(format!("{node} is not ready: it {why}."));
+        }
+        problem = self
+            .without_its_replicas(problem)
+            .advice("Check its volume. The node returns by itself when the disk answers.");
+        // Otherwise this disk may have the only copy of a write.
+        let is_replaceable = self.member.presence == Presence::HeartbeatsOnly
+            && problem.outages.is_empty()
+            && self.facts.members.iter().all(|one| one.is_linked() || one.node() == node);
+        match is_replaceable {
+            true => problem.step(
+                "Or stop the node, replace the disk, and start it with an empty data directory:",
+                [self.facts.start_command(node)],
+            ),
+            false => problem,
+        }
+    }
+
+    fn disk_failing(&self) -> Option<Problem> {
+        let (node, disk) = (self.member.node(), self.member.usage.disk);
+        let summary = match &self.report.log_error {
+            Some(why) => format!("{node} cannot write its log: {why}."),
+            None if disk.is_full() => format!("The disk of {node} is full: {}.", describe(disk)),
+            None if self.member.is_log_failing => format!("{node} cannot write its log."),
+            None => return None,
+        };
+        let problem = Problem::new(ProblemKind::DiskFailing, Severity::Critical, summary)
+            .stopping(reported(self.facts, [self.report], RejectionCause::LogError));
+        Some(self.without_its_replicas(problem).step(
+            "Free or add space, or repair the disk. Writes then resume by themselves. To free \
+             what deleted and overwritten keys take:",
+            [self.redis_cli("BGREWRITEAOF")],
+        ))
+    }
+
+    fn log_damaged(&self) -> Option<Problem> {
+        let (node, count) = (self.member.node(), self.report.damaged_vnodes);
+        let summary = format!(
+            "The log of {node} is damaged: {count} of its vnodes lost records that no replica has."
+        );
+        let start = format!("kvorum server --config FILE --node-id {} --accept-damage yes", node.0);
+        (count > 0).then(|| {
+            Problem::new(ProblemKind::LogDamaged, Severity::Critical, summary)
+                .stopping(reported(self.facts, [self.report], RejectionCause::Damage))
+                .advice("If you have an intact copy of its data directory, start it on that.")
+                .step(
+                    "Otherwise stop it, and start it so that it serves what is left. Some keys \
+                     are then missing or have older values:",
+                    [start],
+                )
+        })
+    }
+
+    /// Left out where a missing member or leader, which is a problem of its own, explains it.
+    fn not_ready(&self) -> Option<Problem> {
+        let node = self.member.node();
+        let is_catching_up = self.member.presence == Presence::CatchingUp;
+        let is_waiting = self.report.awaited.iter().any(|other| !self.facts.is_linked(*other));
+        let lacks_others = !self.facts.members.iter().all(MemberFacts::is_linked)
+            || !self.facts.leaderless_groups.is_empty();
+        let summary = match &self.report.unready {
+            _ if is_waiting || lacks_others && !is_catching_up => return None,
+            Some(why) => format!("{node} is not ready: it {why}."),
+            None if is_catching_up => format!("{node} is catching up."),
+            None => return None,
+        };
+        let problem = Problem::new(ProblemKind::NotReady, Severity::Info, summary);
+        Some(self.without_its_replicas(problem).advice("If this lasts, see its log."))
+    }
+
+    fn memory_full(&self) -> Option<Problem> {
+        let outages = reported(self.facts, [self.report], RejectionCause::Maxmemory);
+        let limit = |report: &HealthReport| report.maxmemory;
+        self.limit_reached(("maxmemory", limit), self.member.usage.memory, outages)
+    }
+
+    /// The limit is raised on all nodes, because a low one would stop the writes again.
+    fn limit_reached(
+        &self,
+        (setting, limit_of): (&str, fn(&HealthReport) -> u64),
+        usage: ResourceUsage,
+        outages: Vec<KeyspaceOutage>,
+    ) -> Option<Problem> {
+        let (node, limit) = (self.member.node(), limit_of(self.report));
+        let summary =
+            format!("The data of {node} has reached {setting} ({}).", format_bytes(limit));
+        let mb = limit.max(usage.used).saturating_mul(2).div_ceil(1 << 20);
+        let is_lower =
+            |report: &HealthReport| (1..mb.saturating_mul(1 << 20)).contains(&limit_of(report));
+        let raise = |(member, report)| {
+            NodeHealth { facts: self.facts, member, report }
+                .redis_cli(&format!("CONFIG SET {setting} {mb}mb"))
+        };
+        (!outages.is_empty()).then(|| {
+            Problem::new(ProblemKind::LimitReached, Severity::Critical, summary)
+                .stopping(outages)
+                .effect("Commands that add data answer -OOM; deletes work.")
+                .advice("Delete keys, or give a cache an eviction policy.")
+                .step(
+                    "Or, if the machines have room, raise the limit, also in their settings:",
+                    self.facts.reports().filter(|(_, report)| is_lower(report)).map(raise),
+                )
+        })
+    }
+
+    fn warnings(&self) -> Vec<Problem> {
+        use ProblemKind::{Certificate, Clock, InDoubt, Lag, NearLimit, Tombstones};
+        let (member, report, node) = (self.member, self.report, self.member.node());
+        let (memory, disk) = (member.usage.memory, member.usage.disk);
+        let mut problems = Vec::new();
+        let mut warn = |kind, summary, advice: &str| {
+            problems.push(Problem::new(kind, Severity::Warning, summary).advice(advice));
+        };
+        if report.in_doubt > 0 {
+            let count = report.in_doubt;
+            let summary =
+                format!("There are requests in doubt in the shards that {node} leads: {count}.");
+            warn(InDoubt, summary, "Their keys stay locked until all their shards have a leader.");
+        }
+        if member.lag_ms > LAG_MS_MAX {
+            let summary = format!("{node} lags {} s behind.", member.lag_ms / 1_000);
+            warn(Lag, summary, "Check its disk and its network.");
+        }
+        let is_full = || disk.is_full() || !maxdisk_outages(self.facts).is_empty();
+        if disk.limit > 0 && disk.percent() > DISK_PERCENT_MAX && !is_full() {
+            let summary = format!("The disk of {node} is nearly full: {}.", describe(disk));
+            warn(NearLimit, summary, "Free or add space.");
+        }
+        // A node with `maxmemory` is meant to run at that limit.
+        let is_unlimited = member.report.is_some() && report.maxmemory == 0;
+        if is_unlimited && memory.limit > 0 && memory.percent() > MEMORY_PERCENT_MAX {
+            let summary = format!("{node} is nearly out of memory: {}.", describe(memory));
+            warn(NearLimit, summary, "Set `maxmemory`, so that it keeps values on disk only.");
+        }
+        if report.are_hints_nearly_full {
+            let summary = format!("The hints on {node} are near `hints-max`.");
+            warn(NearLimit, summary, "Bring back or replace the missing members.");
+        }
+        if member.is_clock_skewed {
+            warn(Clock, format!("The clock of {node} is off."), "Synchronize its time.");
+        }
+        if let Some(days) = report.certificate_days.filter(|days| *days < CERTIFICATE_DAYS_MIN) {
+            let summary = format!("The certificate of {node} has {days} whole days left.");
+            warn(Certificate, summary, "Replace its files.");
+        }
+        if let Some(backlog) = &report.tombstones {
+            let problem = Problem::new(Tombstones, Severity::Info, format!("{node} {backlog}."));
+            problems.push(problem.effect("They take memory until those members have them."));
+        }
+        problems
+    }
+
+    /// A client may have written `command`, so it is shown only if it can do nothing but restore.
+    fn restore(&self, command: &str) -> Problem {
+        let is_restore = command.starts_with("kvorum restore ") && is_one_command(command);
+        let command = if is_restore { command } else { "kvorum restore FILE" };
+        let summary = "A restore is running, or has broken off.".to_owned();
+        Problem::new(ProblemKind::Restore, Severity::Critical, summary)
+            .effect("Keys may be missing, and backups fail.")
+            .step("If it no longer runs, repeat it with the same backup:", [command.to_owned()])
+            .step(
+                "Or keep only the keys that it has written:",
+                [self.redis_cli(&format!("DEL {RESTORE_MARKER}"))],
+            )
+    }
+}
+
+fn describe(usage: ResourceUsage) -> String {
+    format!("{} of {}", format_bytes(usage.used), format_bytes(usage.limit))
+}
+
+fn maxdisk_outages(facts: &ClusterFacts) -> Vec<KeyspaceOutage> {
+    reported(facts, facts.reports().map(|(_, report)| report), RejectionCause::Maxdisk)
+}
+
+/// Coordinators keep to the `maxdisk` of every replica, so the cause is the fullest member.
+fn maxdisk_reached(facts: &ClusterFacts) -> Option<Problem> {
+    let limited = facts.reports().filter(|(_, report)| report.maxdisk > 0);
+    let fullest = fullest(limited.map(|(member, report)| ((member, report), member.usage.disk)));
+    let Some(((member, report), usage)) = fullest else {
+        let summary = "The data has reached the maxdisk of a member without a report.".to_owned();
+        let problem = Problem::new(ProblemKind::LimitReached, Severity::Critical, summary)
+            .stopping(maxdisk_outages(facts))
+            .advice("Delete keys, or raise that member's limit.");
+        return (!problem.outages.is_empty()).then_some(problem);
+    };
+    let limit = |report: &HealthReport| report.maxdisk;
+    NodeHealth { facts, member, report }.limit_reached(
+        ("maxdisk", limit),
+        usage,
+        maxdisk_outages(facts),
+    )
+}
+
+/// The lag of a region that is down only counts the time since.
+fn region_lags(facts: &ClusterFacts) -> impl Iterator<Item = Problem> {
+    let is_running =
+        |name: &str| facts.members.iter().any(|one| one.member.region == name && one.is_linked());
+    let lagging =
+        facts.regions.iter().filter(move |one| one.lag_ms > LAG_MS_MAX && is_running(&one.name));
+    lagging.map(|region| {
+        let (name, seconds) = (&region.name, region.lag_ms / 1_000);
+        let summary = format!("Only region {name} has its writes of the last {seconds} s.");
+        Problem::new(ProblemKind::Lag, Severity::Warning, summary)
+            .advice("Check the link between the regions.")
+    })
+}
+
+fn pattern_prefixes(facts: &ClusterFacts) -> impl Iterator<Item = Problem> {
+    facts.keyspaces.iter().filter_map(|keyspace| {
+        let meant = keyspace.prefix.strip_suffix(b"*")?.escape_ascii();
+        let name = keyspace_name(&keyspace.prefix);
+        let summary =
+            format!("A prefix is no pattern: {name} has only keys with that `*` in them.");
+        Some(
+            Problem::new(ProblemKind::PatternPrefix, Severity::Warning, summary)
+                .effect(format!("Other keys that begin with \"{meant}\" lack its guarantees."))
+                .step(
+                    format!("Create \"{meant}\" with the same options, and drop this one:"),
+                    [format!("kvorum keyspace drop {}", shell_word(&keyspace.prefix))],
+                ),
+        )
+    })
+}

@@ -1,0 +1,224 @@
+//! The diagnosis of clusters that are described by hand. The drills run it on real ones.
+
+use std::collections::BTreeSet;
+
+use crate::base::id::NodeId;
+use crate::membership::usage::{MemberUsage, ResourceUsage};
+use crate::ring::member::Member;
+use crate::ring::topology::groups::GroupId;
+
+use super::diagnose;
+use super::facts::{
+    ChangeFacts, ClusterFacts, GroupFacts, KeyspaceFacts, MemberFacts, Presence, RegionFacts,
+};
+use super::health_report::{
+    GroupReport, HealthReport, KeyspaceRejection, RejectionCause, VoterState,
+};
+use super::problem::{ProblemKind, Severity};
+
+fn nodes(ids: &[u16]) -> BTreeSet<NodeId> {
+    ids.iter().copied().map(NodeId).collect()
+}
+
+/// A healthy cluster with a member for each word of `regions`, seen from the last one. Its first
+/// three members vote, and are the replicas of the default keyspace and of `bank:`.
+fn cluster(regions: &str) -> ClusterFacts {
+    let member = |(id, region): (u16, &str)| {
+        let member = Member { region: region.to_owned(), ..Member::new(NodeId(id), "h", id) };
+        MemberFacts {
+            address: member.endpoints().for_clients(),
+            member,
+            presence: Presence::Serving,
+            is_disk_stalled: false,
+            is_log_failing: false,
+            is_clock_skewed: false,
+            lag_ms: 0,
+            usage: MemberUsage::default(),
+            report: Some(HealthReport::default()),
+        }
+    };
+    let members: Vec<MemberFacts> = (1..).zip(regions.split(' ')).map(member).collect();
+    let names: BTreeSet<&str> = regions.split(' ').filter(|name| *name != "default").collect();
+    let keyspace = |prefix: &str| KeyspaceFacts {
+        prefix: prefix.into(),
+        vnodes: 4,
+        replicas: nodes(&[1, 2, 3]),
+        ..KeyspaceFacts::default()
+    };
+    ClusterFacts {
+        me: NodeId(members.len() as u16),
+        members,
+        voters: nodes(&[1, 2, 3]),
+        replication_factor: 3,
+        regions: names.iter().map(|name| RegionFacts { name: (*name).into(), lag_ms: 0 }).collect(),
+        keyspaces: vec![keyspace(""), keyspace("bank:")],
+        ..ClusterFacts::default()
+    }
+}
+
+fn three() -> ClusterFacts {
+    cluster("default default default")
+}
+
+fn lose(facts: &mut ClusterFacts, ids: &[usize]) {
+    for id in ids {
+        let member = &mut facts.members[id - 1];
+        (member.presence, member.report) = (Presence::Unreachable, None);
+    }
+}
+
+fn report(facts: &mut ClusterFacts, id: usize) -> &mut HealthReport {
+    facts.members[id - 1].report.as_mut().unwrap()
+}
+
+/// Leaves `bank:` without a leader, with these states of the replicas that report.
+fn unseat_leader(facts: &mut ClusterFacts, states: &[(usize, VoterState)]) {
+    let (id, voters) = (GroupId(7), nodes(&[1, 2, 3]));
+    facts.keyspaces[1].uncoordinated = 4;
+    facts.leaderless_groups =
+        vec![GroupFacts { id, prefix: "bank:".into(), planned: voters.clone() }];
+    for &(node, state) in states {
+        report(facts, node).leaderless_groups =
+            vec![GroupReport { id, state, voters: voters.clone() }];
+    }
+}
+
+fn kinds(facts: &ClusterFacts) -> Vec<ProblemKind> {
+    diagnose(facts).iter().map(|problem| problem.kind).collect()
+}
+
+fn commands(facts: &ClusterFacts) -> Vec<String> {
+    let steps = diagnose(facts).into_iter().flat_map(|problem| problem.steps);
+    steps.flat_map(|step| step.commands).collect()
+}
+
+#[test]
+fn healthy_cluster_has_no_problem() {
+    assert_eq!(diagnose(&three()), []);
+}
+
+#[test]
+fn lost_node_is_removed_only_if_enough_remain() {
+    let mut facts = three();
+    lose(&mut facts, &[2]);
+    assert_eq!(diagnose(&facts)[0].severity, Severity::Warning);
+    let start = "kvorum server --config FILE --node-id 2 --join h:1";
+    assert_eq!(commands(&facts), [start, "kvorum cluster commit replace n2 n4=HOST:PORT"]);
+    let mut facts = cluster("eu eu eu eu");
+    lose(&mut facts, &[2]);
+    let replace = "kvorum cluster commit replace n2 'n5=HOST:PORT;region=eu'";
+    assert_eq!(commands(&facts), [start, replace, "kvorum cluster commit remove n2"]);
+}
+
+#[test]
+fn lost_region_with_most_voters_gets_no_command_that_needs_them() {
+    let mut facts = cluster("eu eu us us");
+    lose(&mut facts, &[1, 2]);
+    unseat_leader(&mut facts, &[(3, VoterState::Ready)]);
+    use ProblemKind::{GroupLost, RegionDown, VotersLost};
+    assert_eq!(kinds(&facts), [RegionDown, VotersLost, GroupLost]);
+    assert_eq!(diagnose(&facts)[0].effects, ["Reads and writes fail in keyspace \"bank:\"."]);
+    let abandon = "kvorum cluster abandon n1 n2";
+    let expected = [abandon, &format!("{abandon} --forever"), "kvorum cluster recover"];
+    assert_eq!(commands(&facts), expected);
+}
+
+#[test]
+fn lost_region_with_few_voters_is_removed() {
+    let mut facts = cluster("eu us us");
+    lose(&mut facts, &[1]);
+    assert_eq!(commands(&facts), ["kvorum cluster commit region remove eu"]);
+    facts.change = Some(ChangeFacts { leaving: nodes(&[1]), ..ChangeFacts::default() });
+    assert_eq!((kinds(&facts), commands(&facts)), (vec![ProblemKind::Change], vec![]));
+}
+
+#[test]
+fn recovery_is_advised_only_when_no_election_can_succeed() {
+    use VoterState::{Loading, LostData, Ready};
+    for (lost, states, expected) in [
+        (&[1][..], [(2, Ready), (3, Ready)], ProblemKind::Election),
+        (&[1], [(2, LostData), (3, Loading)], ProblemKind::Election),
+        (&[], [(2, LostData), (3, Ready)], ProblemKind::Election),
+        (&[1], [(2, LostData), (3, Ready)], ProblemKind::GroupLost),
+        (&[], [(2, LostData), (3, LostData)], ProblemKind::GroupLost),
+    ] {
+        let mut facts = three();
+        lose(&mut facts, lost);
+        unseat_leader(&mut facts, &states);
+        assert!(kinds(&facts).contains(&expected), "{states:?}");
+        let is_advised = commands(&facts).iter().any(|command| command.ends_with("recover"));
+        assert_eq!(is_advised, expected == ProblemKind::GroupLost, "{states:?}");
+    }
+}
+
+#[test]
+fn isolated_node_gives_no_advice_about_the_others() {
+    let mut facts = three();
+    lose(&mut facts, &[1, 2]);
+    facts.isolation = Some("is no longer a member of its cluster".to_owned());
+    assert_eq!((kinds(&facts), commands(&facts)), (vec![ProblemKind::NotReady], vec![]));
+}
+
+#[test]
+fn stalled_disk_is_not_given_up_while_another_replica_is_missing() {
+    let mut facts = three();
+    lose(&mut facts, &[1]);
+    (facts.members[0].presence, facts.members[0].is_disk_stalled) =
+        (Presence::HeartbeatsOnly, true);
+    assert_eq!(commands(&facts), ["kvorum server --config FILE --node-id 1 --join h:2"]);
+    lose(&mut facts, &[2]);
+    assert_eq!(commands(&facts), ["kvorum server --config FILE --node-id 2 --join h:3"]);
+}
+
+#[test]
+fn outage_without_a_known_cause_is_still_reported() {
+    let mut facts = three();
+    let cause = RejectionCause::TooFewReplicas;
+    report(&mut facts, 1).rejections =
+        vec![KeyspaceRejection { prefix: Vec::new(), cause, includes_reads: false, vnodes: 1 }];
+    assert_eq!(diagnose(&facts)[0].effects, ["Writes fail in a part of the default keyspace."]);
+}
+
+#[test]
+fn maxdisk_is_raised_on_the_replica_that_has_reached_it() {
+    let mut facts = three();
+    let cause = RejectionCause::Maxdisk;
+    report(&mut facts, 1).rejections =
+        vec![KeyspaceRejection { prefix: Vec::new(), cause, includes_reads: false, vnodes: 4 }];
+    for (node, limit) in [(1, 100 << 20), (2, 10 << 20)] {
+        report(&mut facts, node).maxdisk = limit;
+        facts.members[node - 1].usage.disk = ResourceUsage { used: 9 << 20, limit };
+    }
+    assert_eq!(kinds(&facts), [ProblemKind::LimitReached]);
+    assert_eq!(commands(&facts), ["redis-cli -h h -p 2 CONFIG SET maxdisk 20mb"]);
+}
+
+#[test]
+fn member_without_a_report_is_not_taken_for_healthy() {
+    let mut facts = three();
+    facts.members[0].report = None;
+    assert_eq!(kinds(&facts), [ProblemKind::NoReport]);
+}
+
+#[test]
+fn restore_marker_cannot_make_the_operator_run_another_command() {
+    for (written, shown) in [
+        ("kvorum restore '/b/a b' --prefix cart:", "kvorum restore '/b/a b' --prefix cart:"),
+        ("kvorum restore x; id", "kvorum restore FILE"),
+        ("kvorum cluster recover", "kvorum restore FILE"),
+    ] {
+        let mut facts = three();
+        report(&mut facts, 1).restores = vec![written.to_owned()];
+        assert_eq!(commands(&facts)[0], shown);
+    }
+}
+
+#[test]
+fn problems_are_sorted_worst_first() {
+    let mut facts = three();
+    facts.change = Some(ChangeFacts::default());
+    facts.keyspaces[1].prefix = "lock:*".into();
+    report(&mut facts, 3).damaged_vnodes = 1;
+    use ProblemKind::{Change, LogDamaged, PatternPrefix};
+    assert_eq!(kinds(&facts), [LogDamaged, PatternPrefix, Change]);
+}

@@ -1,0 +1,281 @@
+//! Gathers the input of the [diagnosis](crate::diagnosis): this node's health report, and its view
+//! of the cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::anti_entropy::pending_sync::PendingSync;
+use crate::base::id::{NodeId, VnodeId};
+use crate::base::restore_marker::{RESTORE_MARKER, finishing_command};
+use crate::coordinator::admission::RequestTraits;
+use crate::coordinator::quorum::{Quorum, QuorumOverride};
+use crate::coordinator::reachability::Reachability;
+use crate::diagnosis::facts::{
+    ChangeFacts, ClusterFacts, GroupFacts, KeyspaceFacts, MemberFacts, Presence, RegionFacts,
+};
+use crate::diagnosis::health_report::{
+    GroupReport, HealthReport, KeyspaceRejection, RejectionCause, VoterState,
+};
+use crate::meta::document::{RingState, TopologyChange};
+use crate::ring::database::Database;
+use crate::ring::topology::Topology;
+use crate::value::view::{KeyReader, ValueKind};
+
+use super::Node;
+use super::common::clock;
+use super::engine::{Engine, WriteError};
+use super::linear::view::GroupView;
+use super::status::MemberStatus;
+
+/// A member without a link still runs if its last heartbeat is younger than this.
+const HEARD_WITHIN_MS: u64 = 3_000;
+
+/// Hints are nearly full above this percentage of their limit.
+const HINTS_PERCENT_MAX: u64 = 80;
+
+/// Most unfinished restores in a report.
+const RESTORES_MAX: usize = 8;
+
+/// Reads the state of one node. It holds the topology, so that all parts refer to one version.
+pub(crate) struct HealthProbe<'a> {
+    node: &'a Node,
+    topology: Arc<Topology>,
+}
+
+impl<'a> HealthProbe<'a> {
+    pub(crate) fn new(node: &'a Node) -> HealthProbe<'a> {
+        HealthProbe { node, topology: node.cluster.topology() }
+    }
+
+    /// This node's report, without its certificate. It takes the locks of vnodes, and reads from
+    /// the disk unless that has stalled.
+    pub(crate) fn report(&self) -> HealthReport {
+        let Node { cluster, engine, repair, linear, .. } = self.node;
+        let (groups, limits) = (linear.views(), engine.data_limits());
+        let mut awaited = cluster.unsettled.read(|pending| pending.recovery().awaited_peers());
+        awaited.extend(cluster.meta_awaited.lock().iter());
+        let hints_max = repair.hints_limit().saturating_mul(HINTS_PERCENT_MAX) / 100;
+        let can_read = !engine.is_loading() && !cluster.disk.status().verdict.is_stalled;
+        let leaderless = groups.iter().filter(|group| group.leader.is_none());
+        HealthReport {
+            unready: repair.unready_reason(),
+            awaited: &awaited - &repair.given_up(),
+            damaged_vnodes: engine.vnodes_damaged() as u64,
+            in_doubt: groups.iter().map(|group| group.requests.in_doubt as u64).sum(),
+            maxmemory: limits.memory,
+            maxdisk: limits.disk,
+            are_hints_nearly_full: self.node.metrics.hints_bytes.value() > hints_max,
+            tombstones: repair.tombstone_backlog().map(|backlog| backlog.to_string()),
+            certificate_days: None,
+            log_error: engine.attached().iter().chain([engine]).find_map(|one| one.log_error()),
+            rejections: if can_read { self.rejections() } else { Vec::new() },
+            leaderless_groups: leaderless.map(group_report).collect(),
+            restores: if can_read { self.restores() } else { Vec::new() },
+        }
+    }
+
+    /// The prefix of each keyspace, the default one first.
+    fn prefixes(&self) -> impl Iterator<Item = &[u8]> {
+        let others = self.topology.keyspaces().all().iter().map(|one| &one.prefix[..]);
+        [&[][..]].into_iter().chain(others)
+    }
+
+    fn vnodes_of(&self, prefix: &[u8]) -> impl Iterator<Item = VnodeId> + Clone + use<> {
+        let ring = self.topology.keyspaces().ring_of(prefix);
+        // The routing table may lag behind the topology for a moment.
+        let routed = self.node.cluster.routes.vnodes();
+        self.topology.vnodes_in(ring).filter(move |vnode| *vnode < routed).map(VnodeId)
+    }
+
+    fn is_in_charge_of(&self, vnode: VnodeId) -> bool {
+        self.node.executor.router.leader_or_coordinator(vnode) == Some(self.node.cluster.id())
+    }
+
+    /// What this node would reject now in the vnodes that it coordinates or leads.
+    fn rejections(&self) -> Vec<KeyspaceRejection> {
+        let (mut all, main_error) = (Vec::new(), write_rejection(&self.node.engine));
+        for prefix in self.prefixes() {
+            let (quorum, mut counts) = (self.node.cluster.quorum_of(prefix), BTreeMap::new());
+            for vnode in self.vnodes_of(prefix).filter(|vnode| self.is_in_charge_of(*vnode)) {
+                let rejection = match self.node.executor.groups.contains(vnode) {
+                    true => write_rejection(&self.node.executor.router.engine_of(vnode)),
+                    false => self.replica_rejection(vnode, quorum).or(main_error),
+                };
+                rejection.into_iter().for_each(|how| *counts.entry(how).or_insert(0) += 1);
+            }
+            all.extend(counts.into_iter().map(|((cause, includes_reads), vnodes)| {
+                KeyspaceRejection { prefix: prefix.to_vec(), cause, includes_reads, vnodes }
+            }));
+        }
+        all
+    }
+
+    /// Why the replicas of `vnode` cannot take a write, and whether they cannot take a read either.
+    fn replica_rejection(&self, vnode: VnodeId, quorum: Quorum) -> Option<(RejectionCause, bool)> {
+        let cluster = &self.node.cluster;
+        let is_rejected = |writes| {
+            let request = RequestTraits {
+                writes,
+                blocks: false,
+                is_multi_key: false,
+                requested: QuorumOverride::default(),
+                readonly: false,
+                is_blind: || false,
+            };
+            cluster.admission(quorum).plan(vnode, &request, || false).is_err()
+        };
+        if self.node.engine.damaged.contains(vnode) {
+            return Some((RejectionCause::Damage, true));
+        }
+        // During a region handover, requests wait.
+        (!cluster.routes.is_held(vnode) && is_rejected(true))
+            .then(|| (RejectionCause::TooFewReplicas, is_rejected(false)))
+    }
+
+    /// The commands in the restore marker. Reading the store directly counts as no client's hit or
+    /// miss.
+    fn restores(&self) -> Vec<String> {
+        let (cluster, executor) = (&self.node.cluster, &self.node.executor);
+        let key = cluster.key_placement().stored(Database::FIRST, RESTORE_MARKER.as_bytes());
+        let vnode = cluster.vnode_of(&key);
+        if !self.is_in_charge_of(vnode) {
+            return Vec::new();
+        }
+        let (engine, mut batch) = (executor.router.engine_of(vnode), executor.batch());
+        executor.begin(&mut batch);
+        batch.now = executor.router.read_time_of(vnode, batch.now);
+        let read = engine.run_loading_blocking(&mut batch, |batch| {
+            engine.store.read(vnode, batch.now, |keys| {
+                let view = keys.view(&key);
+                let hash = view.as_ref().and_then(|view| view.collection(ValueKind::Hash).ok());
+                let commands = hash.map_or_else(Vec::new, |hash| {
+                    let fields = hash.iter().take(RESTORES_MAX);
+                    fields.map(|field| finishing_command(&field.value)).collect()
+                });
+                let cold = keys.missing();
+                if cold.is_empty() { Ok(commands) } else { Err(cold) }
+            })
+        });
+        read.unwrap_or_default()
+    }
+
+    /// The cluster as this node sees it, with the `reports` of the members. It waits for no disk.
+    pub(crate) fn facts(&self, mut reports: BTreeMap<NodeId, HealthReport>) -> ClusterFacts {
+        let (node, topology) = (self.node, &self.topology);
+        let (statuses, view) = (node.member_statuses(), node.topology_view());
+        let addresses = node.cluster.client_addresses();
+        let members = statuses.iter().filter_map(|status| {
+            let member = topology.member(status.node)?.clone();
+            let address = addresses.get(&status.node).cloned();
+            Some(MemberFacts {
+                address: address.unwrap_or_else(|| member.endpoints().for_clients()),
+                member,
+                presence: presence(status),
+                is_disk_stalled: status.is_disk_stalled(),
+                is_log_failing: node.cluster.is_log_failing(status.node, &node.engine),
+                is_clock_skewed: status.is_clock_skewed,
+                lag_ms: status.lag_ms,
+                usage: status.report.and_then(|report| report.fullness).unwrap_or_default(),
+                report: reports.remove(&status.node),
+            })
+        });
+        let regions = node.region_statuses(&statuses).into_iter();
+        // A node that has stepped down has closed its links, so its routes say nothing of the others.
+        let has_routes = !node.cluster.disk.status().has_stepped_down();
+        let mut groups = node.linear.views();
+        groups.retain(|group| has_routes && group.leader.is_none());
+        let groups = groups.into_iter().map(|GroupView { spec, .. }| GroupFacts {
+            id: spec.id,
+            planned: topology.planned_replicas(&spec),
+            prefix: spec.prefix,
+        });
+        let document = view.as_ref().map(|view| &view.document);
+        ClusterFacts {
+            me: node.cluster.id(),
+            isolation: self.is_isolated().then(|| node.repair.unready_reason()).flatten(),
+            members: members.collect(),
+            voters: view.as_ref().map(|view| view.voters.clone()).unwrap_or_default(),
+            replication_factor: document.map_or(topology.contract(), |it| it.contract).n(),
+            regions: regions
+                .map(|one| RegionFacts { name: one.name, lag_ms: one.lag_ms })
+                .collect(),
+            keyspaces: self.prefixes().map(|prefix| self.keyspace(prefix, has_routes)).collect(),
+            leaderless_groups: groups.collect(),
+            change: document.and_then(|document| document.change.as_ref()).map(change_facts),
+        }
+    }
+
+    fn is_isolated(&self) -> bool {
+        let cluster = &self.node.cluster;
+        self.node.engine.is_loading()
+            || cluster.unsettled.read(PendingSync::has_met_no_peer)
+            || cluster.config_check.is_removed()
+            || cluster.is_possibly_removed()
+            || !cluster.config_check.is_compatible()
+    }
+
+    fn keyspace(&self, prefix: &[u8], has_routes: bool) -> KeyspaceFacts {
+        let (cluster, topology, vnodes) =
+            (&self.node.cluster, &self.topology, self.vnodes_of(prefix));
+        let is_uncoordinated = |vnode: &VnodeId| {
+            let node = self.node.executor.router.leader_or_coordinator(*vnode);
+            has_routes && node.is_none_or(|node| !cluster.reachability(node).is_linked())
+        };
+        let scope = topology.scope_of(topology.keyspaces().ring_of(prefix));
+        let mut replicas: BTreeSet<NodeId> =
+            vnodes.clone().flat_map(|vnode| topology.replicas(vnode)).copied().collect();
+        replicas.retain(|node| scope.is_none_or(|scope| scope.allows(topology.region_of(*node))));
+        KeyspaceFacts {
+            prefix: prefix.to_vec(),
+            vnodes: vnodes.clone().count() as u16,
+            uncoordinated: vnodes.filter(is_uncoordinated).count() as u16,
+            replicas,
+            home: scope.and_then(|scope| scope.home.region()).map(str::to_owned),
+        }
+    }
+}
+
+/// Why `engine` rejects a write that adds data. It never rejects reads.
+fn write_rejection(engine: &Engine) -> Option<(RejectionCause, bool)> {
+    let error = engine.log_error().map(WriteError::Misconf);
+    let cause = match error.or_else(|| engine.capacity_error(clock::now()))? {
+        WriteError::Oom => RejectionCause::Maxmemory,
+        WriteError::DiskLimit => RejectionCause::Maxdisk,
+        WriteError::Misconf(_) => RejectionCause::LogError,
+    };
+    Some((cause, false))
+}
+
+fn group_report(group: &GroupView) -> GroupReport {
+    let state = if group.is_loading {
+        VoterState::Loading
+    } else if group.has_amnesia || group.voters.is_empty() {
+        VoterState::LostData
+    } else {
+        VoterState::Ready
+    };
+    GroupReport { id: group.spec.id, state, voters: group.voters.clone() }
+}
+
+fn presence(status: &MemberStatus) -> Presence {
+    match status.reachability {
+        Reachability::Up | Reachability::LastResort => Presence::Serving,
+        Reachability::Recovering => Presence::CatchingUp,
+        _ if status.is_disk_stalled() && status.silence_ms < HEARD_WITHIN_MS => {
+            Presence::HeartbeatsOnly
+        }
+        Reachability::Down | Reachability::Reconnecting => Presence::Unreachable,
+    }
+}
+
+fn change_facts(TopologyChange { from, to, .. }: &TopologyChange) -> ChangeFacts {
+    let only_in = |one: &RingState, other: &RingState| {
+        one.members.iter().map(|member| member.node).filter(|node| !other.has(*node)).collect()
+    };
+    let regions = from.regions.names().iter().filter(|name| !to.regions.names().contains(name));
+    ChangeFacts {
+        joining: only_in(to, from),
+        leaving: only_in(from, to),
+        leaving_regions: regions.cloned().collect(),
+    }
+}

@@ -1,0 +1,91 @@
+//! KV.DIAGNOSE: collects the members' health reports, and replies with the cluster's
+//! [problems](crate::diagnosis).
+//!
+//! Between nodes a report is an array of the member's id and the encoded report.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::base::id::NodeId;
+use crate::diagnosis::diagnose;
+use crate::diagnosis::health_report::HealthReport;
+use crate::diagnosis::problem::Problem;
+use crate::node::Node;
+use crate::node::common::Submitted;
+use crate::node::common::reply_queue::ReplyBytes;
+use crate::node::health::HealthProbe;
+use crate::resp::decode::decode;
+use crate::resp::reply::{Protocol, Reply};
+use crate::resp::value::{self, RespValue};
+use crate::runtime::task::spawn;
+
+use super::stall_responder::try_report;
+use crate::server::Server;
+use crate::server::session::Session;
+use crate::server::session::flow_control::ExpectedReply;
+
+/// The name of the health report between nodes. An earlier release answers it with an error.
+pub(super) const REPORT_KIND: &[u8] = b"health";
+
+/// How long a peer has for its report.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+
+const DAY_S: i64 = 86_400;
+
+/// Runs KV.DIAGNOSE.
+pub(super) fn run(server: &Server, session: &mut Session) {
+    let (node, replies) = (server.node.clone(), session.replies.clone());
+    let (position, protocol) = (replies.reserve(), session.protocol);
+    spawn(async move {
+        let (own, others) = tokio::join!(
+            node.executor.own_report(REPORT_KIND, b""),
+            node.executor.query_reports(REPORT_KIND, b"", REPORT_TIMEOUT),
+        );
+        let reports = others.iter().map(|bytes| &bytes[..]).chain([&own[..]]);
+        let mut out = Reply::new(protocol);
+        write_problems(&node, reports.filter_map(read_report).collect(), &mut out);
+        if replies.fill(position, ReplyBytes::from_slice(&out.bytes)) {
+            replies.wake();
+        }
+    });
+    session.track_pending(Submitted::Pending, ExpectedReply::Read);
+}
+
+/// Runs KV.DIAGNOSE without the peers' reports, for a node whose runtime may wait for its disk.
+pub(super) fn run_alone(server: &Server, out: &mut Reply) {
+    write_problems(&server.node, [(server.node.cluster.id(), own_report(server))].into(), out);
+}
+
+/// This node's report, as it is sent. It is an error while a script or the disk holds it up.
+pub(super) async fn write_report(server: Arc<Server>) -> Vec<u8> {
+    let mut out = Reply::new(Protocol::Resp3);
+    match try_report(&server, own_report).await {
+        Some(report) => {
+            out.array(2);
+            out.integer(server.node.cluster.id().0.into());
+            out.bulk(&report.to_bytes());
+        }
+        None => out.error("TRYAGAIN the node is busy"),
+    }
+    out.bytes.to_vec()
+}
+
+fn own_report(server: &Server) -> HealthReport {
+    let days = server.tls.as_ref().map(|tls| (tls.expires_in_s() / DAY_S).max(0));
+    let certificate_days = days.and_then(|days| days.try_into().ok());
+    HealthReport { certificate_days, ..HealthProbe::new(&server.node).report() }
+}
+
+fn read_report(bytes: &[u8]) -> Option<(NodeId, HealthReport)> {
+    let (reply, _) = decode(bytes, Protocol::Resp3).ok()??;
+    let [RespValue::Integer(node), RespValue::Bulk(report)] = reply.as_items()? else {
+        return None;
+    };
+    Some((NodeId(u16::try_from(*node).ok()?), HealthReport::decode(report).ok()?))
+}
+
+fn write_problems(node: &Node, reports: BTreeMap<NodeId, HealthReport>, out: &mut Reply) {
+    let problems = diagnose(&HealthProbe::new(node).facts(reports));
+    value::encode(&RespValue::array(problems.iter().map(Problem::to_resp)), out);
+}

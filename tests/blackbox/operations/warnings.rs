@@ -1,0 +1,108 @@
+//! The tools say when a command weakens a guarantee, and name the cause when one is rejected.
+
+use std::io::Write;
+use std::process::{Command, Stdio};
+
+use crate::support::admin::{await_keyspaces_active, create_keyspace};
+use crate::support::client::Value;
+use crate::support::cluster::{Cluster, Options};
+use crate::support::hosts::{program, tool_at};
+
+fn three_nodes() -> Cluster {
+    Cluster::with(Options::new(3, 3, 1, 2).together().args("--vnodes 16"))
+}
+
+/// Asserts that a tool succeeds or fails, and prints each of `texts`.
+#[track_caller]
+fn assert_prints(cluster: &Cluster, words: &str, succeeds: bool, texts: &[&str]) {
+    let (exit, output) = cluster.tool(1, &Vec::from_iter(words.split(' ')));
+    let is_right = exit.success() == succeeds && texts.iter().all(|text| output.contains(text));
+    assert!(is_right, "{words}: {exit}: {output}");
+}
+
+/// Runs a tool on a terminal, types `answer`, and returns what was shown.
+fn on_terminal(cluster: &Cluster, words: &str, answer: &str) -> String {
+    let line = format!("\"$PROGRAM\" {words} --port {}", cluster.address(1).port());
+    let mut script = Command::new("script");
+    script.args(["--quiet", "--command", &line, "/dev/null"]).env("SHELL", "/bin/sh");
+    script.env("PROGRAM", program().get_program()).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut script = script.spawn().expect("script (of util-linux) starts");
+    let mut keyboard = script.stdin.take().unwrap();
+    writeln!(keyboard, "{answer}").unwrap();
+    String::from_utf8_lossy(&script.wait_with_output().unwrap().stdout).into_owned()
+}
+
+#[test]
+fn removal_that_lowers_w_is_announced_and_a_terminal_is_asked() {
+    let cluster = &three_nodes();
+    create_keyspace(cluster, 1, "lock: LEVEL linear");
+    let warnings = [
+        "warning: the default keyspace falls from N=3 R=1 W=2 to N=2 R=1 W=1",
+        "warning: keyspace \"lock:\" falls from N=3 R=2 W=2 to N=2 R=2 W=2: writes stop",
+    ];
+    assert_prints(cluster, "cluster plan remove n3", true, &warnings);
+    assert_prints(cluster, "cluster plan weight n3 0", true, &warnings);
+    let shown = on_terminal(cluster, "cluster commit remove n3", "n");
+    assert!(shown.contains("Continue? [y/N]") && shown.contains("cancelled"), "{shown}");
+    assert_prints(cluster, "cluster status", true, &["change none", "\nn3 ", "\ncoordinator n1\n"]);
+    assert!(cluster.tool(1, &["status"]).1.contains("layout together, coordinator n1"));
+    assert_prints(cluster, "cluster commit remove n3 --watch", true, &warnings);
+    assert!(cluster.log_text(1).contains("falls from N=3 R=1 W=2"), "{}", cluster.log_text(1));
+}
+
+#[test]
+fn new_member_at_the_address_of_a_running_one_is_announced() {
+    let cluster = &three_nodes();
+    let (client, peer) = cluster.member_addresses()[1];
+    let commit = format!("cluster commit add n4={client}@{}", peer.port());
+    assert_prints(cluster, &commit, true, &["warning: n2 is running at ", "n4 cannot start there"]);
+}
+
+#[test]
+fn keyspace_that_gives_less_than_it_seems_to_is_announced() {
+    let cluster = &three_nodes();
+    let pattern = ["warning: a prefix is no pattern", "begin with \"lock:\""];
+    assert_prints(cluster, "keyspace create lock:* LEVEL linear", true, &pattern);
+    let (_, status) = cluster.tool(1, &["status"]);
+    assert!(status.contains("WARNING: A prefix is no pattern") && status.contains("drop 'lock:*'"));
+    let capped = "warning: too few members for N=5: until more join, it has level quorum (N=3";
+    assert_prints(cluster, "keyspace create five: LEVEL quorum N 5", true, &[capped]);
+    create_keyspace(cluster, 1, "stock: LEVEL quorum");
+    await_keyspaces_active(cluster, &[1], 4);
+    let weaker =
+        "will follow the default keyspace: level eventual (N=3 R=1 W=2) instead of level quorum";
+    assert_prints(cluster, "keyspace drop stock:", true, &[weaker]);
+}
+
+#[test]
+fn rejected_keyspace_names_the_word_or_the_key_in_its_way() {
+    let cluster = &Cluster::start(1, 1, 1, 1);
+    for (options, cause) in [
+        ("linear", "\"linear\" is not an option"),
+        ("LEVEL=linear", "\"LEVEL=linear\" is not an option"),
+        ("REGIONS eu us", "\"us\" is not an option"),
+        ("LEVEL", "LEVEL lacks its value"),
+        ("--level linear", "write LEVEL without dashes"),
+    ] {
+        let words = format!("keyspace create x: {options}");
+        assert_prints(cluster, &words, false, &[cause, "create cart: LEVEL quorum"]);
+    }
+    create_keyspace(cluster, 1, "bank: LEVEL linear");
+    let mut client = cluster.client(1);
+    for words in ["SELECT 5", "SET x:1 v", "SET bank:1 v"] {
+        assert_eq!(client.run(words).unwrap(), Value::ok());
+    }
+    let causes = ["such as \"x:1\" in database 5", "with LEVEL linear the keyspace"];
+    assert_prints(cluster, "keyspace create x: LEVEL linear", false, &causes);
+    assert_prints(cluster, "keyspace drop bank:", false, &["\"bank:1\" in database 5"]);
+}
+
+#[test]
+fn change_without_commit_is_not_mistaken_for_recover() {
+    for change in ["remove n3", "add n4=host:1 --watch", "replace n3 n4=host:1"] {
+        let words = Vec::from_iter(["cluster"].into_iter().chain(change.split(' ')));
+        let (exit, output) = tool_at(&words);
+        let tip = format!("`kvorum cluster commit {} ...`", words[1]);
+        assert!(exit.code() == Some(2) && output.contains(&tip), "{output}");
+    }
+}
