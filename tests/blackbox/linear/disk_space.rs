@@ -53,6 +53,11 @@ fn log_is_compacted_while_a_follower_is_away_whose_disk_then_holds_only_the_copy
     await_health(&cluster, &ALL);
     cluster.freeze(away);
     let leader = await_leader(&cluster, &others(away));
+    // Entries that waited on a live link would fill the small disk before any copy.
+    until("the leader has lost the link", WITHIN, || {
+        let peers = connect(&cluster, leader).info("peers", "connected_peers").expect("INFO");
+        if peers == "1" { Ok(()) } else { Err(format!("{peers} peers")) }
+    });
     // More than the leader keeps in memory. Only the second round finds the follower's entries gone.
     for mebibytes in [30, 4] {
         write(&cluster, leader, mebibytes, 12);
