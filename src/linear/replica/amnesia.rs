@@ -14,6 +14,8 @@
 
 use std::num::NonZeroU64;
 
+use std::collections::BTreeSet;
+
 use crate::base::id::NodeId;
 use crate::base::time::MonotonicMs;
 use crate::linear::lane::{Keep, Seal};
@@ -219,6 +221,11 @@ impl<T> Replica<T> {
         2 * running.count() > voters.len()
     }
 
+    /// Sets the members that must not store the group, not even after a recovery.
+    pub fn set_barred(&mut self, barred: BTreeSet<NodeId>) {
+        self.barred = barred;
+    }
+
     /// Restarts a group that has lost its majority, from the newest log among the reachable
     /// members. Returns the member that has it.
     ///
@@ -235,7 +242,9 @@ impl<T> Replica<T> {
             return Err(format!("{node} is still loading its log"));
         }
         let term = all.iter().map(|(_, status)| status.term).max().unwrap_or_default();
-        let best = all.iter().max_by_key(|(_, status)| status.last).map_or(me, |(node, _)| *node);
+        let allowed = all.iter().filter(|(node, _)| !self.barred.contains(node));
+        let best = allowed.max_by_key(|(_, status)| status.last);
+        let &(best, _) = best.ok_or("no member in its REGIONS answers")?;
         match best == me {
             true => self.force_recovery(term, env),
             false => self.send(best, GroupRpc::Recover { term }, env),

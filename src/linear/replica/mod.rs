@@ -202,6 +202,8 @@ pub struct Replica<T> {
     /// All members of the cluster, and those that should be replicas.
     members: BTreeSet<NodeId>,
     planned: BTreeSet<NodeId>,
+    /// The members outside the regions that may store the group.
+    barred: BTreeSet<NodeId>,
     /// A leader hands over to a replica with a higher rank. Those that are not listed have 0.
     leader_ranks: BTreeMap<NodeId, u8>,
     /// The latest status of each member, and when it arrived.
@@ -249,6 +251,7 @@ impl<T> Replica<T> {
             last_own: LogId::default(),
             members: BTreeSet::new(),
             planned: BTreeSet::new(),
+            barred: BTreeSet::new(),
             leader_ranks: BTreeMap::new(),
             statuses: BTreeMap::new(),
             announced: None,

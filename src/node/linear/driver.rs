@@ -396,6 +396,7 @@ impl GroupDriver {
         let topology = node.cluster.topology();
         let members = topology.members().iter().map(|member| member.node).collect();
         self.replica.set_plan(members, topology.planned_replicas(&group.spec));
+        self.replica.set_barred(topology.barred_members(&group.spec));
         self.replica.set_leader_ranks(topology.leader_ranks(&group.spec));
         self.store.iter().for_each(|store| store.executor.local.follow_topology(&topology));
     }

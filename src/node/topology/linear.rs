@@ -58,7 +58,16 @@ impl Node {
     /// and the member whose log it continues.
     async fn recover_groups(&self, groups: Vec<GroupView>, out: &mut Reply) -> Result<(), String> {
         let mut recovered = Vec::new();
-        for group in groups.into_iter().filter(|group| group.leader.is_none()) {
+        let (topology, routes) = (self.cluster.topology(), &self.cluster.routes);
+        let is_stranded = |group: &GroupView| {
+            let linked = self.cluster.peers().filter(|&peer| self.replication.is_linked(peer));
+            let barred = topology.barred_members(&group.spec);
+            linked.chain([routes.me()]).all(|member| barred.contains(&routes.node(member)))
+        };
+        // A keyspace whose regions are lost cannot be recovered, and must not stop the others.
+        let (stranded, others): (Vec<_>, Vec<_>) =
+            groups.into_iter().filter(|group| group.leader.is_none()).partition(is_stranded);
+        for group in if others.is_empty() { stranded } else { others } {
             let source = self
                 .linear
                 .recover(group.spec.id)

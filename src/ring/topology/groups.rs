@@ -148,7 +148,14 @@ impl Topology {
         self.quorum_groups(group.home(), planned).into_iter().flatten().collect()
     }
 
-    /// How much each of them should lead: 1 in the group's home region, and 2 for the first of
+    /// The members outside the regions that may store a group.
+    pub(crate) fn barred_members(&self, group: &GroupSpec) -> BTreeSet<NodeId> {
+        let scope = self.scope_at(group.home());
+        let is_barred = |one: &&Member| scope.is_some_and(|scope| !scope.allows(&one.region));
+        self.members.iter().filter(is_barred).map(|member| member.node).collect()
+    }
+
+    /// How much each replica should lead: 1 in the group's home region, and 2 for the first of
     /// those in a shard's list, which the planner has balanced.
     pub(crate) fn leader_ranks(&self, group: &GroupSpec) -> BTreeMap<NodeId, u8> {
         let home = self.scope_at(group.home()).and_then(|scope| scope.home.region());

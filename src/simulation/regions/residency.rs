@@ -68,6 +68,7 @@ fn keyspace_keeps_its_last_region_until_that_is_lost() {
         assert_refused(cluster, 4, "KV.CLUSTER COMMIT REGION REMOVE eu", "no member would be left");
         EU.into_iter().for_each(|node| cluster.kill(node));
         await_change(cluster, 4, commit(cluster, 4, "REGION REMOVE eu"));
+        assert_refused(cluster, 4, "KV.LINEAR RECOVER", "no member in its REGIONS");
         for prefix in PREFIXES {
             assert_refused(cluster, 4, &write(prefix, 0), "CLUSTERDOWN");
             await_reply(cluster, 4, &format!("KV.KEYSPACE DROP {prefix}"), &Value::ok());
