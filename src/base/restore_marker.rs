@@ -5,15 +5,28 @@
 //! value   the command that finishes it │ [ "\n" │ database │ " " │ name of an incomplete key ]
 //! ```
 //!
-//! A restore adds its field before its first key, and removes it after its last. The hash is never
-//! evicted.
+//! A restore adds its field before its first key, and removes it after its last. An import has one
+//! only while it writes a key in parts. The hash is never evicted.
 
 /// The name of the hash.
 pub(crate) const RESTORE_MARKER: &str = "kvorum:restore:unfinished";
+
+/// The hash that `import --follow` keeps in database 0 until its cut-over.
+pub(crate) const FOLLOW_MARKER: &str = "kvorum:import";
+
+/// How the command of an import begins. Its source is left out, since a URL may have a password.
+pub(crate) const IMPORT_COMMAND: &str = "kvorum import SOURCE";
 
 /// The command in a value of the hash, safe to print.
 pub(crate) fn finishing_command(value: &[u8]) -> String {
     const SIZE_MAX: usize = 4_096;
     let line = value.iter().take(SIZE_MAX).take_while(|&&byte| byte != b'\n');
     line.map(|&byte| if matches!(byte, b' '..=b'~') { char::from(byte) } else { '?' }).collect()
+}
+
+/// The database and the name of the incomplete key in a value of the hash.
+pub(crate) fn incomplete_key(value: &[u8]) -> Option<(u64, &[u8])> {
+    let second_line = value.splitn(2, |&byte| byte == b'\n').nth(1)?;
+    let mut words = second_line.splitn(2, |&byte| byte == b' ');
+    str::from_utf8(words.next()?).ok()?.parse().ok().zip(words.next())
 }

@@ -13,6 +13,8 @@ use crate::resp::value::RespValue;
 use crate::transfer::connection::map_field;
 
 use super::client::{Client, node_address, node_args};
+use super::client_tls;
+use super::connection_choice::password;
 
 /// The problems in a node's reply, worst first.
 #[derive(Default)]
@@ -80,6 +82,10 @@ impl ProblemList {
                     format!("      $ {command}{}", if is_tool { &connection[..] } else { "" })
                 }));
             }
+        }
+        let is_secured = client_tls::configured().is_some() || password().is_some();
+        if is_secured && lines.iter().any(|line| line.contains("$ redis-cli ")) {
+            lines.push("\nGive redis-cli the cluster's login and TLS options too.".to_owned());
         }
         lines.join("\n")
     }

@@ -10,6 +10,7 @@ use std::process::ExitCode;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
+use crate::diagnosis::wording::shell_word;
 use crate::transfer::about;
 use crate::transfer::backup::restore::{Restore, RestoreScope, check};
 use crate::transfer::report::TransferReport;
@@ -76,17 +77,6 @@ fn open(path: &Path) -> io::Result<File> {
     }
 }
 
-/// A word as a shell reads it back, in printable ASCII.
-fn shell_word(word: &[u8]) -> String {
-    let is_bare = |byte: &u8| byte.is_ascii_alphanumeric() || b"_-./:=@%+,".contains(byte);
-    let is_quotable = |byte: &u8| matches!(byte, b' '..=b'~') && *byte != b'\'';
-    match String::from_utf8_lossy(word) {
-        text if !word.is_empty() && word.iter().all(is_bare) => text.into_owned(),
-        text if word.iter().all(is_quotable) => format!("'{text}'"),
-        _ => format!("$'{}'", word.escape_ascii()),
-    }
-}
-
 /// The command that continues this restore, without the flags for its connection.
 fn command_line(source: &Path, scope: &RestoreScope, flags: &ArgMatches) -> String {
     let mut line = format!("kvorum restore {}", shell_word(source.as_os_str().as_bytes()));
@@ -142,15 +132,4 @@ fn restore(flags: &ArgMatches, report: &mut TransferReport) -> io::Result<&'stat
         false => "Nothing was written.".into(),
     };
     Err(io::Error::new(why.kind(), format!("{why}\n{state}")))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn words_are_quoted_as_far_as_a_shell_needs() {
-        let words = [&b"/a/b.backup"[..], b"", b"{cart} *", b"it's\n\xff"];
-        assert_eq!(words.map(shell_word), ["/a/b.backup", "''", "'{cart} *'", r"$'it\'s\n\xff'"]);
-    }
 }

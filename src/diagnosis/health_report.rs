@@ -5,6 +5,7 @@
 //!  │ hints are nearly full u8 │ tombstones s │ certificate days + 1 v │ log error s
 //!  │ v × (prefix s │ cause u8 │ rejects reads u8 │ vnodes u16)
 //!  │ v × (group u64 │ state u8 │ voters: v × u16) │ v × restore s
+//!  │ v × (database v │ incomplete key s) │ is following u8
 //! ```
 //!
 //! `v` is a varint, and `s` a string with its length, which is 0 for none. Further bytes are
@@ -43,6 +44,10 @@ pub(crate) struct HealthReport {
     /// The commands that finish the unfinished restores, if it coordinates their marker. Clients
     /// can write that key.
     pub(crate) restores: Vec<String>,
+    /// The database and the name of each key that those have written only in part.
+    pub(crate) incomplete_keys: Vec<(u64, Vec<u8>)>,
+    /// Whether it coordinates the marker of an import that has not cut over.
+    pub(crate) is_following: bool,
 }
 
 /// Vnodes of a keyspace for which the member, as their coordinator or leader, rejects writes.
@@ -109,6 +114,12 @@ impl HealthReport {
         }
         out.put_varint(self.restores.len() as u64);
         self.restores.iter().for_each(|command| put_text(Some(command), &mut out));
+        out.put_varint(self.incomplete_keys.len() as u64);
+        for (database, name) in &self.incomplete_keys {
+            out.put_varint(*database);
+            out.put_bytes(name);
+        }
+        out.put_u8(self.is_following.into());
         out
     }
 
@@ -130,6 +141,8 @@ impl HealthReport {
             rejections: decode_list(at, decode_rejection)?,
             leaderless_groups: decode_list(at, decode_group)?,
             restores: decode_list(at, |at| Ok(decode_text(at)?.unwrap_or_default()))?,
+            incomplete_keys: decode_list(at, |at| Ok((at.varint()?, at.bytes()?.to_vec())))?,
+            is_following: at.u8()? != 0,
         })
     }
 }
@@ -207,6 +220,8 @@ mod tests {
                 voters: nodes,
             }],
             restores: vec!["kvorum restore -".to_owned()],
+            incomplete_keys: vec![(3, b"queue".to_vec())],
+            is_following: true,
         };
         let bytes = report.to_bytes();
         assert_eq!(HealthReport::decode(&[&bytes[..], b"later"].concat()), Ok(report));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::restore_marker::RESTORE_MARKER;
+use crate::base::restore_marker::{IMPORT_COMMAND, RESTORE_MARKER};
 use crate::base::size::format_bytes;
 use crate::membership::usage::{ResourceUsage, fullest};
 
@@ -32,7 +32,12 @@ pub(super) fn problems(facts: &ClusterFacts) -> Vec<Problem> {
                 .extend(node.disk_failing().or_else(|| node.log_damaged()).or(node.not_ready()));
             problems.extend(node.memory_full());
             problems.extend(node.warnings());
-            problems.extend(report.restores.iter().map(|command| node.restore(command)));
+            problems.extend(
+                report
+                    .restores
+                    .iter()
+                    .map(|command| node.restore(command, &report.incomplete_keys)),
+            );
         }
     }
     problems.extend(maxdisk_reached(facts));
@@ -192,6 +197,11 @@ impl NodeHealth<'_> {
                 format!("There are requests in doubt in the shards that {node} leads: {count}.");
             warn(InDoubt, summary, "Their keys stay locked until all their shards have a leader.");
         }
+        if report.is_following {
+            let summary = "An import has not cut over: keys may be missing, and none expires.";
+            let advice = "If it no longer runs, repeat its command in the same directory.";
+            warn(ProblemKind::Restore, summary.to_owned(), advice);
+        }
         if member.lag_ms > LAG_MS_MAX {
             let summary = format!("{node} lags {} s behind.", member.lag_ms / 1_000);
             warn(Lag, summary, "Check its disk and its network.");
@@ -226,16 +236,28 @@ impl NodeHealth<'_> {
     }
 
     /// A client may have written `command`, so it is shown only if it can do nothing but restore.
-    fn restore(&self, command: &str) -> Problem {
+    fn restore(&self, command: &str, incomplete_keys: &[(u64, Vec<u8>)]) -> Problem {
         let is_restore = command.starts_with("kvorum restore ") && is_one_command(command);
-        let command = if is_restore { command } else { "kvorum restore FILE" };
-        let summary = "A restore is running, or has broken off.".to_owned();
+        let (what, source, command) = match command.starts_with(IMPORT_COMMAND) {
+            true => ("An import", "source", IMPORT_COMMAND),
+            false => {
+                ("A restore", "backup", if is_restore { command } else { "kvorum restore FILE" })
+            }
+        };
+        let summary = format!("{what} is running, or has broken off.");
+        let delete = |(database, name): &(u64, Vec<u8>)| {
+            self.redis_cli(&format!("-n {database} DEL {}", shell_word(name)))
+        };
+        let deletes = incomplete_keys.iter().map(delete).filter(|line| is_one_command(line));
         Problem::new(ProblemKind::Restore, Severity::Critical, summary)
             .effect("Keys may be missing, and backups fail.")
-            .step("If it no longer runs, repeat it with the same backup:", [command.to_owned()])
             .step(
-                "Or keep only the keys that it has written:",
-                [self.redis_cli(&format!("DEL {RESTORE_MARKER}"))],
+                format!("If it no longer runs, repeat it with the same {source}:"),
+                [command.to_owned()],
+            )
+            .step(
+                "Or keep only the keys that it has written whole:",
+                deletes.chain([self.redis_cli(&format!("DEL {RESTORE_MARKER}"))]),
             )
     }
 }

@@ -204,6 +204,7 @@ fn member_without_a_report_is_not_taken_for_healthy() {
 fn restore_marker_cannot_make_the_operator_run_another_command() {
     for (written, shown) in [
         ("kvorum restore '/b/a b' --prefix cart:", "kvorum restore '/b/a b' --prefix cart:"),
+        ("kvorum import SOURCE; id", "kvorum import SOURCE"),
         ("kvorum restore x; id", "kvorum restore FILE"),
         ("kvorum cluster recover", "kvorum restore FILE"),
     ] {
@@ -211,6 +212,15 @@ fn restore_marker_cannot_make_the_operator_run_another_command() {
         report(&mut facts, 1).restores = vec![written.to_owned()];
         assert_eq!(commands(&facts)[0], shown);
     }
+}
+
+#[test]
+fn giving_a_restore_up_deletes_its_incomplete_key_first() {
+    let mut facts = three();
+    report(&mut facts, 1).restores = vec!["kvorum restore -".to_owned()];
+    report(&mut facts, 1).incomplete_keys = vec![(2, b"a; b".to_vec())];
+    let all = commands(&facts);
+    assert!(all[1].ends_with(" -n 2 DEL 'a; b'") && all[2].ends_with(":unfinished"), "{all:?}");
 }
 
 #[test]

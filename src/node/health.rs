@@ -6,7 +6,10 @@ use std::sync::Arc;
 
 use crate::anti_entropy::pending_sync::PendingSync;
 use crate::base::id::{NodeId, VnodeId};
-use crate::base::restore_marker::{RESTORE_MARKER, finishing_command};
+use crate::base::limits::KEY_SIZE_MAX;
+use crate::base::restore_marker::{
+    FOLLOW_MARKER, RESTORE_MARKER, finishing_command, incomplete_key,
+};
 use crate::coordinator::admission::RequestTraits;
 use crate::coordinator::quorum::{Quorum, QuorumOverride};
 use crate::coordinator::reachability::Reachability;
@@ -57,6 +60,9 @@ impl<'a> HealthProbe<'a> {
         let hints_max = repair.hints_limit().saturating_mul(HINTS_PERCENT_MAX) / 100;
         let can_read = !engine.is_loading() && !cluster.disk.status().verdict.is_stalled;
         let leaderless = groups.iter().filter(|group| group.leader.is_none());
+        let restores = if can_read { self.marker_values(RESTORE_MARKER) } else { Vec::new() };
+        let incomplete = restores.iter().filter_map(|value| incomplete_key(value));
+        let incomplete = incomplete.filter(|(_, name)| name.len() <= KEY_SIZE_MAX);
         HealthReport {
             unready: repair.unready_reason(),
             awaited: &awaited - &repair.given_up(),
@@ -70,7 +76,9 @@ impl<'a> HealthProbe<'a> {
             log_error: engine.attached().iter().chain([engine]).find_map(|one| one.log_error()),
             rejections: if can_read { self.rejections() } else { Vec::new() },
             leaderless_groups: leaderless.map(group_report).collect(),
-            restores: if can_read { self.restores() } else { Vec::new() },
+            is_following: can_read && !self.marker_values(FOLLOW_MARKER).is_empty(),
+            restores: restores.iter().map(|value| finishing_command(value)).collect(),
+            incomplete_keys: incomplete.map(|(database, name)| (database, name.to_vec())).collect(),
         }
     }
 
@@ -132,11 +140,10 @@ impl<'a> HealthProbe<'a> {
             .then(|| (RejectionCause::TooFewReplicas, is_rejected(false)))
     }
 
-    /// The commands in the restore marker. Reading the store directly counts as no client's hit or
-    /// miss.
-    fn restores(&self) -> Vec<String> {
+    /// The values in a tool's marker. Reading the store directly counts as no client's hit or miss.
+    fn marker_values(&self, name: &str) -> Vec<Vec<u8>> {
         let (cluster, executor) = (&self.node.cluster, &self.node.executor);
-        let key = cluster.key_placement().stored(Database::FIRST, RESTORE_MARKER.as_bytes());
+        let key = cluster.key_placement().stored(Database::FIRST, name.as_bytes());
         let vnode = cluster.vnode_of(&key);
         if !self.is_in_charge_of(vnode) {
             return Vec::new();
@@ -148,12 +155,12 @@ impl<'a> HealthProbe<'a> {
             engine.store.read(vnode, batch.now, |keys| {
                 let view = keys.view(&key);
                 let hash = view.as_ref().and_then(|view| view.collection(ValueKind::Hash).ok());
-                let commands = hash.map_or_else(Vec::new, |hash| {
+                let values = hash.map_or_else(Vec::new, |hash| {
                     let fields = hash.iter().take(RESTORES_MAX);
-                    fields.map(|field| finishing_command(&field.value)).collect()
+                    fields.map(|field| field.value.to_vec()).collect()
                 });
                 let cold = keys.missing();
-                if cold.is_empty() { Ok(commands) } else { Err(cold) }
+                if cold.is_empty() { Ok(values) } else { Err(cold) }
             })
         });
         read.unwrap_or_default()

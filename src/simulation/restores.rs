@@ -11,7 +11,7 @@ use tempfile::NamedTempFile;
 use crate::base::restore_marker::RESTORE_MARKER;
 use crate::harness::Totals;
 use crate::net::simulated::set_client_round_trip;
-use crate::platform::thread;
+use crate::platform::{Instant, thread};
 use crate::rdb::Dialect;
 use crate::simulation::seeds::{simulate, simulate_setups};
 use crate::support::admin::coordinator;
@@ -354,5 +354,54 @@ fn request_that_waited_on_a_frozen_node_changes_nothing() {
         cluster.await_settled();
         thread::sleep(Duration::from_secs(5));
         await_state(cluster, 3, &consumed, "the node's return changes nothing");
+    });
+}
+
+/// Imports as `kvorum import` does.
+fn import(mut target: TargetCluster, rdb: &NamedTempFile) -> io::Result<()> {
+    target.begin_import();
+    import_path(rdb.path(), Destination::Cluster(&target), &mut new_report())?;
+    target.end_import(&mut new_report());
+    Ok(())
+}
+
+fn await_key_in_parts(cluster: &Cluster) {
+    until("a key is written in parts", WITHIN, || {
+        match call(cluster, 1, &format!("HLEN {RESTORE_MARKER}"))? {
+            Value::Integer(0) => Err("no marker".into()),
+            _ => Ok(()),
+        }
+    });
+}
+
+#[test]
+fn import_does_not_wait_for_a_frozen_member() {
+    simulate(|| {
+        let RestoreBench { mut cluster, rdb, saved, .. } = RestoreBench::new(SETUPS[0].1());
+        cluster.freeze(3);
+        let began = Instant::now();
+        import(discover(&cluster, 2), &rdb).unwrap();
+        assert!(began.elapsed() < Duration::from_secs(30), "{:?}", began.elapsed());
+        await_state(&cluster, 1, &saved, "the keys are the file's");
+    });
+}
+
+#[test]
+fn import_fails_and_leaves_its_marker_if_another_begins_the_same_key() {
+    simulate(|| {
+        let RestoreBench { cluster, rdb, saved, .. } = RestoreBench::new(SETUPS[0].1());
+        let (target, mut client, rdb) = (discover(&cluster, 2), cluster.client(1), &rdb);
+        set_client_round_trip(ROUND_TRIP);
+        let why = thread::scope(|scope| {
+            let tool = scope.spawn(move || import(target, rdb));
+            await_key_in_parts(&cluster);
+            let field = client.call(&["HKEYS", RESTORE_MARKER]).unwrap().lines().remove(0);
+            client.call(&["HSET", RESTORE_MARKER, &field, "another import"]).unwrap();
+            tool.join().unwrap().unwrap_err().to_string()
+        });
+        assert!(why.contains("may be incomplete: another run"), "{why}");
+        await_key_in_parts(&cluster);
+        import(discover(&cluster, 2), rdb).unwrap();
+        await_state(&cluster, 1, &saved, "the keys are the file's, and the marker is gone");
     });
 }

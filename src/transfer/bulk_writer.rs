@@ -38,6 +38,13 @@ struct WriteBatch {
     size: usize,
 }
 
+impl WriteBatch {
+    /// Whether a deadline covers all of it.
+    fn has_only_keys(&self) -> bool {
+        self.writes.iter().all(|write| matches!(write, QueuedWrite::Key(_)))
+    }
+}
+
 /// A key that was not written because it exists.
 pub(super) struct KeptKey {
     pub(super) write: KeyWrite,
@@ -124,6 +131,7 @@ impl WriteChannel {
             absent => absent.insert(target.connect()?),
         };
         self.deadline = target.write_deadline(self.in_flight.size);
+        connection.set_write_deadline(self.deadline.filter(|_| self.in_flight.has_only_keys()));
         let mut requests = Vec::with_capacity(2 * BATCH_SIZE);
         for write in &self.in_flight.writes {
             match write {
@@ -152,6 +160,9 @@ impl WriteChannel {
     fn settle(&mut self, target: &TargetCluster, precedes_replay: bool) -> io::Result<()> {
         let timer = target.retry_timer();
         while !self.in_flight.writes.is_empty() {
+            self.connection.iter_mut().for_each(|it| {
+                it.set_write_deadline(self.deadline.filter(|_| self.in_flight.has_only_keys()))
+            });
             if let Some(RespValue::Error(text)) = self.receive() {
                 return Err(io::Error::other(format!("SELECT: {}", printable(&text))));
             }

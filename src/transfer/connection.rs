@@ -12,12 +12,14 @@ use crate::net::blocking::{BlockingStream, Timeout};
 use crate::net::resp_connection::RespConnection;
 use crate::resp::value::RespValue;
 
+use super::write_deadline::WriteDeadline;
 use super::{about, printable};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a TLS handshake may take. A plain port may never answer one.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a TLS handshake may take, and a node's first reply. A plain port may never answer the
+/// one, and a frozen node neither.
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a server may be silent. A primary pings its replicas every ten seconds.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(120);
@@ -135,10 +137,12 @@ pub(super) struct TransactionRejection {
 }
 
 impl RespConnection {
-    /// Connects, and authenticates if there is a user or a password.
+    /// Connects, and authenticates if there is a user or a password. The server may be silent for
+    /// `silence_max`.
     pub(super) fn open(
         address: &ServerAddress,
         credentials: &Credentials,
+        silence_max: Duration,
     ) -> io::Result<RespConnection> {
         let tls =
             credentials.tls.as_ref().map(|tls| tls.connection_to(&address.host)).transpose()?;
@@ -146,13 +150,20 @@ impl RespConnection {
         let mut stream = BlockingStream::connect(at, tls, Timeout::Each(CONNECT_TIMEOUT))?;
         stream.timeout = Timeout::Each(HANDSHAKE_TIMEOUT);
         stream.send(&[])?;
-        stream.timeout = Timeout::Each(SILENCE_MAX);
+        stream.timeout = Timeout::Each(silence_max);
         let mut connection = RespConnection::new(stream);
         let Credentials { user, password, .. } = credentials;
         if user.is_some() || password.is_some() {
             connection.authenticate(user.as_deref(), password.as_deref().unwrap_or_default())?;
         }
         Ok(connection)
+    }
+
+    /// Limits the wait for the replies to writes with this deadline. Those may be repeated at another
+    /// node, so a silent one is given up early.
+    pub(super) fn set_write_deadline(&mut self, deadline: Option<WriteDeadline>) {
+        self.stream().timeout =
+            Timeout::Each(deadline.map_or(SILENCE_MAX, WriteDeadline::silence_max));
     }
 
     /// Sends AUTH. The error omits the reply, which may quote the password.

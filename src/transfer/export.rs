@@ -8,6 +8,7 @@ use crate::rdb::Dialect;
 use crate::rdb::encode::{clamp_field_deadlines, drop_active_times, has_listpack_edge_size};
 use crate::rdb::file::{KeyHeader, RdbWriter};
 
+use super::backup::marker::is_restore_marker;
 use super::connection::Requester;
 use super::key_scan::{database_sizes, drop_repeated_entries, dump_keys, for_each_page, libraries};
 use super::report::TransferReport;
@@ -57,6 +58,9 @@ pub fn export(
                     drop_active_times(&mut value);
                 }
                 let key = KeyHeader { database, name: name.to_vec(), expire_at: dumped.expire_at };
+                if is_restore_marker(&key) {
+                    report.remark("warning: a restore is unfinished, so keys may be missing");
+                }
                 writer.write_key(&key, &value)?;
                 report.count_key(value.type_name());
             }

@@ -188,6 +188,7 @@ impl<'t> SerialWriter<'t> {
         let mut request = Vec::new();
         self.deadline = self.target.write_deadline(write.size());
         write.encode(self.deadline, &mut request);
+        connection.set_write_deadline(self.deadline);
         connection.send_encoded(&request);
         Ok(WriteOutcome::of(connection.receive().ok(), self.deadline, self.target))
     }

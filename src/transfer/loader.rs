@@ -318,10 +318,14 @@ impl<'a> KeyLoader<'a> {
             self.keep(key, type_name, differs);
             return Ok(());
         }
-        self.marker.map_or(Ok(()), |marker| marker.set(Some(key)))?;
+        let of_import =
+            if self.marker.is_none() { RestoreMarker::of_import(target, key)? } else { None };
+        self.marker.or(of_import.as_ref()).map_or(Ok(()), |marker| marker.set(Some(key)))?;
         let name = describe_key(key.database, &key.name);
         self.write_parts(target, key, value, type_name)
+            .and_then(|()| of_import.as_ref().map_or(Ok(()), RestoreMarker::check_present))
             .map_err(|why| about(format!("{name} may be incomplete"), why))?;
+        of_import.map_or(Ok(()), |marker| marker.remove())?;
         self.marker.map_or(Ok(()), |marker| marker.set(None))
     }
 

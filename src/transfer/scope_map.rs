@@ -15,6 +15,7 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::base::limits::SLOTS;
+use crate::base::restore_marker::FOLLOW_MARKER;
 use crate::resp::value::RespValue;
 use crate::ring::slot::slot_of;
 
@@ -22,7 +23,7 @@ use super::connection::{map_field, successful};
 use super::target::{TargetCluster, is_spread};
 
 /// The marker of the main ring. It also names the importer that owns the cluster.
-pub(super) const MAIN_MARKER: &[u8] = b"kvorum:import";
+pub(super) const MAIN_MARKER: &[u8] = FOLLOW_MARKER.as_bytes();
 
 /// The keys that one transaction may combine.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]

@@ -10,7 +10,9 @@ use crate::resp::value::RespValue;
 use crate::ring::slot::slot_of;
 
 use super::about;
-use super::connection::{Credentials, Requester, ServerAddress, TLS_REQUIRED, tls_required};
+use super::connection::{
+    Credentials, Requester, SILENCE_MAX, ServerAddress, TLS_REQUIRED, tls_required,
+};
 use super::source_info::SourceInfo;
 use crate::net::resp_connection::RespConnection;
 
@@ -157,7 +159,7 @@ impl LiveSource {
     /// Connects to one of its servers, and authenticates.
     pub(super) fn connect(&self, address: &ServerAddress) -> io::Result<RespConnection> {
         let connect = || {
-            let mut connection = RespConnection::open(address, &self.credentials)?;
+            let mut connection = RespConnection::open(address, &self.credentials, SILENCE_MAX)?;
             match connection.ask(&[b"PING"])? {
                 RespValue::Error(text) if text == TLS_REQUIRED => Err(tls_required()),
                 RespValue::Error(text) if text.starts_with(b"NOAUTH") => Err(io::Error::new(

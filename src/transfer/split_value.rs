@@ -14,9 +14,9 @@ use crate::rdb::payload;
 use crate::rdb::value::{HashField, RdbValue, ValuePart};
 
 use super::key_write::{KeyWrite, STRING, SerialWriter, WriteMode, WriteOutcome, payload_of};
-use super::now_ms;
 use super::report::TransferReport;
 use super::target::{TargetCluster, diverged};
+use super::{describe_key, now_ms};
 
 /// Parts beyond so many bytes wait in a temporary file.
 const MEMORY_SIZE_MAX: usize = 64 << 20;
@@ -196,7 +196,13 @@ impl SplitValue {
                         report.show_progress();
                         continue;
                     }
-                    WriteOutcome::Declined => None,
+                    WriteOutcome::Declined => {
+                        report.remark(format!(
+                            "warning: {} has changed between its parts, and is replaced again",
+                            describe_key(key.database, &key.name)
+                        ));
+                        None
+                    }
                     WriteOutcome::NeedsPlain => {
                         return Ok(SplitOutcome::NeedsOneWrite(
                             "KV.RESTOREPART cannot be run".into(),

@@ -12,8 +12,8 @@ use crate::runtime::thread;
 use crate::runtime::time::Instant;
 
 use super::connection::{
-    Credentials, Requester, ServerAddress, TLS_REQUIRED, is_temporary, is_uncertain, successful,
-    tls_required,
+    Credentials, HANDSHAKE_TIMEOUT, Requester, ServerAddress, TLS_REQUIRED, is_temporary,
+    is_uncertain, successful, tls_required,
 };
 use super::key_scan::call_patiently;
 use super::report::{TransferReport, counted};
@@ -125,7 +125,7 @@ impl TargetCluster {
         };
         let mut nodes = cluster_nodes(&mut connection, &self.address)?;
         nodes.retain(|node| node.is_myself || is_reachable(&node.shard.address.host));
-        nodes.sort_by_key(|node| !node.is_myself);
+        nodes.sort_by_key(|node| (!node.is_myself, node.is_failed));
         self.members = nodes.into_iter().map(|node| (node.id, node.shard.address)).collect();
         Ok(())
     }
@@ -164,7 +164,7 @@ impl TargetCluster {
     }
 
     fn open(&self, address: &ServerAddress) -> io::Result<RespConnection> {
-        let mut connection = RespConnection::open(address, &self.credentials)?;
+        let mut connection = RespConnection::open(address, &self.credentials, HANDSHAKE_TIMEOUT)?;
         match connection.ask(&[b"CLIENT", b"SETNAME", self.client_name.as_bytes()])? {
             RespValue::Error(text) if text == TLS_REQUIRED => Err(tls_required()),
             RespValue::Error(text) if text.starts_with(b"NOAUTH") => Err(io::Error::new(
@@ -175,6 +175,7 @@ impl TargetCluster {
                 successful(reply)?;
                 // Only a node with `cluster-enabled no` needs it, so a denial is no reason to stop.
                 connection.ask(&[b"CLIENT", b"SETINFO", b"LIB-NAME", LIBRARY_NAME.as_bytes()])?;
+                connection.set_write_deadline(None);
                 Ok(connection)
             }
         }
@@ -269,9 +270,15 @@ impl TargetCluster {
         Ok(true)
     }
 
-    /// How many keys each member has evicted, if it tells.
+    /// How many keys each member has evicted, if it is up and tells.
     fn evictions(&self) -> Vec<Option<u64>> {
-        let of = |member| {
+        let member = self.members.get(self.preferred.get());
+        let nodes = member
+            .and_then(|it| cluster_nodes(&mut self.open_member(it).ok()?, &self.address).ok());
+        let of = |member: &(String, ServerAddress)| {
+            if nodes.iter().flatten().any(|node| node.is_failed && node.id == member.0) {
+                return None;
+            }
             self.open_member(member).ok()?.info_field("stats", "evicted_keys").ok()??.parse().ok()
         };
         self.members.iter().map(of).collect()

@@ -19,6 +19,9 @@ const BYTES_PER_MS: usize = 10_000;
 /// A node whose clock is half of this from the median avoids coordinating.
 const CLOCK_SPREAD_MAX: Duration = Duration::from_secs(1);
 
+/// How long after its deadline the reply to a request is awaited.
+const REPLY_TIME_MAX: Duration = Duration::from_secs(15);
+
 /// The time after which a request does nothing.
 #[derive(Clone, Copy)]
 pub(super) struct WriteDeadline {
@@ -29,6 +32,11 @@ pub(super) struct WriteDeadline {
 }
 
 impl WriteDeadline {
+    /// How long from now the request's node may be silent.
+    pub(super) fn silence_max(self) -> Duration {
+        ((self.at + REPLY_TIME_MAX) - Instant::now()).max(CLOCK_SPREAD_MAX)
+    }
+
     /// Waits until it has passed on every node.
     pub(super) fn wait_out(self) {
         sleep((self.at + CLOCK_SPREAD_MAX) - Instant::now());

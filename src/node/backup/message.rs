@@ -47,6 +47,7 @@ pub(super) enum BackupRequest {
 pub(super) enum CatalogKey {
     Libraries = 0,
     RestoreMarker = 1,
+    FollowMarker = 2,
 }
 
 /// How much of a vnode a member has, from worst to best.
@@ -125,6 +126,7 @@ impl BackupRequest {
             6 => Self::Rank(items.into_iter().map(VnodeId).collect()),
             7 if id == 0 => Self::Values(CatalogKey::Libraries),
             7 if id == 1 => Self::Values(CatalogKey::RestoreMarker),
+            7 if id == 2 => Self::Values(CatalogKey::FollowMarker),
             _ => return Err(WireError::Malformed("kind")),
         })
     }
@@ -151,7 +153,7 @@ mod tests {
     #[test]
     fn requests_and_blocks_have_their_layout() {
         let begin = BackupRequest::Begin { id: 9, vnodes: vec![VnodeId(300)], allows_stale: true };
-        let cases: [(_, &[u8]); 9] = [
+        let cases: [(_, &[u8]); 10] = [
             (BackupRequest::Drain(vec![NodeId(2), NodeId(3)]), b"\0\0\0\x02\x03"),
             (begin, b"\x01\x09\x01\xac\x02"),
             (BackupRequest::Read { id: 9 }, b"\x02\x09\0"),
@@ -161,6 +163,7 @@ mod tests {
             (BackupRequest::Rank(vec![VnodeId(4)]), b"\x06\0\0\x04"),
             (BackupRequest::Values(CatalogKey::Libraries), b"\x07\0\0"),
             (BackupRequest::Values(CatalogKey::RestoreMarker), b"\x07\x01\0"),
+            (BackupRequest::Values(CatalogKey::FollowMarker), b"\x07\x02\0"),
         ];
         for (request, bytes) in cases {
             assert_eq!(request.encode(), bytes);

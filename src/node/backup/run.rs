@@ -126,6 +126,11 @@ impl BackupRun {
         allows_stale: bool,
     ) -> Result<(), String> {
         const UNFINISHED: &str = "a restore is running or has broken off, so keys are missing";
+        const MOVING: &str = "an import has not cut over, so keys may be missing, and none expires";
+        if self.read_values(plan, CatalogKey::FollowMarker).await?.is_some_and(|it| !it.is_empty())
+        {
+            self.warnings.insert(MOVING.into());
+        }
         let restores = self.read_values(plan, CatalogKey::RestoreMarker).await?;
         match restores.unwrap_or_default().first() {
             None => {}

@@ -10,7 +10,7 @@ use tracing::warn;
 
 use crate::anti_entropy::recovery::LossExtent;
 use crate::base::id::{NodeId, VnodeId};
-use crate::base::restore_marker::RESTORE_MARKER;
+use crate::base::restore_marker::{FOLLOW_MARKER, RESTORE_MARKER};
 use crate::base::time::UnixMs;
 use crate::base::wire::WireWrite;
 use crate::linear::replica::GroupRoute;
@@ -251,6 +251,7 @@ impl CatalogKey {
         match self {
             CatalogKey::Libraries => &LIBRARIES_KEY,
             CatalogKey::RestoreMarker => RESTORE_MARKER.as_bytes(),
+            CatalogKey::FollowMarker => FOLLOW_MARKER.as_bytes(),
         }
     }
 }

@@ -11,6 +11,7 @@ use std::io::{self, Read};
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use crate::base::restore_marker::{finishing_command, incomplete_key};
 use crate::rdb::decode::ValueOutcome;
 use crate::rdb::file::KeyHeader;
 use crate::transfer::connection::Requester;
@@ -165,10 +166,10 @@ impl<'a> Restore<'a> {
     ) -> io::Result<()> {
         report.begin_step(size);
         let (catalog, mut reader) = BackupReader::open(report.counting(input))?;
-        let (marker, keyspaces) = self.admit(&catalog, report)?;
-        report.check_supported()?;
         let mut filter = KeyFilter::new(self.scope);
         let mut next = filter.next_key(&mut reader)?;
+        let (marker, keyspaces) = self.admit(&catalog, report)?;
+        report.check_supported()?;
         if next.is_none() {
             filter.check_matched(&catalog)?;
         }
@@ -185,8 +186,24 @@ impl<'a> Restore<'a> {
         if let Some((database, name)) = marker.incomplete_key() {
             self.target.wait_out_earlier_run();
             delete_key(self.target, database, name)?;
+            report.remark(format!(
+                "warning: {} was left incomplete, so it is replaced, with any later writes to it",
+                describe_key(database, name)
+            ));
         }
         marker.set(None)?;
+        let others = marker.others()?;
+        // Of two restores that have both found the cluster empty, at least one sees the other here.
+        if self.scope.is_whole() && !marker.has_earlier_attempt() && !others.is_empty() {
+            marker.remove()?;
+            return Err(io::Error::other("another restore has begun at the same time"));
+        }
+        for value in others {
+            if let Some((database, name)) = incomplete_key(&value) {
+                let (key, command) = (describe_key(database, name), finishing_command(&value));
+                report.remark(format!("warning: {key} may be incomplete until `{command}` ends"));
+            }
+        }
         let mut loader = KeyLoader::new(self.target, report);
         (loader.marker, loader.may_follow_run) = (Some(&marker), marker.has_earlier_attempt());
         loader.mode = match self.scope {
@@ -204,6 +221,7 @@ impl<'a> Restore<'a> {
         loader.finish()?;
         let (differing, names) = std::mem::take(&mut loader.differing);
         drop(loader);
+        marker.check_present()?;
         if self.scope.is_whole() && differing > 0 {
             report.remark(format!(
                 "warning: clients have written {} meanwhile, which did not get the backup's value \
@@ -214,6 +232,16 @@ impl<'a> Restore<'a> {
             ));
         }
         filter.warn_of_unmatched(report);
+        if self.scope.is_whole() && self.target.has_failed_member().unwrap_or(false) {
+            report.remark(
+                "warning: a node is down, and may have keys that no FLUSHALL has seen; to keep them \
+                 out, empty its data directory before it returns",
+            );
+        }
+        if marker.is_kept {
+            report.remark("warning: the earlier restore with --overwrite is still unfinished");
+            return Ok(());
+        }
         let users = if self.scope.is_whole() { &catalog.users[..] } else { &[] };
         self.finish(users, &marker, report)
     }
@@ -235,8 +263,12 @@ impl<'a> Restore<'a> {
             return Ok((marker, keyspaces));
         }
         if !marker.has_earlier_attempt() && !self.target.is_empty()? {
-            let other = marker.any_command()?.map(|command| {
-                format!("\nAnother restore is unfinished: `{command}` ends it, FLUSHALL undoes it.")
+            let other = marker.others()?.first().map(|value| {
+                let command = finishing_command(value);
+                format!(
+                    "\nAnother restore is unfinished: `{command}` ends it. Once it has stopped, \
+                     FLUSHALL undoes it."
+                )
             });
             return Err(io::Error::other(NOT_EMPTY.to_owned() + &other.unwrap_or_default()));
         }

@@ -58,14 +58,27 @@ fn stalled_backup_keeps_no_old_segments_on_a_small_disk() {
 fn old_values_beyond_memory_wait_on_disk_until_the_node_needs_that_space() {
     let cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--maxmemory 200mb"));
     let mut client = cluster.client(1);
+    // Reading the backup would empty its backlog, so the node's open files are watched instead.
+    let files = format!("/proc/{}/fd", client.info("server", "process_id").unwrap());
+    let await_spooled = |is_expected: bool| {
+        until("the backlog is on disk, or has left it", WITHIN, || {
+            let links = fs::read_dir(&files).unwrap().flatten().map(|it| fs::read_link(it.path()));
+            let is_spooled = links.flatten().any(|it| it.to_string_lossy().contains("/backup-"));
+            (is_spooled == is_expected).then_some(()).ok_or(format!("on disk: {is_spooled}"))
+        })
+    };
     write_values(&mut client, 800, 0);
     let mut backup = start_backup(&cluster);
     write_values(&mut client, 800, 1);
+    await_spooled(true);
     assert_eq!(read_rounds(&mut backup), Some(vec![0; 800]));
+    await_spooled(false);
 
     let mut backup = start_backup(&cluster);
     write_values(&mut client, 800, 2);
+    await_spooled(true);
     run_all(&mut client, "CONFIG SET maxdisk 1mb");
+    await_spooled(false);
     until("the backup is given up", WITHIN, || match backup.run("KV.BACKUP NEXT").unwrap() {
         Value::Error(why) if why.contains("no room for the old values") => Ok(()),
         other => Err(format!("{:?}", other.error_code())),
@@ -167,4 +180,8 @@ fn unfinished_restore_fails_the_backup_even_of_a_user_who_cannot_read_hashes() {
     assert!(output.contains("warning: a restore is running or has broken off"), "{output}");
     run_all(&mut client, "DEL kvorum:restore:unfinished");
     assert!(!succeed(&cluster, &["backup", path]).contains("warning"));
+    run_all(&mut client, "ACL SETUSER default +@hash\nHSET kvorum:import owner 1");
+    for words in [&["backup", path][..], &["status"]] {
+        assert!(succeed(&cluster, words).contains("import has not cut over"), "{words:?}");
+    }
 }

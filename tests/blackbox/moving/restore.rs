@@ -1,6 +1,8 @@
 //! `kvorum restore` after interruptions, and into clusters that differ from the backup's.
 
 use std::fs;
+use std::io::Write;
+use std::process::Stdio;
 
 use super::backup::{place, restore_piped, run, single, words_of, write_long_list};
 use super::{fail, run_all, succeed};
@@ -33,6 +35,10 @@ fn pipe_that_breaks_within_a_large_key_leaves_the_old_one_whole() {
     assert!(!restore_piped(&cluster, &bytes[..7 << 19], &flags).0);
     assert_eq!(ask(&mut client, "LLEN a:long"), "65");
     assert_eq!(ask(&mut client, UNFINISHED), "kvorum restore - --prefix a: --overwrite");
+    assert!(restore_piped(&cluster, &bytes, &flags[..2]).1.contains("is still unfinished"));
+    assert_eq!(ask(&mut client, UNFINISHED), "kvorum restore - --prefix a: --overwrite");
+    let output = succeed(&cluster, &["export", &format!("{file}.rdb")]);
+    assert!(output.contains("warning: a restore is unfinished"), "{output}");
     assert!(restore_piped(&cluster, &bytes, &flags).0);
     assert_eq!(["LLEN a:long", UNFINISHED].map(|it| ask(&mut client, it)), ["64", ""]);
     assert!(client.info("commandstats", "cmdstat_kv.restorepart").is_ok(), "it took parts");
@@ -54,10 +60,39 @@ fn second_attempt_keeps_and_names_a_newer_write_and_rewrites_an_incomplete_key()
     run_all(&mut client, "SET page:7 newer\nDEL list\nRPUSH list a");
     let field = ask(&mut client, "HKEYS kvorum:restore:unfinished");
     client.call(&["HSET", "kvorum:restore:unfinished", &field, "again\n0 list"]).unwrap();
+    assert!(succeed(&cluster, &["status"]).contains("-n 0 DEL list"));
+    let output = succeed(&cluster, &["restore", &file, "--prefix", "list"]);
+    assert!(output.contains("may be incomplete until `again` ends"), "{output}");
     let output = succeed(&cluster, &["restore", &file]);
+    assert!(output.contains("was left incomplete"), "{output}");
     assert!(output.contains("written 1 key") && output.contains("\"page:7\""), "{output}");
     let state = ["GET page:7", "LRANGE list 0 -1", "DBSIZE"].map(|it| ask(&mut client, it));
     assert_eq!(state, ["newer", "a b", "305"]);
+}
+
+#[test]
+fn flush_during_a_restore_fails_it_and_the_same_command_continues() {
+    let (cluster, (_dir, file)) = (single(), place());
+    let mut client = cluster.client(1);
+    write_pages(&mut client, 600);
+    succeed(&cluster, &["backup", &file]);
+    run_all(&mut client, "FLUSHALL");
+    let (bytes, mut command) = (fs::read(&file).unwrap(), program());
+    command.args(["restore", "-", "--port", &cluster.address(1).port().to_string()]);
+    let mut child = command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let (first, rest) = bytes.split_at(bytes.len() / 2);
+    child.stdin.as_ref().unwrap().write_all(first).unwrap();
+    until("keys are restored", WITHIN, || match run(&mut client, "DBSIZE") {
+        Value::Integer(2..) => Ok(()),
+        other => Err(other.text()),
+    });
+    run_all(&mut client, "FLUSHALL");
+    child.stdin.take().unwrap().write_all(rest).unwrap();
+    let output = child.wait_with_output().unwrap();
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && said.contains("removed meanwhile"), "{said}");
+    succeed(&cluster, &["restore", &file]);
+    assert_eq!(ask(&mut client, "DBSIZE"), "600");
 }
 
 #[test]
