@@ -118,10 +118,11 @@ fn run(what: &str, flags: &ArgMatches) -> io::Result<String> {
     }
     let reply = call_with_retry(address, &words, PREFIX_MOVE_TIMEOUT)
         .map_err(|why| keyspace_advice::explain(why, address, prefix, options))?;
-    if what == "create"
-        && let Some(warning) = keyspace_advice::of_capping(address, prefix, options)
-    {
-        print_error(format_args!("kvorum: warning: {warning}"));
+    if what == "create" {
+        let capping = keyspace_advice::of_capping(address, prefix, options);
+        for warning in capping.into_iter().chain(keyspace_advice::of_creation(address, prefix)) {
+            print_error(format_args!("kvorum: warning: {warning}"));
+        }
     }
     Ok(format_reply(&reply))
 }

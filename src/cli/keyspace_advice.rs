@@ -37,6 +37,21 @@ impl ListedKeyspace {
         }
     }
 
+    /// The keyspace of `prefix`, and those around it, outermost first.
+    fn fetch_with_outer(
+        address: NodeAddress<'_>,
+        prefix: &str,
+    ) -> Option<(ListedKeyspace, Vec<ListedKeyspace>)> {
+        let mut chain = ListedKeyspace::fetch(address);
+        chain.retain(|one| prefix.as_bytes().starts_with(one.prefix()));
+        Some((chain.pop().filter(|own| own.prefix() == prefix.as_bytes())?, chain))
+    }
+
+    fn is_weaker_than(&self, other: &ListedKeyspace) -> bool {
+        self.level() < other.level()
+            || ["n", "w"].iter().any(|name| self.number(name) < other.number(name))
+    }
+
     fn bytes(&self, name: &str) -> &[u8] {
         map_field(&self.0, name).and_then(RespValue::as_bytes).unwrap_or_default()
     }
@@ -71,12 +86,9 @@ pub(super) fn of_pattern(prefix: &str) -> Option<String> {
 
 /// A warning if the keys with `prefix` have weaker guarantees once their keyspace is dropped.
 pub(super) fn of_drop(address: NodeAddress<'_>, prefix: &str) -> Option<String> {
-    let mut chain = ListedKeyspace::fetch(address);
-    chain.retain(|one| prefix.as_bytes().starts_with(one.prefix()));
-    let own = chain.pop().filter(|own| own.prefix() == prefix.as_bytes())?;
+    let (own, chain) = ListedKeyspace::fetch_with_outer(address, prefix)?;
     let outer = chain.last()?;
-    let is_weaker = outer.level() < own.level()
-        || ["n", "w"].iter().any(|name| outer.number(name) < own.number(name));
+    let is_weaker = outer.is_weaker_than(&own);
     let outer_policy = chain.iter().map(|one| one.bytes("policy")).rfind(|it| !it.is_empty());
     let is_protected = own.bytes("policy") == b"noeviction" && outer_policy != Some(b"noeviction");
     let losses = [
@@ -91,6 +103,14 @@ pub(super) fn of_drop(address: NodeAddress<'_>, prefix: &str) -> Option<String> 
         .then(|| format!("keys with prefix {prefix:?} will follow {outer}: {}", losses.join(", ")))
 }
 
+/// A warning if the keyspace that was just created is weaker than the one that had its keys.
+pub(super) fn of_creation(address: NodeAddress<'_>, prefix: &str) -> Option<String> {
+    let (own, chain) = ListedKeyspace::fetch_with_outer(address, prefix)?;
+    let outer = chain.last().filter(|outer| own.is_weaker_than(outer))?;
+    let (new, old) = (own.describe(), outer.describe());
+    Some(format!("keys with prefix {prefix:?} will have {new} instead of {old}"))
+}
+
 /// A warning if the keyspace that was just created has a lower N than `options` ask for.
 pub(super) fn of_capping(
     address: NodeAddress<'_>,
@@ -99,8 +119,7 @@ pub(super) fn of_capping(
 ) -> Option<String> {
     let asked = options.chunks_exact(2).rfind(|option| option[0].eq_ignore_ascii_case("n"))?;
     let asked: i64 = asked[1].parse().ok()?;
-    let own =
-        ListedKeyspace::fetch(address).into_iter().find(|it| it.prefix() == prefix.as_bytes())?;
+    let (own, _) = ListedKeyspace::fetch_with_outer(address, prefix)?;
     (own.number("n") < asked).then(|| {
         format!("too few members for N={asked}: until more join, it has {}", own.describe())
     })

@@ -386,12 +386,18 @@ fn agreed_topology(node_state: &NodeState) -> io::Result<Option<Topology>> {
 }
 
 /// Rejects a start that would hide the stored keys: those of level `linear` are in other files than
-/// the rest.
+/// the rest. Warns of a lower R or W, which may come from a forgotten flag.
 fn check_level(settings: &Settings, node_state: &NodeState) -> io::Result<()> {
     let agreed = agreed_topology(node_state)?;
     let stored = node_state.topology()?.or(agreed).map(|topology| topology.contract());
     match stored.filter(|stored| stored.linear_fsync() != settings.contract().linear_fsync()) {
-        None => Ok(()),
+        None => {
+            let new = settings.contract();
+            if let Some(old) = stored.filter(|old| new.r() < old.r() || new.w() < old.w()) {
+                tracing::warn!("the settings lower the default keyspace from {old} to {new}");
+            }
+            Ok(())
+        }
         Some(stored) => Err(SetupError(format!(
             "this cluster was created with {}, and level linear cannot be set or changed later; \
              start with those flags, or use another --data-dir",

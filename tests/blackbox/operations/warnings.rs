@@ -3,10 +3,11 @@
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-use crate::support::admin::{await_keyspaces_active, create_keyspace};
+use crate::support::admin::{WITHIN, await_keyspaces_active, create_keyspace};
 use crate::support::client::Value;
 use crate::support::cluster::{Cluster, Options};
 use crate::support::hosts::{program, tool_at};
+use crate::support::poll::until;
 
 fn three_nodes() -> Cluster {
     Cluster::with(Options::new(3, 3, 1, 2).together().args("--vnodes 16"))
@@ -72,6 +73,20 @@ fn keyspace_that_gives_less_than_it_seems_to_is_announced() {
     let weaker =
         "will follow the default keyspace: level eventual (N=3 R=1 W=2) instead of level quorum";
     assert_prints(cluster, "keyspace drop stock:", true, &[weaker]);
+}
+
+#[test]
+fn weaker_keyspace_and_restart_with_a_lower_r_are_announced() {
+    let mut cluster = Cluster::with(Options::new(3, 3, 2, 2).together().args("--vnodes 16"));
+    let weaker = "will have level eventual (N=3 R=1 W=1) instead of level quorum";
+    assert_prints(&cluster, "keyspace create s R 1 W 1", true, &[weaker]);
+    cluster.terminate(3);
+    cluster.set_contract(1, 2, "--vnodes 16");
+    cluster.launch(3);
+    until("the node warns", WITHIN, || {
+        let log = cluster.log_text(3);
+        log.contains("the settings lower the default keyspace").then_some(()).ok_or(log)
+    });
 }
 
 #[test]
