@@ -390,22 +390,21 @@ impl ReplicationStream {
         let mut rest = &frames[..];
         for frame in FrameIter::new(&mut rest) {
             let change = decode_rep(frame);
-            if !(self.sends_parts && change.is_some_and(|(_, record)| is_slow_to_merge(record))) {
+            let is_large =
+                self.sends_parts && change.is_some_and(|(_, record)| is_slow_to_merge(record));
+            // A slice keeps all of `frames` in memory, so it pays only for most of them.
+            let is_most = frame.len() > CHUNK_SIZE.max(frames.len() / 2);
+            if !is_large && !is_most {
                 self.append_buffer(frame.len()).extend_from_slice(frame);
                 self.appended += u64::from(change.is_some());
                 continue;
             }
             self.close_open();
             let (bytes, before) = (frames.slice_ref(frame), self.appended);
-            self.appended += 1;
+            self.appended += u64::from(change.is_some());
             self.open_before = self.appended;
             self.ready_bytes += bytes.len();
-            self.ready.push_back(StreamPiece {
-                bytes,
-                before,
-                last: self.appended,
-                is_large: true,
-            });
+            self.ready.push_back(StreamPiece { bytes, before, last: self.appended, is_large });
         }
         self.enforce_size_limit();
         self.appended

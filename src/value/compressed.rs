@@ -8,6 +8,9 @@ use std::borrow::Cow;
 /// Shorter values are never compressed: the block overhead would cancel the gain.
 pub const PACK_SIZE_MIN: usize = 256;
 
+/// For a longer value, the unused part of the scratch buffer is freed before the value is copied.
+const SCRATCH_SIZE_MAX: usize = 1 << 20;
+
 /// A string's stored bytes, raw or LZ4-compressed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PackedBytes<'a> {
@@ -64,8 +67,17 @@ fn pack_long<'a>(raw: &'a [u8], scratch: &'a mut Vec<u8>) -> PackedBytes<'a> {
     scratch.resize(lz4_flex::block::get_maximum_output_size(raw.len()), 0);
     match lz4_flex::block::compress_into(raw, scratch) {
         Ok(size) if size <= raw.len() - raw.len() / 8 => {
+            if raw.len() > SCRATCH_SIZE_MAX {
+                scratch.truncate(size);
+                scratch.shrink_to_fit();
+            }
             PackedBytes { raw_len: raw.len() as u32, lz4: true, bytes: &scratch[..size] }
         }
-        _ => PackedBytes::raw(raw),
+        _ => {
+            if raw.len() > SCRATCH_SIZE_MAX {
+                *scratch = Vec::new();
+            }
+            PackedBytes::raw(raw)
+        }
     }
 }

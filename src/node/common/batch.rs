@@ -139,6 +139,9 @@ pub(in crate::node) struct AckWait {
     pub(in crate::node) replica_index: u8,
 }
 
+/// A buffer that has grown beyond this is freed after its use. Some batches live as long as a link.
+pub(in crate::node) const REUSED_SIZE_MAX: usize = 4 << 20;
+
 /// The frames that a batch sends to one peer.
 #[derive(Debug, Default)]
 pub(in crate::node) struct OutgoingFrames {

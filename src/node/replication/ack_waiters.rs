@@ -101,7 +101,9 @@ impl Replication {
             None => state.outbox().map_or(Err(OutboxError::Closed), |link| {
                 let (is_long, reps) = (outgoing.frames.len() > LARGE_RECORD_SIZE, outgoing.reps);
                 match outgoing.is_awaited {
-                    _ if is_long && reps > 0 => link.append_owned(outgoing.frames.split(), reps),
+                    _ if is_long && reps > 0 => {
+                        link.append_owned(std::mem::take(&mut outgoing.frames), reps)
+                    }
                     true => link.append(&outgoing.frames, reps),
                     false => link.append_coalesced(&outgoing.frames, reps),
                 }

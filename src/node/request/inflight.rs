@@ -11,7 +11,9 @@ use crate::base::id::MemberIndex;
 use crate::base::time::MonotonicMs;
 use crate::coordinator::tally::{AckTally, TallyOutcome};
 use crate::metrics::counters::Metrics;
-use crate::node::common::batch::{AckWaiter, Batch, PendingWrite, REPLY_TOO_LONG, ReplyTo};
+use crate::node::common::batch::{
+    AckWaiter, Batch, PendingWrite, REPLY_TOO_LONG, REUSED_SIZE_MAX, ReplyTo,
+};
 use crate::node::common::forwarded_request::ForwardedRequest;
 use crate::node::common::held_output::{LeaderForward, WaitingRequest};
 use crate::node::common::reply_queue::{COORDINATOR_LOST_REPLY, ReplyBytes, ReplyQueue};
@@ -252,6 +254,9 @@ impl QuorumCoordinator {
             self.inflight.on_forwards_lost(batch, peer);
         }
         outgoing.frames.clear();
+        if outgoing.frames.capacity() > REUSED_SIZE_MAX {
+            outgoing.frames = Default::default();
+        }
         outgoing.reps = 0;
         outgoing.is_awaited = false;
         outgoing.waits.clear();

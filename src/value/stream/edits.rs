@@ -1,6 +1,7 @@
 //! The edits of one command to a stream.
 
 use std::borrow::Cow;
+use std::ops::Range;
 
 use crate::base::branch_hint::cold_path;
 use crate::base::id::Actor;
@@ -23,8 +24,8 @@ const AUTHORS_MAX: usize = 8;
 #[derive(Debug)]
 pub struct StreamEdits<'v> {
     stream: StreamView<'v>,
-    /// The number of entries to remove from the front.
-    trimmed: usize,
+    /// The indexes of adjacent elements to remove: trimmed entries, or a group's pending deliveries.
+    removed: Range<usize>,
     has_lowered_id: bool,
     edits: Vec<Edit<'static>>,
 }
@@ -32,12 +33,12 @@ pub struct StreamEdits<'v> {
 impl<'v> StreamEdits<'v> {
     /// No edits of `stream`.
     pub const fn new(stream: StreamView<'v>) -> StreamEdits<'v> {
-        StreamEdits { stream, trimmed: 0, has_lowered_id: false, edits: Vec::new() }
+        StreamEdits { stream, removed: 0..0, has_lowered_id: false, edits: Vec::new() }
     }
 
     /// Whether nothing changes.
     pub fn is_empty(&self) -> bool {
-        self.trimmed == 0 && self.edits.is_empty()
+        self.removed.is_empty() && self.edits.is_empty()
     }
 
     fn set(&mut self, name: &[u8], value: Vec<u8>) {
@@ -64,7 +65,8 @@ impl<'v> StreamEdits<'v> {
 
     /// Removes the first `count` entries.
     pub fn trim(&mut self, count: usize) {
-        self.trimmed = count;
+        let first = if count == 0 { 0 } else { self.stream.index_of(&[name::ENTRY]) };
+        self.removed = first..first + count;
     }
 
     /// Replaces the header.
@@ -135,9 +137,10 @@ impl<'v> StreamEdits<'v> {
 
     /// Removes a group, or what concurrent writes have left of a destroyed one.
     pub fn remove_group(&mut self, group: &[u8]) {
-        for section in [name::PROGRESS, name::CONSUMER, name::PENDING] {
+        for section in [name::PROGRESS, name::CONSUMER] {
             self.remove_all_with(&name::of_group(section, group));
         }
+        self.removed = self.stream.indexes_of(name::PENDING, group);
     }
 
     /// Creates or updates a consumer.
@@ -160,17 +163,16 @@ impl<'v> StreamEdits<'v> {
         self.remove(&name::pending(group, id));
     }
 
-    /// The mutations, in order. A large trim is one by itself, so that it can become a
+    /// The mutations, in order. A large range is one by itself, so that it can become a
     /// [range removal](crate::value::range_removal).
     pub fn into_mutations(self) -> [Option<Mutation<'static>>; 2] {
-        let StreamEdits { stream, trimmed, edits, .. } = self;
-        if trimmed == 0 {
+        let StreamEdits { removed, edits, .. } = self;
+        if removed.is_empty() {
             return [None, (!edits.is_empty()).then(|| Mutation::edit(ValueKind::Stream, edits))];
         }
         cold_path();
-        let mut range =
-            Some(Edit::RemoveRange { index: stream.index_of(&[name::ENTRY]), count: trimmed });
-        let apart = range.take_if(|_| trimmed >= REMOVED_MIN);
+        let mut range = Some(Edit::RemoveRange { index: removed.start, count: removed.len() });
+        let apart = range.take_if(|_| removed.len() >= REMOVED_MIN);
         let has_rest = range.is_some() || !edits.is_empty();
         [
             apart.map(|edit| Mutation::edit_one(ValueKind::Stream, edit)),
