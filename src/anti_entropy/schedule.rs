@@ -29,6 +29,9 @@ const PASSES: u8 = 2;
 /// step.
 const JITTER_PERCENT: u64 = 25;
 
+/// An idle node starts this many periodic exchanges together, so that they share their packets.
+const IDLE_BURST: usize = 16;
+
 /// Why a vnode is compared.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum ExchangeTrigger {
@@ -77,6 +80,7 @@ struct PeriodicRound {
 #[derive(Clone, Debug)]
 pub struct ExchangeSchedule {
     interval_ms: u64,
+    is_idle: bool,
     rng: u64,
     rounds: BTreeMap<NodeId, PeriodicRound>,
     /// The remaining passes of manual repairs.
@@ -96,10 +100,16 @@ impl ExchangeSchedule {
     pub fn new(interval_ms: u64, seed: u64) -> ExchangeSchedule {
         ExchangeSchedule {
             interval_ms,
+            is_idle: false,
             rng: seed,
             rounds: BTreeMap::new(),
             manual: BTreeMap::new(),
         }
+    }
+
+    /// Sets whether nothing is being written, so that exchanges will find equal trees.
+    pub fn set_idle(&mut self, is_idle: bool) {
+        self.is_idle = is_idle;
     }
 
     /// A link to `peer` came up at `now`. `vnodes` are those whose periodic exchange this node
@@ -198,7 +208,12 @@ impl ExchangeSchedule {
     /// up.
     fn defer(&mut self, peer: NodeId, now: MonotonicMs) {
         let Some(round) = self.rounds.get_mut(&peer) else { return };
-        let step = self.interval_ms / round.vnodes.len().max(1) as u64;
+        let burst = if self.is_idle { IDLE_BURST } else { 1 };
+        if !round.next_index.is_multiple_of(burst) {
+            return;
+        }
+        let next_count = burst.min(round.vnodes.len() - round.next_index) as u64;
+        let step = self.interval_ms / round.vnodes.len().max(1) as u64 * next_count;
         // A xorshift generator (Marsaglia, 2003) is random enough.
         self.rng |= 1;
         self.rng ^= self.rng << 13;
@@ -269,6 +284,23 @@ mod tests {
 
     fn idle(_: VnodeId) -> bool {
         false
+    }
+
+    #[test]
+    fn idle_node_compares_as_often_but_in_bursts() {
+        let (mut schedule, peer) = (ExchangeSchedule::new(10_000, 7), NodeId(2));
+        schedule.set_idle(true);
+        schedule.on_link_up(peer, (0..40).map(VnodeId).collect(), MonotonicMs(0));
+        let mut starts = Vec::new();
+        for now in (0..200_000).map(MonotonicMs) {
+            while schedule.next(peer, now, UrgentExchanges::default(), |_| false).is_some() {
+                starts.push(now);
+            }
+        }
+        assert!((720..880).contains(&starts.len()), "{}", starts.len());
+        assert!(
+            starts.chunk_by(|one, next| one == next).all(|burst| [8, 16].contains(&burst.len()))
+        );
     }
 
     #[test]

@@ -13,6 +13,7 @@ pub(crate) mod invisible_chars;
 pub(crate) mod journal;
 pub(crate) mod limits;
 pub(crate) mod prefetch;
+pub(crate) mod relocation;
 pub(crate) mod restore_marker;
 pub(crate) mod rng;
 pub(crate) mod shared_map;

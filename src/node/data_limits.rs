@@ -47,7 +47,7 @@ impl Node {
             for store in stores {
                 store.set_eviction_limit(None);
                 store.set_over_disk_limit(false);
-                store.track_accesses(0, true);
+                store.track_accesses(None, true);
             }
             self.needs_peer_eviction.store(false, Ordering::Relaxed);
             return;
@@ -81,10 +81,7 @@ impl Node {
             let limit = EvictionLimit { memory, spills, log_excess };
             store.set_eviction_limit((evicts && !is_stalled).then_some(limit));
             store.set_over_disk_limit(limits.exceeds_disk(log, paged));
-            store.track_accesses(
-                if has_lru || has_lfu { size.keys } else { 0 },
-                !has_lru || has_lfu,
-            );
+            store.track_accesses((has_lru || has_lfu).then_some(size.keys), !has_lru || has_lfu);
         }
     }
 

@@ -41,6 +41,7 @@ pub(crate) mod health;
 pub(crate) mod linear;
 mod peer_handler;
 pub(crate) mod pubsub;
+mod read_reports;
 pub mod region_status;
 mod regions;
 pub(crate) mod repair;
@@ -340,6 +341,7 @@ impl Node {
     async fn tick_loop(self: &Arc<Node>) {
         let mut batch = self.executor.batch();
         let mut ticks = Ticker::new(TICK);
+        let mut reads = read_reports::ReadReporter::default();
         for tick in 0u32.. {
             ticks.tick().await;
             self.executor.begin(&mut batch);
@@ -355,10 +357,18 @@ impl Node {
             self.repair.poll_config_check();
             self.repair.poll_absent_peers();
             self.repair.poll_recovery();
-            self.engine.poll_memory();
-            self.poll_data_limits();
+            self.repair.poll_idle();
+            let is_stats_tick = tick.is_multiple_of(STATS_EVERY_TICKS);
+            if is_stats_tick || !self.engine.idle.is_idle() {
+                self.engine.poll_memory();
+                if is_stats_tick || self.engine.has_memory_limit() {
+                    self.engine.poll_fragmentation();
+                }
+                self.poll_data_limits();
+            }
+            reads.poll(&self.executor);
             self.evict_for_full_peers(&mut batch);
-            if tick.is_multiple_of(STATS_EVERY_TICKS) {
+            if is_stats_tick {
                 self.engine.update_maintenance_metrics();
                 self.engine.measure_usage();
                 self.shrink_idle_logs();

@@ -43,7 +43,7 @@ use super::Node;
 use super::cluster::capabilities::Capability;
 use super::cluster::handover::StatusMessage;
 use super::cluster::handshake::HandshakeInfo;
-use super::common::batch::Batch;
+use super::common::batch::{Batch, REUSED_SIZE_MAX};
 use super::replication::pending_rpc::PendingRpc;
 use super::request::forward::{IncomingForward, peek_key};
 use super::request::replica::dependent_record::SharedWaitingRecords;
@@ -78,6 +78,20 @@ struct LinkReader {
     arriving_state: Option<Box<PartAssembly>>,
     /// The peer's incarnation and its record of other nodes' incarnations, until its first message.
     pending_handshake: Option<(Incarnation, IncarnationTable)>,
+}
+
+impl LinkReader {
+    /// Call between two messages.
+    fn free_large_buffers(&mut self) {
+        let records = &mut self.batch.records;
+        if records.bytes.capacity() > REUSED_SIZE_MAX {
+            records.clear();
+            records.bytes = BytesMut::new();
+        }
+        if self.reply.bytes.capacity() > REUSED_SIZE_MAX {
+            self.reply = Reply::default();
+        }
+    }
 }
 
 impl NodePeerHandler {
@@ -267,6 +281,7 @@ impl PeerHandler for NodePeerHandler {
                 node.repair.on_stream_caught_up(index);
             }
         }
+        reader.free_large_buffers();
         if messages.has_seq_mismatch() {
             node.repair.on_stream_miscounted(index);
         }
@@ -475,6 +490,10 @@ impl Node {
             }
             Message::EntrySent { id } => reader.waiting.lock().on_answered(id),
             Message::AuthorProgress { body } => self.repair.on_progress_report(peer, body),
+            Message::ReadReport { hashes } => {
+                let hashes = hashes.as_chunks().0.iter().copied().map(u64::from_le_bytes);
+                self.engine.store.record_reported_reads(hashes, batch.now);
+            }
             Message::Fork { fork, is_new } => {
                 reader.is_void = !self.directory_check.on_fork(peer, fork, is_new);
             }
@@ -777,7 +796,7 @@ impl Node {
         }
         let mut payload = BytesMut::new();
         let seen = self.engine.store.read(vnode, batch.now, |keys| {
-            // The coordinator evicts, and this is all that it sees of a read at another replica.
+            // The coordinator evicts, and a peer of an earlier release does not report its reads.
             keys.record_remote_read(key, || self.executor.coordinator.evicts_from(vnode));
             keys.read_summary(key)
         });

@@ -81,6 +81,7 @@ mod kind {
     pub(super) const BARRIER_PASSED: u8 = 39;
     pub(super) const KNOWN_WRITES_REQUEST: u8 = 40;
     pub(super) const KNOWN_WRITES: u8 = 41;
+    pub(super) const READ_REPORT: u8 = 42;
 }
 
 /// How the receiver of a forwarded request routes it.
@@ -344,6 +345,11 @@ pub enum Message<'a> {
     AuthorProgress {
         /// The encoded report.
         body: &'a [u8],
+    },
+    /// Keys that clients have read at the sender. Sent only to peers that support read reports.
+    ReadReport {
+        /// The hash of each, in eight bytes.
+        hashes: &'a [u8],
     },
     /// The sender's [fork](crate::membership::lineage). Sent only to peers that have a lineage.
     Fork {
@@ -620,6 +626,9 @@ impl<'a> Message<'a> {
             Message::GcWatermarks { body } => {
                 MessageHeader::new(kind::GC_WATERMARKS).finish(body, out)
             }
+            Message::ReadReport { hashes } => {
+                MessageHeader::new(kind::READ_REPORT).finish(hashes, out)
+            }
             Message::AuthorProgress { body } => {
                 MessageHeader::new(kind::AUTHOR_PROGRESS).finish(body, out)
             }
@@ -756,6 +765,7 @@ impl<'a> Message<'a> {
                 let gc_watermark = cursor.take(size as usize)?;
                 Message::PutWithWatermark { id, vnode, gc_watermark, record: cursor.rest() }
             }
+            kind::READ_REPORT => Message::ReadReport { hashes: cursor.rest() },
             kind::AUTHOR_PROGRESS => Message::AuthorProgress { body: cursor.rest() },
             kind::FORK => Message::Fork { fork: cursor.u64()?, is_new: read_final_bool(cursor)? },
             kind::GC_WATERMARKS => Message::GcWatermarks { body: cursor.rest() },

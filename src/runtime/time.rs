@@ -4,6 +4,7 @@ use std::future::poll_fn;
 use std::io;
 use std::ops::{Add, AddAssign, Sub};
 use std::pin::{Pin, pin};
+use std::sync::OnceLock;
 use std::task::Poll;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -134,6 +135,22 @@ pub fn timeout<T>(
     timeout_at(Instant::after(limit), work)
 }
 
+/// The tickers whose period is a multiple of this tick together, so their thread wakes once for all.
+const TICK_GRID_NS: u128 = 50_000_000;
+
+/// The point of that grid which is nearest to `due`, for such a `period`.
+fn align(due: Instant, period: Duration) -> Instant {
+    static ORIGIN: OnceLock<Instant> = OnceLock::new();
+    // Simulated nodes share the process, and must not tick in step.
+    if_simulated!(due);
+    if !period.as_nanos().is_multiple_of(TICK_GRID_NS) {
+        return due;
+    }
+    let origin = *ORIGIN.get_or_init(Instant::now);
+    let steps = ((due - origin).as_nanos() + TICK_GRID_NS / 2) / TICK_GRID_NS;
+    origin + Duration::from_nanos((steps * TICK_GRID_NS) as u64)
+}
+
 /// Ticks at a fixed period, the first time at once. Ticks that are missed are left out.
 pub struct Ticker {
     period: Duration,
@@ -152,7 +169,7 @@ impl Ticker {
     pub async fn tick(&mut self) {
         self.timer.as_mut().await;
         let (now, next) = (Instant::now(), self.due + self.period);
-        self.due = if next > now { next } else { now + self.period };
+        self.due = align(if next > now { next } else { now + self.period }, self.period);
         self.timer = Box::pin(sleep_until(self.due));
     }
 }

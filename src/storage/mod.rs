@@ -1,6 +1,7 @@
 //! The storage engine: the in-memory key store, and the write-ahead log (WAL) that it is rebuilt
 //! from.
 
+pub(crate) mod allocator;
 pub(crate) mod compaction;
 pub(crate) mod load;
 pub(crate) mod log;

@@ -69,7 +69,7 @@ const MEMORY: &[Spec] = &[
     memory_spec(
         "memory|purge",
         Memory::Purge,
-        "Replies OK: unused memory is returned to the system automatically",
+        "Starts defragmentation in the background; it also starts by itself",
     )
     .tips(&["request_policy:all_shards", "response_policy:all_succeeded"]),
     memory_spec("memory|stats", Memory::Stats, "Breaks down this node's memory use"),

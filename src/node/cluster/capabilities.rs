@@ -55,6 +55,8 @@ pub(in crate::node) enum Capability {
     MultiKey = 27,
     /// Reports of the commands that a forwarded script was denied.
     ScriptDenials = 33,
+    /// Reports of reads to the node that evicts their keys.
+    ReadReports = 34,
 }
 
 /// A set of up to 64 capabilities. Bits that this release does not know have no effect.
@@ -89,6 +91,7 @@ impl Capabilities {
         Capability::RegionHandover,
         Capability::Shards,
         Capability::PeerEviction,
+        Capability::ReadReports,
     ]);
 
     /// What is assumed of a peer until its first handshake.

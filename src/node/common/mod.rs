@@ -11,6 +11,7 @@ pub mod function_cache;
 pub(super) mod grace_period;
 pub(super) mod held_output;
 pub(super) mod hit_stats;
+pub(in crate::node) mod idle_gate;
 pub(super) mod keyspace_events;
 pub mod options;
 pub mod publish_batch;

@@ -17,7 +17,9 @@ use tracing::{error, info, warn};
 use crate::anti_entropy::recovery::LossExtent;
 use crate::base::fsync::FsyncPolicy;
 use crate::base::id::VnodeId;
+use crate::base::time::UnixMs;
 use crate::node::common::clock;
+use crate::node::common::idle_gate::IDLE_INTERVAL;
 use crate::runtime::host;
 use crate::runtime::lock::Mutex;
 use crate::runtime::task::{block_in_place, yield_now};
@@ -100,6 +102,7 @@ impl Engine {
     pub(in crate::node) async fn lazy_free_loop(&self) {
         loop {
             sleep(FREE_EVERY).await;
+            self.idle.wait().await;
             let groups = self.attached();
             for store in groups.iter().map(|group| &group.store).chain([&self.store]) {
                 while store.free_batch() {
@@ -232,6 +235,32 @@ impl Engine {
                 .iter()
                 .for_each(|group| group.store.update_growth_reserve(clock::now()));
             self.share_memory();
+        }
+    }
+
+    /// Updates the idle gate. `routes_version` and `has_work` tell of the rest of the node.
+    pub(in crate::node) fn poll_idle(&self, routes_version: u64, has_work: impl FnOnce() -> bool) {
+        let Some(log) = &self.log else { return };
+        let appended = (0..log.lanes()).map(|lane| log.appended(lane)).sum();
+        self.idle.poll(Instant::now(), [appended, self.total_used(), routes_version], || {
+            let soon = UnixMs(clock::now().0 + 2 * IDLE_INTERVAL.as_millis() as u64);
+            self.is_loading()
+                || has_work()
+                || self.vnodes().any(|vnode| self.store.has_expiry_due(vnode, soon))
+        });
+        self.maintenance.compaction.set_node_idle(self.idle.is_idle());
+    }
+
+    /// Starts defragmentation if that is due. Call periodically.
+    pub(in crate::node) fn poll_fragmentation(self: &Arc<Engine>) {
+        self.defragmenter.poll(self, resident_bytes());
+    }
+
+    /// Starts defragmentation if it may gain anything, although earlier passes have not.
+    pub(crate) fn purge_memory(self: &Arc<Engine>) {
+        if !self.is_loading() {
+            self.defragmenter.reset();
+            self.poll_fragmentation();
         }
     }
 

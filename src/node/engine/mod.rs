@@ -9,6 +9,7 @@
 mod attached;
 mod cold_read;
 pub(super) mod data_loss;
+mod defragmenter;
 pub mod jobs;
 pub(super) mod last_txns;
 mod maintenance;
@@ -28,6 +29,7 @@ use crate::coordinator::data_limits::DataLimits;
 use crate::membership::usage::MemberUsage;
 use crate::metrics::counters::Metrics;
 use crate::node::common::clock::now;
+use crate::node::common::idle_gate::IdleGate;
 use crate::runtime::lock::{Mutex, RwLock};
 use crate::runtime::time::Instant;
 use crate::storage::load::RecoveryProgress;
@@ -36,6 +38,7 @@ use crate::storage::node_state::NodeState;
 use crate::storage::store::Store;
 
 use data_loss::DamagedVnodes;
+use defragmenter::Defragmenter;
 use jobs::{BackgroundJob, JobStats};
 use maintenance::Maintenance;
 
@@ -61,6 +64,8 @@ pub struct MemoryStats {
     pub cold_keys: u64,
     /// Bytes of the chunks of large collections that are in the page file.
     pub paged: u64,
+    /// The percent of a core that defragmentation may use; 0 unless it is running.
+    pub defrag_percent: u64,
 }
 
 /// Progress of WAL replay at startup.
@@ -154,6 +159,8 @@ pub struct Engine {
     peak: AtomicU64,
     /// The latest measurement of memory and disk usage.
     usage: Mutex<MemberUsage>,
+    /// The machine's or container's memory, and when that was read.
+    memory_limit: Mutex<Option<(u64, Instant)>>,
     pub(super) snapshot: Arc<BackgroundJob>,
     pub(super) rewrite: Arc<BackgroundJob>,
     budget: AtomicU64,
@@ -162,7 +169,10 @@ pub struct Engine {
     eviction_policy: AtomicU8,
     progress: RecoveryProgress,
     pub(super) loading: AtomicBool,
+    /// Holds the node's background loops back while it is idle.
+    pub(super) idle: IdleGate,
     maintenance: Maintenance,
+    defragmenter: Defragmenter,
     /// The engines of the `linear` groups that have a replica on this node.
     attached: RwLock<Vec<Arc<Engine>>>,
 }
@@ -192,13 +202,16 @@ impl Engine {
             started: now(),
             peak: AtomicU64::new(0),
             usage: Mutex::default(),
+            memory_limit: Mutex::default(),
             snapshot: Arc::default(),
             rewrite: Arc::default(),
             budget: AtomicU64::new(0),
             maxdisk: AtomicU64::new(0),
             eviction_policy: AtomicU8::new(EvictionPolicy::default() as u8),
             progress: RecoveryProgress::default(),
+            idle: IdleGate::default(),
             maintenance: Maintenance::default(),
+            defragmenter: Defragmenter::default(),
             attached: Default::default(),
         }
     }
@@ -237,6 +250,7 @@ impl Engine {
             hot_keys: stored - cold,
             cold_keys: cold,
             paged: self.store.page_stats().0,
+            defrag_percent: self.defragmenter.cpu_percent.load(Ordering::Relaxed),
         }
     }
 

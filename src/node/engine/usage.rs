@@ -2,10 +2,12 @@
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use crate::config::memory_limit::memory_limit;
 use crate::coordinator::data_limits::disk_claim;
 use crate::membership::usage::{MemberUsage, ResourceUsage};
+use crate::runtime::time::Instant;
 use crate::storage::log::disk::{DiskSpace, local_disk};
 
 use super::Engine;
@@ -13,6 +15,9 @@ use super::maintenance::resident_bytes;
 
 /// `maxdisk` divided by this is left for preallocated segments and the copies of compaction.
 const HEADROOM_DIVISOR: u64 = 8;
+
+/// Reading the memory limit takes dozens of system calls, and it rarely changes.
+const MEMORY_LIMIT_AGE_MAX: Duration = Duration::from_secs(30);
 
 /// Usage of the file system of `dir`.
 fn disk_usage(dir: &Path) -> ResourceUsage {
@@ -44,10 +49,16 @@ impl Engine {
         }
     }
 
+    fn recent_memory_limit(&self) -> u64 {
+        let mut cached = self.memory_limit.lock();
+        cached.take_if(|(_, at)| at.elapsed() >= MEMORY_LIMIT_AGE_MAX);
+        cached.get_or_insert_with(|| (memory_limit(), Instant::now())).0
+    }
+
     /// Measures memory and disk usage. Call periodically.
     pub(in crate::node) fn measure_usage(&self) {
         let memory = match self.budget.load(Ordering::Relaxed) {
-            0 => ResourceUsage { used: resident_bytes(), limit: memory_limit() },
+            0 => ResourceUsage { used: resident_bytes(), limit: self.recent_memory_limit() },
             limit => ResourceUsage { used: self.total_used(), limit },
         };
         let disk = self.log.as_ref().map_or(ResourceUsage::default(), |log| disk_usage(log.dir()));

@@ -38,6 +38,7 @@ impl RepairService {
         let (mut pending, mut is_support_recorded, mut reports) = (None, false, 0u64);
         loop {
             sleep(REPORT_INTERVAL).await;
+            self.engine.idle.wait().await;
             if self.engine.is_loading() || self.purges_immediately() {
                 continue;
             }
@@ -47,7 +48,9 @@ impl RepairService {
                 pending.take_if(|(_, _, token)| grace_periods.has_elapsed(token))
             {
                 reports += 1;
-                self.report_progress(actor, clocks, reports.is_multiple_of(REMOTE_REPORT_EVERY));
+                let is_for_all =
+                    reports.is_multiple_of(REMOTE_REPORT_EVERY) || self.engine.idle.is_idle();
+                self.report_progress(actor, clocks, is_for_all);
             }
             if pending.is_none() {
                 let clock_of = |vnode| (vnode, self.engine.store.hlc(vnode));
@@ -93,6 +96,7 @@ impl RepairService {
 
     pub(in crate::node) fn on_progress_report(&self, peer: MemberIndex, body: &[u8]) {
         let peer = self.cluster.routes.node(peer);
+        self.engine.idle.record_activity();
         match ProgressReport::decode(body) {
             Ok(report) => self.gc.progress.lock().on_report(peer, &report),
             Err(why) => error!(%peer, %why, "cannot decode a peer's progress report"),

@@ -154,7 +154,8 @@ impl ExchangeState {
 
     /// Wakes all exchange tasks to check for due work.
     pub(super) fn wake(&self) {
-        self.mailboxes.iter().for_each(ExchangeMailbox::wake);
+        let used = self.mailboxes.iter().filter(|it| it.has_task.load(Ordering::Acquire));
+        used.for_each(ExchangeMailbox::wake);
     }
 }
 

@@ -6,9 +6,9 @@
 //! never remove anything by their own clocks. The same applies to a hash field, whose removal
 //! deletes the hash if it was the last.
 //!
-//! Each vnode has an expiry index, so the cost is proportional to the number of expired keys. In a
-//! cluster the sweep pauses for as long as it works, and while replicas lag; otherwise a second's
-//! worth of deletes would queue ahead of client writes in the streams. A sweep that has fallen
+//! Each vnode has an expiry index, so the cost is proportional to the number of expired keys. The
+//! sweep pauses for as long as it works, and while replicas lag; otherwise a second's worth of
+//! deletes would queue ahead of clients, on its thread and in the streams. A sweep that has fallen
 //! behind pauses only briefly, or keys would expire faster than they are deleted.
 //!
 //! The coordinator announces each expiry, starting from the vnode's [expiry
@@ -92,6 +92,7 @@ impl Executor {
         let mut announced = vec![false; usize::from(VNODES_MAX)];
         loop {
             sweeps.tick().await;
+            self.engine.idle.wait().await;
             self.begin(&mut batch);
             let (now, mut is_swept) = (batch.now, true);
             let started_at = Instant::now();
@@ -218,7 +219,7 @@ impl Executor {
     /// Restarts the batch after it has been sent, pausing first if that is due.
     async fn begin_expiry_round(&self, batch: &mut Batch, pace: &mut SweepPace) {
         let now = Instant::now();
-        if now >= pace.pause_at && self.cluster.peers().next().is_some() {
+        if now >= pace.pause_at {
             batch.grace_guard.leave();
             sleep(PAUSE_MIN).await;
             let is_behind = now > pace.started_at + SWEEP_MAX;

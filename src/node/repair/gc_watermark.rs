@@ -100,6 +100,7 @@ impl fmt::Display for TombstoneBacklog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (keys, seconds, nodes) =
             (self.keys, self.age_ms / 1_000, join_node_names(&self.waits_for));
+        let nodes = if nodes.is_empty() { "the next purge" } else { &nodes };
         write!(f, "has {keys} tombstones that wait for {nodes}; the oldest is {seconds} s old")
     }
 }
@@ -118,6 +119,13 @@ impl RepairService {
                 backlog.age_ms = backlog.age_ms.max(ms);
                 backlog.waits_for.extend(watermarks.blocking_members(vnode, Hlc::at(since)));
             }
+        }
+        // The others cannot confirm anything without a member that is away.
+        let routes = &self.cluster.routes;
+        let absent = self.cluster.peers().filter(|&peer| !routes.reachability(peer).is_linked());
+        let absent: BTreeSet<NodeId> = absent.map(|peer| routes.node(peer)).collect();
+        if !absent.is_empty() {
+            backlog.waits_for = absent;
         }
         (backlog.keys > 0).then_some(backlog)
     }
@@ -175,6 +183,7 @@ impl RepairService {
     async fn watermark_agreement_loop(&self) {
         loop {
             sleep(POLL_INTERVAL).await;
+            self.engine.idle.wait().await;
             if self.engine.is_loading() || self.purges_immediately() {
                 continue;
             }
@@ -190,6 +199,7 @@ impl RepairService {
         let mut batch = self.executor.batch();
         loop {
             sleep(POLL_INTERVAL).await;
+            self.engine.idle.wait().await;
             if self.engine.is_loading() || self.purges_immediately() {
                 continue;
             }
@@ -212,7 +222,7 @@ impl RepairService {
     }
 
     /// Whether any vnode has tombstones or author watermarks that a common watermark would replace.
-    fn has_tombstones(&self) -> bool {
+    pub(super) fn has_tombstones(&self) -> bool {
         let store = &self.engine.store;
         self.cluster.replica_vnodes().any(|vnode| {
             store.gc_backlog_since(vnode).is_some() || store.watermark(vnode).has_authors()
@@ -281,6 +291,7 @@ impl RepairService {
     }
 
     pub(in crate::node) fn on_gc_watermarks(&self, peer: MemberIndex, body: &[u8]) {
+        self.engine.idle.record_activity();
         match WatermarkMessage::decode(body) {
             Ok(message) => {
                 self.engine.store.promise_writes_above(message.receiver_promised);

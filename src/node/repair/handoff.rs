@@ -123,6 +123,7 @@ impl RepairService {
             }
             if self.metrics.hints_keys.value() == 0 {
                 sleep(COUNT_EVERY).await;
+                self.engine.idle.wait().await;
                 continue;
             }
             self.executor.begin(&mut batch);

@@ -60,6 +60,19 @@ pub struct RepairService {
 }
 
 impl RepairService {
+    /// Decides whether the node is [idle](super::common::idle_gate). Call on every tick.
+    pub(super) fn poll_idle(&self) {
+        let routes = &self.cluster.routes;
+        self.engine.poll_idle(routes.version(), || {
+            routes.is_moving()
+                || !routes.all_members().all(|it| routes.reachability(it).is_quorum_eligible())
+                || self.cluster.unsettled.read(|pending| pending.is_under_repair())
+                || self.metrics.hints_keys.value() > 0
+                || !self.purges_immediately() && self.has_tombstones()
+        });
+        self.exchanges.schedule.lock().set_idle(self.engine.idle.is_idle());
+    }
+
     /// Creates the service, with no task started yet.
     pub(super) fn new(executor: &Arc<Executor>, options: &Options) -> RepairService {
         let cluster = &executor.cluster;

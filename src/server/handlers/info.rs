@@ -28,6 +28,7 @@ use crate::resp::reply::Reply;
 use crate::ring::database::Database;
 use crate::runtime::host;
 use crate::runtime::time::{Instant, unix_time};
+use crate::storage::allocator::HeapStats;
 use crate::storage::store::key_counts::KeyCounts;
 
 use super::kv_status;
@@ -120,18 +121,10 @@ const SECTIONS: &[InfoSection] = &[
     ("Keyspace", write_keyspace),
 ];
 
-/// Fields that dashboards read and that are always 0 here, such as those for forks,
-/// defragmentation, modules and Redis replicas.
+/// Fields that dashboards read and that are always 0 here, such as those for forks, modules and
+/// Redis replicas.
 const ZERO_FIELDS: [(&str, &[&str]); 4] = [
-    (
-        "Memory",
-        &[
-            "mem_clients_slaves",
-            "mem_not_counted_for_evict",
-            "active_defrag_running",
-            "lazyfree_pending_objects",
-        ],
-    ),
+    ("Memory", &["mem_clients_slaves", "mem_not_counted_for_evict", "lazyfree_pending_objects"]),
     (
         "Persistence",
         &[
@@ -153,10 +146,6 @@ const ZERO_FIELDS: [(&str, &[&str]); 4] = [
             "latest_fork_usec",
             "migrate_cached_sockets",
             "slave_expires_tracked_keys",
-            "active_defrag_hits",
-            "active_defrag_misses",
-            "active_defrag_key_hits",
-            "active_defrag_key_misses",
             "unexpected_error_replies",
             "dump_payload_sanitizations",
             "io_threaded_reads_processed",
@@ -386,6 +375,13 @@ fn write_memory(server: &Server, text: &mut InfoWriter) {
     text.size("total_system_memory", process::machine_memory());
     text.size("maxmemory", memory.budget);
     text.field("maxmemory_policy", server.node.engine.eviction_policy().name());
+    let heap = HeapStats::read().unwrap_or_default();
+    text.field("allocator_allocated", heap.allocated);
+    text.field("allocator_active", heap.active);
+    text.field("allocator_resident", heap.resident);
+    text.field("allocator_frag_ratio", ratio(heap.active, heap.allocated));
+    text.field("allocator_frag_bytes", heap.fragmented());
+    text.field("active_defrag_running", memory.defrag_percent);
     text.field("mem_fragmentation_ratio", ratio(resident, memory.used));
     text.field("mem_fragmentation_bytes", resident as i64 - memory.used as i64);
     text.field("mem_aof_buffer", server.node.engine.persistence().pending_bytes);

@@ -1,9 +1,11 @@
 //! MEMORY DOCTOR, STATS, MALLOC-STATS and PURGE.
 
+use crate::base::size::format_bytes;
 use crate::command::spec::handler;
 use crate::node::engine::MemoryStats;
 use crate::resp::reply::Reply;
 use crate::ring::database::Database;
+use crate::storage::allocator::HeapStats;
 
 use super::info::keys_by_database;
 use crate::server::Server;
@@ -18,12 +20,8 @@ const NO_ISSUES: &str = "No memory problem found on this node. Other nodes were 
 
 const ISSUES_HEADING: &str = "Memory findings on this node:\n\n";
 
-const HIGH_PEAK: &str = "- Peak usage was more than 1.5 times the current usage. The allocator \
-    returns freed memory to the system gradually; no action is needed.\n";
-
-const HIGH_RSS: &str = "- The process's RSS is more than 1.4 times the size of its keys and \
-    tables. The rest is client buffers, the replication backlog and fragmentation; see CLIENT \
-    LIST, INFO peers and INFO memory.\n";
+/// Less memory beside the data is not worth a finding.
+const OVERHEAD_MIN: u64 = 16 << 20;
 
 const MOSTLY_COLD: &str = "- Cold values: maxmemory is reached and most values are on disk only, \
     so reading them is slower. Raise maxmemory if they are read often.\n";
@@ -32,7 +30,11 @@ const MOSTLY_COLD: &str = "- Cold values: maxmemory is reached and most values a
 pub(in crate::server) fn run(server: &Server, what: handler::Memory, out: &mut Reply) {
     let memory = server.node.engine.memory();
     match what {
-        handler::Memory::Doctor => out.verbatim(&advice(&memory, process::resident())),
+        handler::Memory::Doctor => out.verbatim(&advice(
+            &memory,
+            HeapStats::read().unwrap_or_default(),
+            process::resident(),
+        )),
         handler::Memory::MallocStats => {
             let (used, resident) = (memory.used, process::resident());
             let overhead = resident.saturating_sub(used);
@@ -41,21 +43,38 @@ pub(in crate::server) fn run(server: &Server, what: handler::Memory, out: &mut R
                  else\n"
             ));
         }
-        handler::Memory::Purge => out.ok(),
+        handler::Memory::Purge => {
+            server.node.engine.purge_memory();
+            out.ok();
+        }
         handler::Memory::Stats => stats(server, &memory, out),
     }
 }
 
-fn advice(memory: &MemoryStats, resident: u64) -> String {
-    if memory.used < DIAGNOSIS_MIN {
-        return EMPTY.to_owned();
-    }
+fn advice(memory: &MemoryStats, heap: HeapStats, resident: u64) -> String {
     let mut issues = String::new();
-    if memory.peak > memory.used / 2 * 3 {
-        issues += HIGH_PEAK;
+    let is_large = |bytes: u64| bytes > OVERHEAD_MIN.max(memory.used / 5);
+    // A slab's pages are resident only once they have been used.
+    let beside_data = resident.saturating_sub(memory.used);
+    let fragmented = heap.fragmented().min(beside_data);
+    if is_large(fragmented) {
+        let remedy = match memory.defrag_percent {
+            0 => "MEMORY PURGE moves the keys out of them, but it cannot move buffers.",
+            _ => "Defragmentation is running, and returns them to the system.",
+        };
+        let size = format_bytes(fragmented);
+        issues += &format!("- Fragmentation: {size} are free in partly used pages. {remedy}\n");
     }
-    if resident > memory.used / 5 * 7 && resident - memory.used > 2 * DIAGNOSIS_MIN {
-        issues += HIGH_RSS;
+    let buffers = heap.allocated.saturating_sub(memory.used).min(beside_data);
+    if is_large(buffers) {
+        issues += &format!(
+            "- Buffers: {} hold neither keys nor tables, but requests, replies, scripts, expiry \
+             indexes or the replication backlog; see CLIENT LIST and INFO peers.\n",
+            format_bytes(buffers)
+        );
+    }
+    if issues.is_empty() && memory.used < DIAGNOSIS_MIN {
+        return EMPTY.to_owned();
     }
     if memory.budget > 0 && memory.cold_keys > memory.hot_keys {
         issues += MOSTLY_COLD;
@@ -117,13 +136,20 @@ mod tests {
     #[test]
     fn doctor_reports_only_actual_issues() {
         let memory = MemoryStats { used: 100 << 20, peak: 110 << 20, ..MemoryStats::default() };
-        assert_eq!(advice(&MemoryStats::default(), 50 << 20), EMPTY);
-        assert_eq!(advice(&memory, 120 << 20), NO_ISSUES);
-        let report = advice(&MemoryStats { peak: 200 << 20, ..memory }, 200 << 20);
-        assert!(
-            report.starts_with(ISSUES_HEADING) && report.contains("Peak") && report.contains("RSS"),
-            "{report}"
-        );
-        assert!(!report.contains("Cold"), "{report}");
+        let heap = |allocated: u64, active: u64| HeapStats {
+            allocated: allocated << 20,
+            active: active << 20,
+            resident: 0,
+        };
+        assert_eq!(advice(&MemoryStats::default(), heap(5, 15), 50 << 20), EMPTY);
+        assert_eq!(advice(&memory, heap(105, 115), 130 << 20), NO_ISSUES);
+        for (memory, heap, expected) in [
+            (memory, heap(105, 300), "MEMORY PURGE"),
+            (MemoryStats { used: 1, defrag_percent: 10, ..memory }, heap(5, 300), "is running"),
+            (memory, heap(295, 300), "Buffers"),
+        ] {
+            let report = advice(&memory, heap, 320 << 20);
+            assert!(report.contains(expected) && report.matches("\n- ").count() == 1, "{report}");
+        }
     }
 }

@@ -1,5 +1,6 @@
 //! Clusters whose regions are 60 ms apart.
 
+mod cache;
 mod changes;
 mod failures;
 mod home;

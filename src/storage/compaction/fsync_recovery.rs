@@ -15,6 +15,8 @@
 //! Invariant: once everything appended here is durable, nothing depends on the frames that may be
 //! lost.
 
+use std::ops::Range;
+
 use bytes::BytesMut;
 
 use crate::base::id::VnodeId;
@@ -118,9 +120,7 @@ impl Store {
             for first in (0..TAGS).step_by(step) {
                 let tags = first..first + step;
                 complete &= self.write(vnode, UnixMs(0), |keys| {
-                    keys.reappend_if(|block| {
-                        tags.contains(&usize::from(block.tag())) && may_be_lost(block, lost)
-                    })
+                    keys.reappend_if(tags, |block| may_be_lost(block, lost))
                 });
                 if !log.drain(lost.lane, PENDING_MAX) {
                     return false;
@@ -169,14 +169,15 @@ impl VnodeWrite<'_> {
             return false;
         }
         self.journal.append_bytes(FrameKind::Gone, b"");
-        self.reappend_if(|_| true)
+        self.reappend_if(0..TAGS, |_| true)
     }
 
-    /// Appends a State frame for every hot key that is `wanted`. Returns `false` if a wanted key is
-    /// cold or too large for one frame.
-    fn reappend_if(&mut self, mut wanted: impl FnMut(&Block) -> bool) -> bool {
+    /// Appends a State frame for every hot key of `tags` that is `wanted`. Returns `false` if such a
+    /// key is cold or too large for one frame.
+    fn reappend_if(&mut self, tags: Range<usize>, wanted: impl Fn(&Block) -> bool) -> bool {
+        let wanted = |block: &Block| tags.contains(&usize::from(block.tag())) && wanted(block);
         let mut complete = true;
-        for at in 0..self.table.buckets() {
+        for at in self.table.buckets_of_tags(tags.clone()) {
             let Some(block) = self.table.block_at(at).filter(|block| wanted(block)) else {
                 continue;
             };

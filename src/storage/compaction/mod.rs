@@ -80,9 +80,9 @@ const PANIC_MESSAGE: &str =
 /// Pause when there is nothing to do.
 const IDLE_PAUSE: Duration = Duration::from_millis(50);
 
-/// The same for the log of a group, whose driver [wakes](CompactionHandle::wake_if_idle) the thread.
-/// A node may have dozens of groups.
-const GROUP_IDLE_PAUSE: Duration = Duration::from_secs(4);
+/// The same where a write [wakes](CompactionHandle::wake_if_idle) the thread: on an idle node, and
+/// for the log of a group, of which a node may have dozens.
+const LONG_IDLE_PAUSE: Duration = Duration::from_secs(4);
 
 // ---- status and control ----
 
@@ -197,6 +197,8 @@ struct CompactionSignals {
     stop: bool,
     requested: bool,
     is_idle: bool,
+    /// Whether the node reports the next write, so that the thread need not poll for it.
+    is_node_idle: bool,
 }
 
 impl CompactionHandle {
@@ -221,6 +223,14 @@ impl CompactionHandle {
     pub fn wake_if_idle(&self) {
         if self.signals.lock().is_idle {
             self.wakeup.notify_all();
+        }
+    }
+
+    /// Lets the thread sleep for longer while nothing is written. Call periodically.
+    pub fn set_node_idle(&self, is_idle: bool) {
+        let was_idle = std::mem::replace(&mut self.signals.lock().is_node_idle, is_idle);
+        if was_idle && !is_idle {
+            self.wake_if_idle();
         }
     }
 
@@ -250,6 +260,17 @@ impl CompactionHandle {
         let mut bell = self.signals.lock();
         if !bell.stop && !bell.requested {
             self.wakeup.wait_until(&mut bell, Instant::after(time));
+        }
+    }
+
+    /// The pause of a thread without work. It is chosen under the lock, so no wake-up is missed.
+    fn sleep_idle(&self, is_group: bool) {
+        let mut signals = self.signals.lock();
+        if !signals.stop && !signals.requested {
+            let pause = if is_group || signals.is_node_idle { LONG_IDLE_PAUSE } else { IDLE_PAUSE };
+            signals.is_idle = true;
+            self.wakeup.wait_until(&mut signals, Instant::after(pause));
+            signals.is_idle = false;
         }
     }
 
@@ -758,15 +779,7 @@ pub fn compaction_loop(mut compactor: Compactor) {
     let mut due = Instant::now();
     while !shared.is_stopped() {
         match compactor.step() {
-            CompactionStep::Idle => {
-                shared.signals.lock().is_idle = true;
-                shared.sleep(if compactor.log.has_entries() {
-                    GROUP_IDLE_PAUSE
-                } else {
-                    IDLE_PAUSE
-                });
-                shared.signals.lock().is_idle = false;
-            }
+            CompactionStep::Idle => shared.sleep_idle(compactor.log.has_entries()),
             CompactionStep::Waiting => shared.sleep(DISK_RETRY_DELAY),
             // This step processed buffered frames, which were charged to the rate limit when read.
             CompactionStep::Progress { bytes: 0 } => {}

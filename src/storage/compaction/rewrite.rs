@@ -32,7 +32,7 @@ use crate::storage::log::frame::{self, FrameKind, HEADER_SIZE};
 use crate::storage::log::{Log, LogError, SegmentInfo};
 use crate::storage::store::Store;
 use crate::storage::store::block::{Block, TAGS};
-use crate::storage::store::table::prefetch_start;
+use crate::storage::store::table::{TableCursor, prefetch_start};
 use crate::storage::store::vnode_read::{fits_frame, record_of};
 use crate::storage::store::vnode_write::VnodeWrite;
 
@@ -55,10 +55,10 @@ const FRAME_SIZE_ESTIMATE: usize = 128;
 /// Progress within a vnode.
 #[derive(Clone, Copy, Default)]
 struct RewriteCursor {
-    /// The next hash tag; when rewriting a generation, the next bucket.
-    at: usize,
-    /// The table version that the bucket index refers to.
-    table_version: u64,
+    /// The next hash tag.
+    tag: usize,
+    /// When rewriting a generation, the next bucket instead.
+    bucket: TableCursor,
 }
 
 /// A rewrite in progress in one lane.
@@ -196,7 +196,7 @@ impl LaneRewrite {
             Some(oldest) => store
                 .write(vnode, UnixMs(0), |keys| keys.append_oldest(oldest, cursor, force_locked)),
             None => {
-                let tags = cursor.at..cursor.at + store.tags_per_batch(vnode, KEYS_PER_LOCK);
+                let tags = cursor.tag..cursor.tag + store.tags_per_batch(vnode, KEYS_PER_LOCK);
                 store.write(vnode, UnixMs(0), |keys| keys.append_tags(tags, last, force_locked))
             }
         };
@@ -239,12 +239,13 @@ impl VnodeWrite<'_> {
         let (mut found, mut some) = (Vec::new(), [0; BUCKETS_PER_LOCK]);
         let is_wanted =
             |block: &Block| usize::from(block.tag()).wrapping_sub(tags.start) < tags.len();
-        for from in (0..self.table.buckets()).step_by(BUCKETS_PER_LOCK) {
+        for from in self.table.buckets_of_tags(tags.clone()).step_by(BUCKETS_PER_LOCK) {
             let count =
                 self.table.filter_buckets(from..from + BUCKETS_PER_LOCK, is_wanted, &mut some);
             found.extend_from_slice(&some[..count]);
         }
-        let next = (tags.end < TAGS).then_some(RewriteCursor { at: tags.end, table_version: 0 });
+        let next =
+            (tags.end < TAGS).then_some(RewriteCursor { tag: tags.end, ..Default::default() });
         self.append_buckets(&found, last, force_locked, next)
     }
 
@@ -259,13 +260,12 @@ impl VnodeWrite<'_> {
         if !self.store.tracks_generations() {
             return RewriteBatch::Unavailable;
         }
-        let (table_version, buckets) = (self.vnode.table_version, self.table.buckets());
-        let from = if cursor.table_version == table_version { cursor.at } else { 0 };
-        let (at, mut found) = (from + BUCKETS_PER_LOCK, [0; BUCKETS_PER_LOCK]);
+        let (buckets, next) = self.table.next_buckets(cursor.bucket, BUCKETS_PER_LOCK);
+        let mut found = [0; BUCKETS_PER_LOCK];
         let may_be_old =
             |block: &Block| block.is_in_generation(oldest.generation) | block.is_located();
-        let count = self.table.filter_buckets(from..at, may_be_old, &mut found);
-        let next = (at < buckets).then_some(RewriteCursor { at, table_version });
+        let count = self.table.filter_buckets(buckets, may_be_old, &mut found);
+        let next = next.map(|bucket| RewriteCursor { bucket, ..cursor });
         self.append_buckets(&found[..count], oldest.last, force_locked, next)
     }
 

@@ -643,7 +643,6 @@ impl Log {
     }
 
     /// Bytes appended to a lane since [`Log::start`].
-    #[cfg(test)]
     pub fn appended(&self, lane: usize) -> u64 {
         self.core.lanes[lane].bytes_appended()
     }

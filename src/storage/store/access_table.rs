@@ -27,6 +27,9 @@ const WAYS: usize = 12;
 /// The table is resized shard by shard, so that no reader waits long.
 const SHARDS: usize = 64;
 
+/// One call resizes shards until they have this many sets: about a millisecond.
+const RESIZED_SETS_MAX: usize = 16 << 10;
+
 /// Sets per shard of the smallest table, which takes 256 KiB.
 const SETS_MIN: usize = 64;
 
@@ -129,16 +132,18 @@ impl AccessTable {
         visit(&sets[(hash >> 16) as usize & (sets.len() - 1)], (hash as u8).max(1))
     }
 
-    /// Records an access to a key, unless the client has [disabled that](super::no_touch).
-    pub(super) fn record(&self, hash: u64, now: UnixMs) {
+    /// Records an access to a key, unless the client has [disabled that](super::no_touch). Returns
+    /// whether that has changed its time or its counter.
+    pub(super) fn record(&self, hash: u64, now: UnixMs) -> bool {
         if !is_touch_enabled() {
-            return;
+            return false;
         }
         self.with_set(hash, |set, fingerprint| {
             let Some(way) = set.way_of(fingerprint) else {
                 let way = set.way_of(0).unwrap_or_else(|| self.least_valuable(set, now));
                 set.cells[way].store(KeyUse::pack(INITIAL_COUNT, now), Relaxed);
-                return set.fingerprints[way].store(fingerprint, Relaxed);
+                set.fingerprints[way].store(fingerprint, Relaxed);
+                return true;
             };
             let old = set.cells[way].load(Relaxed);
             let count = KeyUse::unpack(old, now).frequency;
@@ -148,7 +153,8 @@ impl AccessTable {
             if new != old {
                 set.cells[way].store(new, Relaxed);
             }
-        });
+            new != old
+        })
     }
 
     fn least_valuable(&self, set: &CellSet, now: UnixMs) -> usize {
@@ -179,20 +185,23 @@ impl AccessTable {
         });
     }
 
-    /// Sizes the table for `keys` keys, and sets which keys a full set keeps. Returns its bytes
-    /// beyond the smallest size.
+    /// Sizes some shards for `keys` keys, and sets which keys a full set keeps. Returns the table's
+    /// bytes beyond the smallest size.
     pub(super) fn fit(&self, keys: usize, prefers_frequent: bool) -> usize {
         self.prefers_frequent.store(prefers_frequent, Relaxed);
         if keys == 0 && !self.has_grown.load(Relaxed) {
             return 0;
         }
         let wanted = keys.div_ceil(SHARDS * WAYS).next_power_of_two().max(SETS_MIN);
-        let mut extra_sets = 0;
+        let (mut extra_sets, mut resized_sets) = (0, 0);
         for shard in &self.shards {
             let len = shard.read().len();
-            if len < wanted && keys > 0 {
+            let may_resize = resized_sets < RESIZED_SETS_MAX;
+            if may_resize && len < wanted && keys > 0 {
+                resized_sets += wanted;
                 grow(&mut shard.write(), wanted);
-            } else if len > wanted && keys * SPARSE_FACTOR <= len * SHARDS * WAYS {
+            } else if may_resize && len > wanted && keys * SPARSE_FACTOR <= len * SHARDS * WAYS {
+                resized_sets += len;
                 let mut sets = shard.write();
                 sets.truncate(len / 2);
                 sets.shrink_to_fit();
@@ -233,7 +242,7 @@ mod tests {
         let table = AccessTable::default();
         assert_eq!(table.use_of(hash(0), NOW), KeyUse::default());
         let counts = [1, 1, 1_000].map(|uses| {
-            (0..uses).for_each(|_| table.record(hash(0), NOW));
+            (0..uses).for_each(|_| _ = table.record(hash(0), NOW));
             table.use_of(hash(0), NOW).frequency
         });
         assert!(matches!(counts, [5, 6, 14..=26]), "{counts:?}");
@@ -245,10 +254,18 @@ mod tests {
     }
 
     #[test]
+    fn large_table_grows_by_a_bounded_amount_in_each_call() {
+        let table = AccessTable::default();
+        let sizes = [0; 9].map(|_| table.fit(1_500_000, true) / size_of::<CellSet>());
+        assert!(sizes[0] <= RESIZED_SETS_MAX, "{sizes:?}");
+        assert_eq!(sizes[7..], [SHARDS * (2_048 - SETS_MIN); 2]);
+    }
+
+    #[test]
     fn frequent_keys_survive_a_flood_and_a_resize() {
         let table = AccessTable::default();
-        (0..2_000).for_each(|number| table.record(hash(number % 1_000), NOW));
-        (1_000..500_000).for_each(|number| table.record(hash(number), NOW));
+        (0..2_000).for_each(|number| _ = table.record(hash(number % 1_000), NOW));
+        (1_000..500_000).for_each(|number| _ = table.record(hash(number), NOW));
         assert_eq!(table.fit(150_000, true), 3 * SHARDS * SETS_MIN * 64);
         let kept = (0..1_000).filter(|&number| table.use_of(hash(number), NOW).frequency > 5);
         assert!(kept.count() > 950);

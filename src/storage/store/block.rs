@@ -60,8 +60,8 @@
 //!   recovered when it is used.
 //! * The bytes are fully initialised before `Block::allocate` returns.
 //! * The address in a LARGE block is that of a `Box<Entry>` that the block owns: it is written only
-//!   in [`Block::large`], lent with `&self` or `&mut self`, and turned back into a box only in
-//!   `Drop`. LARGE is never set in a COLD block, and `record_state_frame` and `record_delta_frame`
+//!   in [`Block::large`] and [`Block::defragment`], lent with `&self` or `&mut self`, and freed only
+//!   in the latter and in `Drop`. LARGE is never set in a COLD block, and `record_state_frame` and `record_delta_frame`
 //!   touch other bits.
 #![allow(unsafe_code)]
 
@@ -72,6 +72,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use crate::base::hash::Digest;
 use crate::base::hash::HashSeed;
 use crate::base::id::Actor;
+use crate::base::relocation::RelocationStep;
 use crate::base::time::{Dot, Hlc, UnixMs};
 use crate::storage::log::position::LogPosition;
 use crate::value::compressed::PackedBytes;
@@ -612,6 +613,28 @@ impl Block {
         write(unsafe { std::slice::from_raw_parts_mut(start.as_ptr(), header.end) });
         let [a, b, c, d, e, f, ..] = address.to_le_bytes();
         Block(AtomicU8::new(a | header.slot), [b, c, d, e, f, tag_of(hash)])
+    }
+
+    /// Moves the block, and the box of a large one, if that is advised.
+    pub(super) fn defragment(&mut self, step: &mut RelocationStep<'_>) {
+        let header = self.header();
+        // SAFETY: the block owns the box.
+        if let Some(old) = self.large_at(header).and_then(NonNull::new)
+            && unsafe { step.should_move(old.cast()) }
+        {
+            // SAFETY: nothing can panic until the address of the old box is overwritten.
+            let new = Box::write(Box::new_uninit(), *unsafe { Box::from_raw(old.as_ptr()) });
+            let address = Box::into_raw(new).expose_provenance();
+            self.bytes_mut(header)[header.body..].copy_from_slice(&address.to_ne_bytes());
+        }
+        // SAFETY: the block owns its allocation.
+        if unsafe { step.should_move(self.start()) } {
+            let layout = BlockLayout { slot: header.slot & SLOT_FLAGS, ..header };
+            let write = |out: &mut [u8]| out.copy_from_slice(self.bytes(header));
+            let copy = Block::allocate(self.hash_of_tag(), layout, write);
+            // The copy owns the box now, so the original must not free it.
+            std::mem::replace(self, copy).bytes_mut(header)[0] &= !LARGE;
+        }
     }
 
     #[inline]

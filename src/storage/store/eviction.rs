@@ -105,6 +105,7 @@ pub(super) struct EvictionState {
     /// Each key's share of the hash tables, which grow for tombstones too.
     table_share: AtomicUsize,
     access_table_bytes: AtomicUsize,
+    is_by_use: AtomicBool,
     is_over_disk_limit: AtomicBool,
     /// 0 without `maxdisk`.
     disk_per_lane: AtomicUsize,
@@ -192,10 +193,16 @@ impl Store {
         self.eviction.may_sample.store(false, Relaxed);
     }
 
-    /// Keeps the access statistics of about `keys` keys from now on.
-    pub fn track_accesses(&self, keys: usize, prefers_frequent: bool) {
-        let bytes = self.sweep.accesses.fit(keys, prefers_frequent);
+    /// Keeps the access statistics of about `keys` keys from now on; `None` if no policy needs them.
+    pub fn track_accesses(&self, keys: Option<usize>, prefers_frequent: bool) {
+        self.eviction.is_by_use.store(keys.is_some(), Relaxed);
+        let bytes = self.sweep.accesses.fit(keys.unwrap_or(0), prefers_frequent);
         self.resize_tables(self.eviction.access_table_bytes.swap(bytes, Relaxed), bytes);
+    }
+
+    /// Whether a policy chooses its victims by those statistics.
+    pub fn is_evicting_by_use(&self) -> bool {
+        self.eviction.is_by_use.load(Relaxed)
     }
 
     /// Records whether the node's data exceeds `maxdisk`.

@@ -29,11 +29,23 @@ const IMMINENT_MS: u64 = 5_000;
 /// So many entries are tolerated even in an empty vnode.
 const SURPLUS_MIN: usize = 64;
 
+/// In a vnode with more keys, a slice is divided by so many bits of the hash, which bounds the time
+/// to deduplicate it.
+const UNDIVIDED_KEYS_MAX: usize = 1 << 16;
+const PART_BITS: u32 = 6;
+
+/// The map key of the first part of the slice that starts at `begin`.
+const fn slice_key(begin: u64) -> u64 {
+    begin.saturating_mul(1 << PART_BITS)
+}
+
 /// The keys of one vnode that have an expiry, in time slices.
 #[derive(Debug, Default)]
 pub(super) struct ExpiryIndex {
-    /// Key hashes, by the start time of their slice.
+    /// Key hashes, by the start time of their slice and their part of it.
     slices: BTreeMap<u64, Vec<u64>>,
+    /// The bits of a hash that choose its part.
+    part_mask: u64,
     /// Calls of [`ExpiryIndex::bound`] since the entries were last counted.
     writes: usize,
 }
@@ -45,7 +57,7 @@ impl ExpiryIndex {
         let left = at.0.saturating_sub(now.0);
         let width = (1 << (left / 8).max(1).ilog2()).max(SLICE_MIN);
         let begin = (at.0 - at.0 % width).max(now.0.saturating_add(1)).min(at.0);
-        let slice = self.slices.entry(begin).or_default();
+        let slice = self.slices.entry(slice_key(begin) | hash & self.part_mask).or_default();
         if slice.last() == Some(&hash) {
             return;
         }
@@ -66,27 +78,34 @@ impl ExpiryIndex {
         self.writes += 1;
         if unlikely!(self.writes > key_count / 2 + SURPLUS_MIN) {
             self.writes = 0;
+            self.part_mask = if key_count > UNDIVIDED_KEYS_MAX { (1 << PART_BITS) - 1 } else { 0 };
             self.check_early_above(2 * key_count + SURPLUS_MIN, now);
         }
     }
 
     #[inline(never)]
     fn check_early_above(&mut self, len_max: usize, now: UnixMs) {
-        let horizon = now.0.saturating_add(IMMINENT_MS);
+        let horizon = slice_key(now.0.saturating_add(IMMINENT_MS));
         if self.slices.range(horizon..).map(|(_, slice)| slice.len()).sum::<usize>() > len_max {
-            let later = self.slices.split_off(&horizon).into_values();
-            self.slices.entry(now.0).or_default().extend(later.flatten());
+            // Each becomes the first slice, so no hash is copied.
+            for mut later in self.slices.split_off(&horizon).into_values() {
+                let first = self.slices.keys().next().map_or(u64::MAX, |key| key.saturating_sub(1));
+                let due = self.slices.entry(first.min(slice_key(now.0))).or_default();
+                later.append(due);
+                *due = later;
+            }
         }
     }
 
     /// Whether any key is due for a check by `now`.
     pub(super) fn is_due(&self, now: UnixMs) -> bool {
-        self.slices.first_key_value().is_some_and(|(&begin, _)| begin <= now.0)
+        self.slices.first_key_value().is_some_and(|(key, _)| key >> PART_BITS <= now.0)
     }
 
     /// Takes a key that is due for a check by `now`.
     pub(super) fn take(&mut self, now: UnixMs) -> Option<u64> {
-        let mut first = self.slices.first_entry().filter(|first| *first.key() <= now.0)?;
+        let mut first =
+            self.slices.first_entry().filter(|first| first.key() >> PART_BITS <= now.0)?;
         let hash = first.get_mut().pop();
         if first.get().is_empty() {
             first.remove();
@@ -128,6 +147,17 @@ mod tests {
             index.add(nth % 100, UnixMs(5_000_000), UnixMs(nth / 100));
         }
         assert!(index.slices.values().map(Vec::capacity).sum::<usize>() < 1_000);
+    }
+
+    #[test]
+    fn keys_of_a_large_vnode_with_one_expiry_are_in_bounded_parts() {
+        let (mut index, at) = (ExpiryIndex::default(), UnixMs(5_000_000));
+        for hash in 0..1_000_000 {
+            index.add(hash, at, UnixMs(0));
+            index.bound(hash as usize, UnixMs(0));
+        }
+        assert!(index.slices.values().all(|part| part.len() < 3 * UNDIVIDED_KEYS_MAX));
+        assert_eq!(std::iter::from_fn(|| index.take(at)).count(), 1_000_000);
     }
 
     /// A cache of 1,000 keys that evicts the oldest, long before it expires.

@@ -11,14 +11,15 @@ use smallvec::SmallVec;
 use crate::runtime::lock::Mutex;
 
 use super::Store;
-use super::table::{DrainedSlots, PREFETCH_BATCH, prefetch_start};
+use super::shard_pair::Shard;
+use super::table::{PREFETCH_BATCH, prefetch_start};
 
 /// Blocks freed per step.
 const FREE_BATCH_SIZE: usize = 1_024;
 
 /// The contents of flushed tables that are waiting to be freed.
 #[derive(Default)]
-pub(super) struct LazyFreeQueue(Mutex<Vec<DrainedSlots>>);
+pub(super) struct LazyFreeQueue(Mutex<Vec<<Shard as IntoIterator>::IntoIter>>);
 
 impl fmt::Debug for LazyFreeQueue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -29,9 +30,9 @@ impl fmt::Debug for LazyFreeQueue {
 impl Store {
     /// Queues a table's blocks to be freed later. During replay they are freed at once: no client
     /// waits, and memory may be short.
-    pub(super) fn free_lazily(&self, blocks: DrainedSlots) {
-        if blocks.size_hint().0 > 0 && !self.is_replaying() {
-            self.lazy_free.0.lock().push(blocks);
+    pub(super) fn free_lazily(&self, shards: Vec<Shard>) {
+        if !self.is_replaying() {
+            self.lazy_free.0.lock().extend(shards.into_iter().map(Shard::into_iter));
         }
     }
 

@@ -20,6 +20,7 @@
 //! point_in_time       reading all keys as they were at one instant
 //! fast_path           fast paths for common writes
 //! counter             increments on a single node
+//! defrag              moving keys out of sparse pages
 //! eviction            deleting keys when the store holds too much
 //! spill               leaving values only in the log when memory is short
 //! cold_read           loading them again
@@ -42,6 +43,7 @@ pub(super) mod block;
 pub mod cold_read;
 mod compressed_pages;
 mod concurrent_rewrite;
+pub mod defrag;
 pub mod dependent_write;
 mod entry_change;
 pub mod eviction;
@@ -62,11 +64,13 @@ pub mod off_lock_write;
 mod packed_change;
 mod page_file;
 pub mod point_in_time;
+mod shard_pair;
 mod single_node;
 mod spill;
 mod state_parts;
 pub(super) mod table;
 pub mod txn;
+mod unreported_reads;
 pub mod vnode_read;
 pub mod vnode_set;
 pub mod vnode_write;
@@ -126,6 +130,7 @@ use table::{
     PREFETCH_BATCH, TableReadGuard, TableRef, TableWriteGuard, VnodeTables, prefetch_from,
 };
 use txn::StagedFrames;
+use unreported_reads::UnreportedReads;
 use vnode_read::VnodeRead;
 use vnode_write::VnodeWrite;
 use watched_absence::AbsenceTickets;
@@ -181,6 +186,7 @@ pub struct Store {
 
     pub(super) sweep: SpillState,
     eviction: EvictionState,
+    unreported_reads: UnreportedReads,
     blocks: CacheAligned<BlockTotals>,
     table_bytes: AtomicUsize,
     lazy_free: LazyFreeQueue,
@@ -244,10 +250,6 @@ pub(super) struct VnodeState {
     pub(super) cleared_at: LogPosition,
     /// The generation that new frames belong to.
     generation: Generation,
-    /// Incremented whenever the table may have been rehashed.
-    pub(super) table_version: u64,
-    /// The vnode's number.
-    index: usize,
     /// Number of blocks, kept here so that counting does not wait for a long holder of the table's
     /// lock.
     key_count: usize,
@@ -400,19 +402,11 @@ impl VnodeState {
 
     /// Resets all per-key state, and records that the frames before `cleared_at` are dead.
     pub(super) fn clear(&mut self, cleared_at: LogPosition) {
-        let VnodeState {
-            index,
-            hlc,
-            is_only_replica,
-            table_bytes,
-            forgotten_up_to,
-            generation,
-            table_version,
-            ..
-        } = *self;
+        let VnodeState { hlc, is_only_replica, table_bytes, forgotten_up_to, generation, .. } =
+            *self;
         let gc = self.gc.without_keys();
         *self = VnodeState {
-            index,
+            generation,
             hlc,
             is_only_replica,
             table_bytes,
@@ -423,7 +417,6 @@ impl VnodeState {
             cleared_at,
             ..VnodeState::default()
         };
-        (self.generation, self.table_version) = (generation, table_version);
     }
 
     /// Whether any key is cold.
@@ -486,9 +479,7 @@ impl Store {
         Store {
             main_vnodes,
             map: VnodeTables::new(vnodes),
-            vnodes: (0..usize::from(vnodes))
-                .map(|index| Mutex::new(VnodeState { index, ..VnodeState::default() }))
-                .collect(),
+            vnodes: (0..vnodes).map(|_| Mutex::default()).collect(),
             promised_ms: AtomicU64::new(0),
             has_all_members: AtomicBool::new(false),
             is_single_node: AtomicBool::new(false),
@@ -509,6 +500,7 @@ impl Store {
 
             sweep: SpillState::default(),
             eviction: EvictionState::default(),
+            unreported_reads: UnreportedReads::new(vnodes),
             blocks: CacheAligned::default(),
             table_bytes: AtomicUsize::new(0),
             lazy_free: LazyFreeQueue::default(),

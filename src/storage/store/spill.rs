@@ -218,9 +218,7 @@ impl Store {
         self.sweep.backoff_until.store(0, Ordering::Relaxed);
         self.sweep.largest.store(0, Ordering::Relaxed);
         let vnodes = (0..self.vnodes.len() as u16).map(VnodeId);
-        let growth = vnodes
-            .map(|vnode| self.read(vnode, now, |keys| keys.table.growth(vnode.index())))
-            .sum();
+        let growth = vnodes.map(|vnode| self.read(vnode, now, |keys| keys.table.growth())).sum();
         self.sweep.growth.store(growth, Ordering::Relaxed);
     }
 

@@ -1,58 +1,121 @@
-//! A vnode's hash table, made of two shards of the map, and prefetching of its blocks.
+//! A vnode's hash table and its lock, and prefetching of its blocks.
 //!
-//! A shard can only double, which leaves it less than half full. Two shards grow in smaller steps:
+//! The table is a [pair](super::shard_pair) of the map's shards. One hash tag of clients can put any
+//! number of keys into a vnode, and rehashing them would hold the lock for long. So a large table
+//! is split into partitions, a pair for each value of the blocks' tag. They are rehashed one by one,
+//! and a scan for some tags skips the others.
 //!
-//! ```text
-//! main    4,096   4,096   4,096   8,192   8,192 …   buckets
-//! annex           1,024   2,048           2,048 …
-//! ```
-//!
-//! Each shard takes a share of the hash space proportional to its buckets, so a lookup probes only
-//! one.
-//!
-//! Invariant: no shard resizes itself, which would change the shares: see [`VnodeTable::insert`].
+//! Invariants: the map's shards of a split table are unallocated. Buckets are numbered through all
+//! partitions, in the order of their tags.
 //!
 //! # Why the `unsafe` here is sound
 //!
-//! The main shard's lock also guards the annex; a second lock would be a second cache line that
-//! every reader writes. The map is private to this file, nothing takes an annex's own lock, and
-//! only [`TableGuard`] lends an annex, with the same lifetime and mutability as its guard lends the
-//! main shard.
+//! The main shard's lock also guards the annex and the [`TableState`]; a second lock would be a
+//! second cache line that every reader writes. Both are private to this file, nothing takes their
+//! own locks, and only [`TableGuard`] lends them, with the same lifetime and mutability as its guard
+//! lends the main shard.
 #![allow(unsafe_code)]
 
 use std::fmt;
 use std::hash::{BuildHasherDefault, DefaultHasher};
-use std::iter::Chain;
 use std::ops::{Deref, DerefMut, Range};
 
-use dashmap::{DashMap, RwLock, RwLockReadGuard, RwLockWriteGuard, SharedValue};
-use hashbrown::raw::{Bucket, RawIntoIter, RawTable};
+use dashmap::{DashMap, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use smallvec::SmallVec;
 
 use crate::base::hash::HashSeed;
 use crate::base::id::VnodeId;
 use crate::base::prefetch::prefetch;
 
-use super::block::{Block, tag_of};
-use super::footprint::size_class;
-
-type TableSlot = (Block, SharedValue<()>);
-type Shard = RawTable<TableSlot>;
-
-/// The slots drained from a table.
-pub(super) type DrainedSlots = Chain<RawIntoIter<TableSlot>, RawIntoIter<TableSlot>>;
+use super::block::{Block, TAGS, tag_of};
+use super::shard_pair::{STAGGER_STEPS, Shard, ShardPair, TableSlot, rehash};
 
 /// Blocks that are prefetched together.
 pub(super) const PREFETCH_BATCH: usize = 32;
 
-/// Tables with fewer buckets simply double when full, which costs little time and memory.
-const LARGE_BUCKETS_MIN: usize = 1 << 10;
+/// A table with this many keys is split instead of growing: a few milliseconds of rehashing.
+const SPLIT_KEYS_MIN: usize = if cfg!(test) { 6_000 } else { 48_000 };
 
-/// This many consecutive vnodes grow at different load factors.
-const STAGGER_STEPS: usize = 64;
+/// A pair is sparse if it has more than this many buckets, and more than `SPARSE_FACTOR` per key.
+const SHRINK_BUCKETS_MIN: usize = 64;
+const SPARSE_FACTOR: usize = 8;
+
+/// The growth of a split table is estimated from this many partitions.
+const GROWTH_SAMPLES: usize = 4;
+
+/// The blocks of one tag in a split table.
+#[derive(Default)]
+struct Partition {
+    shards: [Shard; 2],
+    first_bucket: usize,
+    /// The table's version when it was last rehashed.
+    rehashed_at: u64,
+}
+
+impl Partition {
+    #[inline]
+    fn pair(&self) -> ShardPair<&Shard> {
+        ShardPair(self.shards.each_ref())
+    }
+
+    #[inline]
+    fn pair_mut(&mut self) -> ShardPair<&mut Shard> {
+        ShardPair(self.shards.each_mut())
+    }
+}
+
+/// What a table has besides the map's shards.
+#[derive(Default)]
+pub(in crate::storage) struct TableState {
+    vnode_index: usize,
+    /// Empty unless the table is split.
+    partitions: Vec<Partition>,
+    /// The blocks and the buckets of all partitions.
+    len: usize,
+    buckets: usize,
+    /// Counts the rehashes.
+    version: u64,
+    /// The version when all blocks last moved.
+    rebuilt_at: u64,
+}
+
+impl TableState {
+    /// Records that the blocks of one partition have moved, or all.
+    #[cold]
+    fn record_rehash(&mut self, partition: Option<usize>) {
+        self.version += 1;
+        match partition {
+            Some(index) => self.partitions[index].rehashed_at = self.version,
+            None => self.rebuilt_at = self.version,
+        }
+        self.buckets = 0;
+        for partition in &mut self.partitions {
+            partition.first_bucket = self.buckets;
+            self.buckets += partition.pair().buckets();
+        }
+    }
+
+    /// The index of the partition that has the bucket `at`; `None` unless the table is split.
+    #[inline]
+    fn partition_at(&self, at: usize) -> Option<usize> {
+        self.partitions.partition_point(|partition| partition.first_bucket <= at).checked_sub(1)
+    }
+}
+
+/// How far a scan has got that releases the lock between its steps.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(in crate::storage) struct TableCursor {
+    partition: usize,
+    /// The next bucket within that partition, at this version of the table.
+    bucket: usize,
+    version: u64,
+}
 
 /// The tables of all vnodes.
-pub(super) struct VnodeTables(DashMap<Block, (), BuildHasherDefault<DefaultHasher>>);
+pub(super) struct VnodeTables {
+    map: DashMap<Block, (), BuildHasherDefault<DefaultHasher>>,
+    states: Box<[RwLock<TableState>]>,
+}
 
 /// The map's own `Debug` would read the annexes.
 impl fmt::Debug for VnodeTables {
@@ -65,12 +128,16 @@ impl VnodeTables {
     /// Creates empty tables for `vnodes` vnodes, a power of two.
     pub(super) fn new(vnodes: u16) -> VnodeTables {
         let shards = 2 * usize::from(vnodes);
-        VnodeTables(DashMap::with_hasher_and_shard_amount(BuildHasherDefault::default(), shards))
+        let state = |vnode_index| RwLock::new(TableState { vnode_index, ..TableState::default() });
+        VnodeTables {
+            map: DashMap::with_hasher_and_shard_amount(BuildHasherDefault::default(), shards),
+            states: (0..usize::from(vnodes)).map(state).collect(),
+        }
     }
 
     #[inline]
     fn shards(&self, vnode: VnodeId) -> (&RwLock<Shard>, &RwLock<Shard>) {
-        let both = &self.0.shards()[2 * vnode.index()..][..2];
+        let both = &self.map.shards()[2 * vnode.index()..][..2];
         (&both[0], &both[1])
     }
 
@@ -84,24 +151,24 @@ impl VnodeTables {
 
     pub(super) fn read(&self, vnode: VnodeId) -> TableReadGuard<'_> {
         let (main, annex) = self.shards(vnode);
-        TableGuard { main: main.read(), annex }
+        TableGuard { main: main.read(), annex, state: &self.states[vnode.index()] }
     }
 
     #[inline]
     pub(super) fn try_read(&self, vnode: VnodeId) -> Option<TableReadGuard<'_>> {
         let (main, annex) = self.shards(vnode);
-        Some(TableGuard { main: main.try_read()?, annex })
+        Some(TableGuard { main: main.try_read()?, annex, state: &self.states[vnode.index()] })
     }
 
     pub(super) fn write(&self, vnode: VnodeId) -> TableWriteGuard<'_> {
         let (main, annex) = self.shards(vnode);
-        TableGuard { main: main.write(), annex }
+        TableGuard { main: main.write(), annex, state: &self.states[vnode.index()] }
     }
 
     #[inline]
     pub(super) fn try_write(&self, vnode: VnodeId) -> Option<TableWriteGuard<'_>> {
         let (main, annex) = self.shards(vnode);
-        Some(TableGuard { main: main.try_write()?, annex })
+        Some(TableGuard { main: main.try_write()?, annex, state: &self.states[vnode.index()] })
     }
 }
 
@@ -109,6 +176,7 @@ impl VnodeTables {
 pub(in crate::storage) struct TableGuard<'a, G> {
     main: G,
     annex: &'a RwLock<Shard>,
+    state: &'a RwLock<TableState>,
 }
 
 pub(in crate::storage) type TableReadGuard<'a> = TableGuard<'a, RwLockReadGuard<'a, Shard>>;
@@ -116,110 +184,83 @@ pub(super) type TableWriteGuard<'a> = TableGuard<'a, RwLockWriteGuard<'a, Shard>
 
 impl<G: Deref<Target = Shard>> TableGuard<'_, G> {
     pub(in crate::storage) fn table(&self) -> TableRef<'_> {
-        // SAFETY: the lock that guards the annex is held for as long as `self` is borrowed.
-        VnodeTable([&self.main, unsafe { &*self.annex.data_ptr() }])
+        // SAFETY: the lock that guards both is held for as long as `self` is borrowed.
+        let (annex, state) = unsafe { (&*self.annex.data_ptr(), &*self.state.data_ptr()) };
+        VnodeTable { unsplit: ShardPair([&self.main, annex]), state }
     }
 }
 
 impl<G: DerefMut<Target = Shard>> TableGuard<'_, G> {
     pub(super) fn table_mut(&mut self) -> TableMut<'_> {
-        // SAFETY: the lock that guards the annex is held exclusively, and `self` is borrowed
-        // mutably.
-        VnodeTable([&mut self.main, unsafe { &mut *self.annex.data_ptr() }])
+        // SAFETY: the lock that guards both is held exclusively, and `self` is borrowed mutably.
+        let (annex, state) = unsafe { (&mut *self.annex.data_ptr(), &mut *self.state.data_ptr()) };
+        VnodeTable { unsplit: ShardPair([&mut self.main, annex]), state }
     }
 }
 
-/// The main shard of a vnode and its annex.
+/// A borrowed table of a vnode.
 #[derive(Clone, Copy)]
-pub(in crate::storage) struct VnodeTable<S>([S; 2]);
-
-pub(in crate::storage) type TableRef<'a> = VnodeTable<&'a Shard>;
-pub(in crate::storage) type TableMut<'a> = VnodeTable<&'a mut Shard>;
-
-impl TableMut<'_> {
-    /// Reborrows the table for a shorter lifetime.
-    pub(super) fn reborrow(&mut self) -> TableMut<'_> {
-        VnodeTable(self.0.each_mut().map(|shard| &mut **shard))
-    }
+pub(in crate::storage) struct VnodeTable<S, T> {
+    unsplit: ShardPair<S>,
+    state: T,
 }
 
-/// The hash that a shard sees. A shard filters keys by the top seven bits, and so does a block's
-/// tag. With other bits there, hardly any block of another key passes both filters.
-const fn shard_hash(hash: u64) -> u64 {
-    hash & 0xFFFF_FFFF | hash >> 48 << 56
-}
+pub(in crate::storage) type TableRef<'a> = VnodeTable<&'a Shard, &'a TableState>;
+pub(in crate::storage) type TableMut<'a> = VnodeTable<&'a mut Shard, &'a mut TableState>;
 
-/// One copy for reads and writes, because most commands do both.
-#[inline(never)]
-fn find_bucket<V>(
-    shard: &RawTable<(Block, V)>,
-    hash: u64,
-    key: &[u8],
-) -> Option<Bucket<(Block, V)>> {
-    shard.find(shard_hash(hash), |(block, _)| block.has_key(hash, key))
-}
-
-/// A shard's bucket count. An unallocated shard reports one bucket, which this turns into zero.
-#[inline]
-fn buckets_of(shard: &Shard) -> usize {
-    shard.buckets() & !1
-}
-
-/// How many keys fit into `buckets` buckets.
-const fn capacity_of(buckets: usize) -> usize {
-    buckets * 7 / 8
-}
-
-/// The bucket count of the next larger table.
-const fn next_size(buckets: usize) -> usize {
-    if buckets < LARGE_BUCKETS_MIN {
-        return if buckets == 0 { 4 } else { 2 * buckets };
-    }
-    let main = 1 << buckets.ilog2();
-    if buckets == main { main + main / 4 } else { 2 * buckets - main }
-}
-
-/// The key count at which the table of vnode `vnode_index` grows. Keys spread evenly over vnodes,
-/// so without staggering all tables would fill at almost the same time, and all nodes would spend a
-/// second doing nothing but rehashing.
-const fn limit_of(buckets: usize, vnode_index: usize) -> usize {
-    let full = capacity_of(buckets);
-    if buckets < LARGE_BUCKETS_MIN {
-        full
-    } else {
-        full - full / 8 * (vnode_index % STAGGER_STEPS) / STAGGER_STEPS
-    }
-}
-
-/// The bucket count of the smallest table for `keys` keys.
-const fn buckets_for(keys: usize, vnode_index: usize) -> usize {
-    let mut buckets = 0;
-    while limit_of(buckets, vnode_index) < keys {
-        buckets = next_size(buckets);
-    }
-    buckets
-}
-
-impl<S: Deref<Target = Shard>> VnodeTable<S> {
+impl<S: Deref<Target = Shard>, T: Deref<Target = TableState>> VnodeTable<S, T> {
     /// A read-only view of the table.
+    #[inline]
     pub(in crate::storage) fn read(&self) -> TableRef<'_> {
-        VnodeTable([&self.0[0], &self.0[1]])
+        let [main, annex] = &self.unsplit.0;
+        VnodeTable { unsplit: ShardPair([main, annex]), state: &self.state }
+    }
+
+    pub(super) fn vnode(&self) -> VnodeId {
+        VnodeId(self.state.vnode_index as u16)
+    }
+
+    /// The state is on another cache line, so the main shard is asked first.
+    #[inline]
+    fn is_split(&self) -> bool {
+        self.unsplit.0[0].buckets() == 1 && !self.state.partitions.is_empty()
     }
 
     /// Number of blocks.
     pub(in crate::storage) fn len(&self) -> usize {
-        self.0[0].len() + self.0[1].len()
+        self.unsplit.len() + self.state.len
     }
 
     pub(in crate::storage) fn buckets(&self) -> usize {
-        buckets_of(&self.0[0]) + buckets_of(&self.0[1])
+        self.unsplit.buckets() + self.state.buckets
     }
 
-    /// The shard that a hash belongs to, chosen by bits that nothing else uses.
-    #[inline]
-    fn shard_of(&self, hash: u64) -> usize {
-        let bucket = (usize::from((hash >> 32) as u16) * self.buckets()) >> u16::BITS;
-        usize::from(bucket < buckets_of(&self.0[1]))
+    /// The buckets in which the blocks with these tags are.
+    pub(in crate::storage) fn buckets_of_tags(&self, tags: Range<usize>) -> Range<usize> {
+        let first_of = |tag: usize| self.state.partitions.get(tag).map(|it| it.first_bucket);
+        first_of(tags.start).unwrap_or(0)..first_of(tags.end).unwrap_or(self.buckets())
+    }
+
+    /// Up to `count` buckets from `cursor` on, and the cursor of the rest. What was rehashed
+    /// meanwhile begins again, so a scan misses no block that stays in the table.
+    pub(in crate::storage) fn next_buckets(
+        &self,
+        cursor: TableCursor,
+        count: usize,
+    ) -> (Range<usize>, Option<TableCursor>) {
+        let TableState { ref partitions, version, rebuilt_at, .. } = *self.state;
+        let TableCursor { partition, bucket, .. } = match partitions.get(cursor.partition) {
+            _ if rebuilt_at > cursor.version => TableCursor::default(),
+            Some(it) if it.rehashed_at > cursor.version => TableCursor { bucket: 0, ..cursor },
+            _ => cursor,
+        };
+        let all = self.buckets_of_tags(partition..partition + 1);
+        let next = match bucket + count {
+            bucket if bucket < all.len() => Some((partition, bucket)),
+            _ => (partition + 1 < partitions.len()).then_some((partition + 1, 0)),
+        };
+        let next = next.map(|(partition, bucket)| TableCursor { partition, bucket, version });
+        (all.start + bucket..all.end.min(all.start + bucket + count), next)
     }
 
     /// The first slot in this hash's probe sequence that satisfies `matches`.
@@ -229,88 +270,79 @@ impl<S: Deref<Target = Shard>> VnodeTable<S> {
         hash: u64,
         matches: impl FnMut(&TableSlot) -> bool,
     ) -> Option<&TableSlot> {
-        self.0[self.shard_of(hash)].get(shard_hash(hash), matches)
+        self.read().pair_of(hash).get(hash, matches)
+    }
+
+    /// The pairs that can have blocks whose tag is `wanted`.
+    fn pairs(&self, wanted: impl Fn(u8) -> bool) -> impl Iterator<Item = ShardPair<&Shard>> {
+        let tagged = self.state.partitions.iter().zip(0..=u8::MAX);
+        let partitions = tagged.filter(move |&(_, tag)| wanted(tag)).map(|(it, _)| it.pair());
+        partitions.chain([self.read().unsplit])
     }
 
     /// All blocks, in no particular order.
     pub(in crate::storage) fn blocks(&self) -> impl Iterator<Item = &Block> {
-        // SAFETY: the iterator borrows the shards, so they are neither moved nor freed meanwhile.
-        unsafe { self.0[0].iter().chain(self.0[1].iter()).map(|bucket| &bucket.as_ref().0) }
+        self.pairs(|_| true).flat_map(ShardPair::blocks)
     }
 
     /// Visits every block whose tag is `wanted`, in no particular order. Blocks are scattered in
     /// memory, so they are prefetched in batches; otherwise cache misses would dominate.
-    pub(super) fn visit_blocks(&self, wanted: impl Fn(u8) -> bool, mut visit: impl FnMut(&Block)) {
-        let mut all = self.blocks().filter(|block| wanted(block.tag()));
+    pub(super) fn visit_blocks<'a>(
+        &'a self,
+        wanted: impl Fn(u8) -> bool,
+        mut visit: impl FnMut(&'a Block),
+    ) {
         let mut batch: SmallVec<[&Block; PREFETCH_BATCH]> = SmallVec::new();
-        loop {
-            batch.clear();
-            batch.extend(all.by_ref().take(PREFETCH_BATCH));
-            if batch.is_empty() {
-                return;
+        for pair in self.pairs(&wanted) {
+            let mut all = pair.blocks().filter(|block| wanted(block.tag()));
+            loop {
+                batch.clear();
+                batch.extend(all.by_ref().take(PREFETCH_BATCH));
+                if batch.is_empty() {
+                    break;
+                }
+                batch.iter().for_each(|block| prefetch_start(block));
+                batch.iter().for_each(|block| visit(block));
             }
-            batch.iter().for_each(|block| prefetch_start(block));
-            batch.iter().for_each(|block| visit(block));
         }
     }
 
     /// Writes those of `buckets` whose blocks are `wanted` to the front of `found`, and returns
-    /// their count. `wanted` must only read the slot, not the block. The loops are branchless,
-    /// since the CPU would mispredict every other bucket.
+    /// their count. `wanted` must only read the slot, not the block.
     pub(in crate::storage) fn filter_buckets(
         &self,
         buckets: Range<usize>,
         wanted: impl Fn(&Block) -> bool,
         found: &mut [usize],
     ) -> usize {
-        let (mut first, mut count) = (0, 0);
-        for shard in &self.0 {
-            let (before, mut full) = (count, count);
-            for at in buckets.start.max(first)..buckets.end.min(first + buckets_of(shard)) {
-                found[full] = at;
-                // SAFETY: the index is within the shard's buckets.
-                full += usize::from(unsafe { shard.is_bucket_full(at - first) });
-            }
-            for nth in before..full {
-                let at = found[nth];
-                found[count] = at;
-                // SAFETY: the bucket is within the shard and occupied, and is borrowed with the
-                // whole table.
-                count += usize::from(wanted(unsafe { &shard.bucket(at - first).as_ref().0 }));
-            }
-            first += buckets_of(shard);
-        }
-        count
+        let Some(first) = self.state.partition_at(buckets.start) else {
+            return self.unsplit.filter_buckets(0, buckets, wanted, found);
+        };
+        let partitions = self.state.partitions[first..].iter();
+        partitions.take_while(|it| it.first_bucket < buckets.end).fold(0, |count, it| {
+            let rest = &mut found[count..];
+            count + it.pair().filter_buckets(it.first_bucket, buckets.clone(), &wanted, rest)
+        })
     }
 
     /// Bytes allocated for its slots.
     pub(in crate::storage) fn size(&self) -> usize {
-        let sizes = self.0.iter().map(|shard| shard.allocation_info().1.size());
-        sizes.filter(|&size| size > 0).map(size_class).sum()
+        let slots: usize = self.pairs(|_| true).map(|pair| pair.size()).sum();
+        slots + size_of_val(&self.state.partitions[..])
     }
 
-    /// The accrued share of the next growth step, in bytes: none just after the last step, all just
-    /// before the next.
-    pub(super) fn growth(&self, vnode_index: usize) -> usize {
-        let buckets = self.buckets();
-        let steps = std::iter::successors(Some(0), |&buckets| Some(next_size(buckets)));
-        let Some(before) = steps.take_while(|&step| step < buckets).last() else { return 0 };
-        let (from, to) = (limit_of(before, vnode_index), limit_of(buckets, vnode_index));
-        let step = self.size() / buckets * (next_size(buckets) - buckets);
-        (step as u128 * self.len().saturating_sub(from) as u128 / (to - from) as u128) as usize
+    /// The accrued share of the next growth step, in bytes.
+    pub(super) fn growth(&self) -> usize {
+        let partitions = self.state.partitions.iter().zip(0..STAGGER_STEPS);
+        let samples = partitions.step_by(STAGGER_STEPS / GROWTH_SAMPLES);
+        let sampled: usize = samples.map(|(it, tag)| it.pair().growth(tag)).sum();
+        self.unsplit.growth(self.state.vnode_index) + sampled * (TAGS / GROWTH_SAMPLES)
     }
 
     /// The addresses that a lookup of this hash touches first. They are only valid for prefetching.
     #[inline]
     pub(super) fn probe_addresses(&self, hash: u64) -> [*const u8; 4] {
-        let shard = &self.0[self.shard_of(hash)];
-        let bucket = shard_hash(hash) as usize & (shard.buckets() - 1);
-        let slots = shard.data_end().as_ptr().cast_const();
-        // Control bytes are probed in groups of sixteen; their slots lie below `data_end`, in
-        // descending order.
-        let (control, slot) =
-            (slots.cast::<u8>().wrapping_add(bucket), slots.wrapping_sub(bucket).cast::<u8>());
-        [control, control.wrapping_add(47), slot.wrapping_sub(1), slot.wrapping_sub(65)]
+        self.read().pair_of(hash).probe_addresses(hash)
     }
 
     /// The address of the block for this hash, for prefetching, without touching the block.
@@ -338,125 +370,156 @@ impl<S: Deref<Target = Shard>> VnodeTable<S> {
 }
 
 impl<'a> TableRef<'a> {
+    #[inline]
+    fn pair_of(self, hash: u64) -> ShardPair<&'a Shard> {
+        match self.is_split() {
+            true => self.state.partitions[usize::from(tag_of(hash))].pair(),
+            false => self.unsplit,
+        }
+    }
+
     /// The block in the bucket `at`, if there is one.
     pub(super) fn block_in(self, at: usize) -> Option<&'a Block> {
-        let (shard, at) = match at.checked_sub(buckets_of(self.0[0])) {
-            None => (self.0[0], at),
-            Some(at) => (self.0[1], at),
-        };
-        assert!(at < buckets_of(shard), "the bucket index is within the table");
-        // SAFETY: the bucket is within the shard and occupied, and is borrowed with the shard.
-        unsafe { shard.is_bucket_full(at).then(|| &shard.bucket(at).as_ref().0) }
+        match self.state.partition_at(at).map(|index| &self.state.partitions[index]) {
+            Some(partition) => partition.pair().block_in(at - partition.first_bucket),
+            None => self.unsplit.block_in(at),
+        }
     }
 
     /// The block of `key`, whose hash is `hash`.
     #[inline]
     pub(in crate::storage) fn find(self, hash: u64, key: &[u8]) -> Option<&'a Block> {
-        // SAFETY: the bucket is a full one of a shard that is borrowed for `'a`.
-        find_bucket(self.0[self.shard_of(hash)], hash, key)
-            .map(|found| unsafe { &found.as_ref().0 })
+        self.pair_of(hash).find(hash, key)
     }
 }
 
 impl TableMut<'_> {
+    /// Reborrows the table for a shorter lifetime.
+    #[inline]
+    pub(super) fn reborrow(&mut self) -> TableMut<'_> {
+        let [main, annex] = &mut self.unsplit.0;
+        VnodeTable { unsplit: ShardPair([main, annex]), state: self.state }
+    }
+
+    #[inline]
+    fn partition_of(&self, hash: u64) -> Option<usize> {
+        self.is_split().then_some(tag_of(hash).into())
+    }
+
+    /// A partition's pair, or that of a table that is not split.
+    #[inline]
+    fn pair_mut(&mut self, partition: Option<usize>) -> ShardPair<&mut Shard> {
+        match partition {
+            Some(index) => self.state.partitions[index].pair_mut(),
+            None => self.reborrow().unsplit,
+        }
+    }
+
     /// The block of `key`, in order to change only where or how its value is stored.
     #[inline]
     pub(in crate::storage) fn find_to_move(&mut self, hash: u64, key: &[u8]) -> Option<&mut Block> {
-        // SAFETY: the bucket is a full one of a shard that is borrowed mutably with `self`.
-        find_bucket(self.0[self.shard_of(hash)], hash, key)
-            .map(|found| unsafe { &mut found.as_mut().0 })
+        self.pair_mut(self.partition_of(hash)).find_mut(hash, key)
     }
 
     /// Removes and returns the block of `key`.
     pub(super) fn remove(&mut self, hash: u64, key: &[u8]) -> Option<Block> {
-        let shard = &mut self.0[self.shard_of(hash)];
-        shard
-            .remove_entry(shard_hash(hash), |(block, _)| block.has_key(hash, key))
-            .map(|(block, _)| block)
+        let partition = self.partition_of(hash);
+        let block = self.pair_mut(partition).remove(hash, key)?;
+        if partition.is_some() {
+            self.state.len -= 1;
+        }
+        Some(block)
     }
 
     /// The block in the bucket `at`, if there is one.
     #[inline]
     pub(in crate::storage) fn block_at(&mut self, at: usize) -> Option<&mut Block> {
-        let (shard, at) = match at.checked_sub(buckets_of(self.0[0])) {
-            None => (&mut self.0[0], at),
-            Some(at) => (&mut self.0[1], at),
-        };
-        assert!(at < buckets_of(shard), "the bucket index is within the table");
-        // SAFETY: the bucket is within the shard and occupied, and is borrowed with the whole
-        // table.
-        unsafe { shard.is_bucket_full(at).then(|| &mut shard.bucket(at).as_mut().0) }
+        let partition = self.state.partition_at(at);
+        let first = partition.map_or(0, |index| self.state.partitions[index].first_bucket);
+        self.pair_mut(partition).block_at(at - first)
     }
 
-    /// Inserts a block whose key is not in the table of vnode `vnode_index`. Returns whether the
-    /// table was rehashed.
-    pub(super) fn insert(
-        &mut self,
-        seed: HashSeed,
-        vnode_index: usize,
-        hash: u64,
-        block: Block,
-    ) -> bool {
-        let is_full = self.len() >= limit_of(self.buckets(), vnode_index);
-        if is_full {
-            self.resize(seed, next_size(self.buckets()));
+    /// Inserts a block whose key is not in the table. Returns whether anything was rehashed.
+    pub(super) fn insert(&mut self, seed: HashSeed, hash: u64, block: Block) -> bool {
+        let (keys, vnode_index) = (self.unsplit.len(), self.state.vnode_index);
+        let must_split = keys >= SPLIT_KEYS_MIN && self.unsplit.is_full(vnode_index);
+        if must_split {
+            self.rebuild(seed, keys);
         }
-        self.put(seed, hash, (block, SharedValue::new(()))) || is_full
-    }
-
-    #[inline]
-    fn put(&mut self, seed: HashSeed, hash: u64, mut slot: TableSlot) -> bool {
-        let mut was_rehashed = false;
-        while let Err(rejected) =
-            self.0[self.shard_of(hash)].try_insert_no_grow(shard_hash(hash), slot)
-        {
-            (slot, was_rehashed) = (rejected, true);
-            // A removal may leave its bucket unusable until the next rehash.
-            let (shard, buckets) = (&self.0[self.shard_of(hash)], self.buckets());
-            let has_slack = 4 * shard.len() < 3 * capacity_of(buckets_of(shard));
-            self.resize(seed, if has_slack { buckets } else { next_size(buckets) });
+        let partition = self.partition_of(hash);
+        if partition.is_some() {
+            self.state.len += 1;
         }
-        was_rehashed
+        let number = partition.unwrap_or(vnode_index);
+        let was_rehashed = self.pair_mut(partition).insert(seed, number, hash, block);
+        if was_rehashed {
+            self.state.record_rehash(partition);
+        }
+        was_rehashed || must_split
     }
 
     /// Grows the table to fit `keys` keys.
-    pub(super) fn reserve(&mut self, seed: HashSeed, vnode_index: usize, keys: usize) {
-        let buckets = buckets_for(keys, vnode_index);
-        if buckets > self.buckets() {
-            self.resize(seed, buckets);
+    pub(super) fn reserve(&mut self, seed: HashSeed, keys: usize) {
+        if keys >= SPLIT_KEYS_MIN && !self.is_split() {
+            return self.rebuild(seed, keys);
         }
+        let each = if self.is_split() { keys.div_ceil(TAGS) } else { keys };
+        self.resize_pairs(&mut |pair, number| pair.reserve(seed, number, each));
     }
 
-    /// Shrinks the table to fit `keys` keys, or its current keys if those are more.
-    pub(super) fn shrink_to(&mut self, seed: HashSeed, vnode_index: usize, keys: usize) {
-        let buckets = buckets_for(keys.max(self.len()), vnode_index);
-        if buckets < self.buckets() {
-            self.resize(seed, buckets);
+    /// Shrinks the table to fit its keys.
+    pub(super) fn fit(&mut self, seed: HashSeed) {
+        if self.is_split() && self.len() < SPLIT_KEYS_MIN {
+            return self.rebuild(seed, self.len());
         }
+        self.resize_pairs(&mut |pair, number| pair.shrink_to(seed, number, 0));
     }
 
-    /// Drains the table, leaving it unallocated.
-    pub(super) fn take(&mut self) -> DrainedSlots {
-        std::mem::take(self.0[0]).into_iter().chain(std::mem::take(self.0[1]))
+    /// Shrinks what is nearly empty, as far as one step allows. Returns whether it shrank anything.
+    pub(super) fn shrink_if_sparse(&mut self, seed: HashSeed) -> bool {
+        let (version, mut buckets) = (self.state.version, 0);
+        if self.is_split() && self.len() < SPLIT_KEYS_MIN / SPARSE_FACTOR {
+            self.rebuild(seed, 2 * self.len());
+        }
+        self.resize_pairs(&mut |pair, number| {
+            let is_due = pair.buckets() > SHRINK_BUCKETS_MIN
+                && pair.len() < pair.buckets() / SPARSE_FACTOR
+                && buckets < SPLIT_KEYS_MIN * SPARSE_FACTOR;
+            buckets += if is_due { pair.buckets() } else { 0 };
+            is_due && pair.shrink_to(seed, number, 2 * pair.len())
+        });
+        self.state.version != version
     }
 
-    /// Rehashes all blocks into new shards. Prefetching them in batches cuts the time to a
-    /// fraction.
-    #[cold]
-    fn resize(&mut self, seed: HashSeed, buckets: usize) {
-        let mut all = self.take();
-        let main = buckets.checked_ilog2().map_or(0, |bits| 1 << bits);
-        *self.0[0] = Shard::with_capacity(capacity_of(main));
-        *self.0[1] = Shard::with_capacity(capacity_of(buckets - main));
-        let mut batch: SmallVec<[TableSlot; PREFETCH_BATCH]> = SmallVec::new();
-        loop {
-            batch.extend(all.by_ref().take(PREFETCH_BATCH));
-            if batch.is_empty() {
-                return;
+    /// Calls `resize` with each pair and its number. It returns whether it has rehashed the pair.
+    fn resize_pairs(&mut self, resize: &mut dyn FnMut(&mut ShardPair<&mut Shard>, usize) -> bool) {
+        let unsplit = (!self.is_split()).then_some(None);
+        for partition in (0..self.state.partitions.len()).map(Some).chain(unsplit) {
+            let number = partition.unwrap_or(self.state.vnode_index);
+            if resize(&mut self.pair_mut(partition), number) {
+                self.state.record_rehash(partition);
             }
-            batch.iter().for_each(|(block, _)| prefetch_key(block));
-            batch.drain(..).for_each(|slot| _ = self.put(seed, seed.hash_key(slot.0.key()), slot));
         }
+    }
+
+    /// Takes all shards that have blocks, leaving the table unallocated.
+    pub(super) fn take(&mut self) -> Vec<Shard> {
+        let partitions = std::mem::take(&mut self.state.partitions);
+        self.state.len = 0;
+        self.state.record_rehash(None);
+        let shards = partitions.into_iter().flat_map(|it| it.shards).chain(self.unsplit.take());
+        shards.filter(|shard| !shard.is_empty()).collect()
+    }
+
+    /// Moves all blocks into a table for `keys` keys, which is split if those are many.
+    #[cold]
+    fn rebuild(&mut self, seed: HashSeed, keys: usize) {
+        let old = self.take();
+        if keys >= SPLIT_KEYS_MIN {
+            self.state.partitions.resize_with(TAGS, Partition::default);
+        }
+        self.reserve(seed, keys);
+        rehash(seed, old, |hash, (block, _)| _ = self.insert(seed, hash, block));
     }
 }
 
@@ -473,128 +536,5 @@ pub(super) fn prefetch_from(start: *const u8) {
     prefetch(start.wrapping_add(64));
 }
 
-/// Prefetches only as much of a block as a short key needs.
-fn prefetch_key(block: &Block) {
-    let start = block.start().as_ptr();
-    prefetch(start);
-    prefetch(start.wrapping_add(47));
-}
-
 #[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use proptest::prelude::*;
-
-    use crate::storage::log::position::LogPosition;
-
-    use super::*;
-
-    const SEED: HashSeed = HashSeed(7);
-
-    fn insert(table: &mut TableMut<'_>, vnode_index: usize, number: u32) {
-        let key = number.to_le_bytes();
-        let hash = SEED.hash_key(&key);
-        table.insert(
-            SEED,
-            vnode_index,
-            hash,
-            Block::entry(hash, &key, b"", LogPosition::default(), true),
-        );
-    }
-
-    fn remove(table: &mut TableMut<'_>, number: u32) -> bool {
-        table.remove(SEED.hash_key(&number.to_le_bytes()), &number.to_le_bytes()).is_some()
-    }
-
-    fn holds(table: TableRef<'_>, number: u32) -> bool {
-        table.find(SEED.hash_key(&number.to_le_bytes()), &number.to_le_bytes()).is_some()
-    }
-
-    proptest! {
-        #![proptest_config(ProptestConfig::with_cases(24))]
-
-        #[test]
-        fn filter_buckets_matches_naive_scan(
-            keys in 0u32..3_000,
-            from in 0usize..4_000,
-            len in 0usize..2_000,
-        ) {
-            let tables = VnodeTables::new(2);
-            let mut locked = tables.write(VnodeId(1));
-            let table = &mut locked.table_mut();
-            (0..keys).for_each(|number| insert(table, 0, number));
-            let (wanted, mut found) = (|block: &Block| block.tag() < 100, vec![0; len]);
-            let count = table.filter_buckets(from..from + len, wanted, &mut found);
-            let buckets = from..table.buckets().min(from + len);
-            let seen = buckets.filter(|&at| table.block_at(at).is_some_and(|block| wanted(block)));
-            prop_assert_eq!(&found[..count], seen.collect::<Vec<_>>());
-        }
-
-        #[test]
-        fn table_behaves_like_a_set(
-            vnode_index in 0..STAGGER_STEPS,
-            steps in proptest::collection::vec((0u8..6, 0u32..4_000, 0u32..2_000), 1..12),
-        ) {
-            let (tables, mut model) = (VnodeTables::new(2), BTreeSet::new());
-            let mut locked = tables.write(VnodeId(1));
-            let table = &mut locked.table_mut();
-            for (what, from, count) in steps {
-                let numbers = from..from + count;
-                match what {
-                    0 => table.reserve(SEED, vnode_index, from as usize),
-                    1 => table.shrink_to(SEED, vnode_index, count as usize),
-                    2 => numbers.for_each(|n| assert_eq!(remove(table, n), model.remove(&n))),
-                    _ => numbers.filter(|&n| model.insert(n)).for_each(|n| insert(table, vnode_index, n)),
-                }
-                prop_assert!(model.iter().all(|&number| holds(table.read(), number)));
-                let full = (0..table.buckets()).filter(|&at| table.block_at(at).is_some()).count();
-                prop_assert_eq!([table.len(), table.blocks().count(), full], [model.len(); 3]);
-            }
-            prop_assert_eq!(tables.read(VnodeId(0)).table().buckets(), 0);
-        }
-    }
-
-    #[test]
-    fn large_table_keeps_high_load_factor() {
-        for vnode_index in [0, STAGGER_STEPS - 1] {
-            let tables = VnodeTables::new(2);
-            let mut locked = tables.write(VnodeId(0));
-            let table = &mut locked.table_mut();
-            for number in 0..20_000 {
-                insert(table, vnode_index, number);
-                assert!(
-                    table.buckets() <= LARGE_BUCKETS_MIN
-                        || 100 * table.len() > 57 * table.buckets()
-                );
-            }
-        }
-    }
-
-    #[test]
-    fn key_churn_does_not_grow_table_unboundedly() {
-        let tables = VnodeTables::new(2);
-        let mut locked = tables.write(VnodeId(0));
-        let table = &mut locked.table_mut();
-        for number in 0..100_000u32 {
-            insert(table, 0, number);
-            assert!(number < 1_700 || remove(table, number - 1_700));
-        }
-        assert!(table.buckets() <= 3_072, "{}", table.buckets());
-    }
-
-    #[test]
-    fn one_lock_guards_both_shards() {
-        let tables = VnodeTables::new(2);
-        let work = |from: u32| {
-            for number in from..from + 3_000 {
-                insert(&mut tables.write(VnodeId(0)).table_mut(), 0, number);
-                assert!(holds(tables.read(VnodeId(0)).table(), number));
-            }
-        };
-        std::thread::scope(|scope| {
-            [0, 3_000, 6_000].map(|from| drop(scope.spawn(move || work(from))))
-        });
-        assert_eq!(tables.read(VnodeId(0)).table().blocks().count(), 9_000);
-    }
-}
+mod tests;

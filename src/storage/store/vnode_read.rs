@@ -133,7 +133,9 @@ impl<'a> VnodeRead<'a> {
     fn record_access(&self, block: &Block, hash: u64) {
         if self.tracks_access {
             block.visit();
-            self.accesses.record(hash, self.now);
+            if self.accesses.record(hash, self.now) {
+                self.store.unreported_reads.record(self.table.vnode(), hash);
+            }
         }
     }
 
@@ -263,14 +265,14 @@ impl<'a> VnodeRead<'a> {
     pub fn scan(&self, prefixes: Range<u32>, mut visit: impl FnMut(&[u8], &KeyView<'_>)) {
         let tags = prefixes.start >> 8..=prefixes.end.saturating_sub(1) >> 8;
         let whole = prefixes.start & 0xFF == 0 && prefixes.end & 0xFF == 0;
-        for block in self.table.blocks() {
-            if tags.contains(&u32::from(block.tag()))
-                && (whole || prefixes.contains(&((self.seed.hash_key(block.key()) >> 48) as u32)))
+        let wanted = |tag| tags.contains(&u32::from(tag));
+        self.table.visit_blocks(wanted, |block| {
+            if (whole || prefixes.contains(&((self.seed.hash_key(block.key()) >> 48) as u32)))
                 && let Some(view) = self.view_of(block)
             {
                 visit(block.key(), &view);
             }
-        }
+        });
     }
 
     /// The key in a random bucket of the table, if there is a visible one.
@@ -291,14 +293,14 @@ impl<'a> VnodeRead<'a> {
     ) -> Vec<ColdRecord> {
         let mut out = BytesMut::new();
         let mut cold = Vec::new();
-        for block in self.table.blocks().filter(|block| wanted(block.tag())) {
+        self.table.visit_blocks(wanted, |block| {
             out.clear();
             if record_of(block, &mut out) {
                 visit(block.key(), &out);
             } else {
                 cold.extend(ColdRecord::of(block));
             }
-        }
+        });
         cold
     }
 

@@ -375,15 +375,18 @@ impl VnodeWrite<'_> {
     #[inline(never)]
     fn visit(&self, block: &Block, hash: u64) {
         block.visit();
-        self.record_access(hash);
+        if self.record_access(hash) {
+            self.store.unreported_reads.record(self.journal.vnode, hash);
+        }
     }
 
-    /// Records an access. Reading a key and then changing it counts once.
+    /// Records an access. Reading a key and then changing it counts once. Returns whether the
+    /// access table has changed.
     #[inline]
-    pub(super) fn record_access(&self, hash: u64) {
-        if self.tracks_access && self.last_accessed.replace(hash) != hash {
-            self.store.sweep.accesses.record(hash, self.now);
-        }
+    pub(super) fn record_access(&self, hash: u64) -> bool {
+        self.tracks_access
+            && self.last_accessed.replace(hash) != hash
+            && self.store.sweep.accesses.record(hash, self.now)
     }
 
     /// Whether edits on a fallback replica would make a collection too large to hand off.
@@ -862,11 +865,6 @@ fn needs_value(plain: &PlainString<'_>, change: &Mutation<'_>, now: UnixMs) -> b
     }
 }
 
-/// A table is shrunk only if it has more than this many buckets, and more than `SPARSE_FACTOR` per
-/// key.
-const SHRINK_BUCKETS_MIN: usize = 64;
-const SPARSE_FACTOR: usize = 8;
-
 /// Growing and shrinking a vnode's table, and accounting for its memory.
 impl VnodeWrite<'_> {
     /// Inserts a block whose key is not in the table.
@@ -875,7 +873,7 @@ impl VnodeWrite<'_> {
         if self.vnode.scans.is_any() {
             self.vnode.scans.on_inserted(hash, block.key());
         }
-        if self.table.insert(self.store.seed(), self.vnode.index, hash, block) {
+        if self.table.insert(self.store.seed(), hash, block) {
             self.account_table();
         }
     }
@@ -883,31 +881,28 @@ impl VnodeWrite<'_> {
     /// Sizes the table for `keys` keys up front, since each growth step rehashes every key.
     pub(super) fn reserve(&mut self, keys: usize) {
         let seed = self.seed();
-        self.table.reserve(seed, self.vnode.index, keys);
+        self.table.reserve(seed, keys);
         self.account_table();
     }
 
     /// Shrinks a nearly empty table, since every scan of its keys visits all buckets.
-    pub(super) fn shrink_if_sparse(&mut self) {
-        if self.table.buckets() > SHRINK_BUCKETS_MIN
-            && self.table.len() < self.table.buckets() / SPARSE_FACTOR
-        {
-            let (seed, capacity) = (self.seed(), 2 * self.table.len());
-            self.table.shrink_to(seed, self.vnode.index, capacity);
+    /// Returns whether another call may shrink more.
+    pub(super) fn shrink_if_sparse(&mut self) -> bool {
+        let has_shrunk = self.table.shrink_if_sparse(self.store.seed());
+        if has_shrunk {
             self.account_table();
         }
+        has_shrunk
     }
 
     /// Shrinks the table to fit its keys.
     pub(super) fn fit_table(&mut self) {
-        let seed = self.seed();
-        self.table.shrink_to(seed, self.vnode.index, 0);
+        self.table.fit(self.store.seed());
         self.account_table();
     }
 
-    /// Updates the table's version and memory accounting after a possible rehash.
+    /// Updates the table's memory accounting after a possible rehash.
     pub(super) fn account_table(&mut self) {
-        self.vnode.table_version += 1;
         let size = self.table.size();
         self.store.resize_tables(self.vnode.table_bytes, size);
         self.vnode.table_bytes = size;

@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use crate::base::relocation::RelocationStep;
 use crate::base::wire::{Cursor, WireError};
 use crate::value::paging::{Page, PageStore};
 
@@ -19,6 +20,9 @@ pub(super) const PAGE_OVERHEAD: usize = 112;
 pub(super) trait PagedRun: ElementRun + Clone {
     /// Its heap bytes.
     fn memory(&self) -> usize;
+
+    /// Relocates them.
+    fn relocate(&mut self, step: &mut RelocationStep<'_>);
 
     /// Appends its bytes.
     fn write(&self, out: &mut Vec<u8>);
@@ -187,6 +191,15 @@ impl<R: PagedRun> Chunk<R> {
     pub(super) fn head(&self) -> &R {
         let head = self.page.as_ref().and_then(|page| page.head.as_deref());
         head.unwrap_or_else(|| &self.loaded().unwrap_or_else(|| self.load())[0])
+    }
+
+    /// Relocates the chunk and its runs, unless a snapshot shares it.
+    pub(super) fn relocate(chunk: &mut Arc<Chunk<R>>, step: &mut RelocationStep<'_>) {
+        step.relocate_arc(chunk, || Chunk::new(Vec::new()));
+        if let Some(runs) = Arc::get_mut(chunk).and_then(|chunk| chunk.runs.get_mut()) {
+            step.relocate_vec(runs);
+            runs.iter_mut().for_each(|run| run.relocate(step));
+        }
     }
 
     /// The runs, for changing them. The chunk becomes resident.

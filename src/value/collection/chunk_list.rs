@@ -24,9 +24,11 @@ use smallvec::SmallVec;
 
 use crate::base::branch_hint::cold_path;
 use crate::base::prefetch::prefetch;
+use crate::base::relocation::RelocationStep;
 use crate::value::paging::PageSweep;
 
 use super::chunk::{Chunk, PAGE_OVERHEAD, PagedRun, memory_of};
+use super::relocation::ChunkCursor;
 use super::slice_deque::SliceDeque;
 
 /// Maximum runs per chunk. With one more, it exactly fills a power-of-two vector.
@@ -629,6 +631,29 @@ impl<R: PagedRun> ChunkList<R> {
         true
     }
 
+    /// Relocates the chunks from `cursor` on, at least one. Returns whether it has passed all.
+    pub(super) fn relocate(
+        &mut self,
+        step: &mut RelocationStep<'_>,
+        cursor: &mut ChunkCursor,
+    ) -> bool {
+        if cursor.next == cursor.passed {
+            self.only.iter_mut().for_each(|run| run.relocate(step));
+            self.chunks.relocate(step);
+            self.lower_bounds.relocate(step);
+            self.counts.relocate(step);
+        }
+        for chunk in self.chunks.iter_mut().skip(cursor.next - cursor.passed) {
+            Chunk::relocate(chunk, step);
+            cursor.next += 1;
+            if step.is_exhausted() {
+                return false;
+            }
+        }
+        cursor.passed += self.chunks.len();
+        true
+    }
+
     /// Replaces a resident chunk by pages. `None`, having done nothing, if there is no space.
     fn write_chunk(
         &mut self,
@@ -671,6 +696,10 @@ mod tests {
     use super::*;
 
     impl PagedRun for Vec<u32> {
+        fn relocate(&mut self, step: &mut RelocationStep<'_>) {
+            step.relocate_vec(self);
+        }
+
         fn memory(&self) -> usize {
             // Large enough for chunks to be split into pages.
             200 * self.len()

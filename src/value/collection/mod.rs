@@ -39,6 +39,7 @@ mod owner_index;
 mod paging;
 pub(super) mod range_removal;
 pub(super) mod range_scan;
+mod relocation;
 pub(super) mod score_index;
 mod slice_deque;
 mod split;

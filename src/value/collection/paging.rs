@@ -4,6 +4,7 @@
 //! page of leaves   { hlc u64 │ lower u64 │ count varint │ capacity varint │ bytes, prefixed } …
 //! ```
 
+use crate::base::relocation::RelocationStep;
 use crate::base::time::Dot;
 use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::value::compressed::PackedBytes;
@@ -18,6 +19,10 @@ use super::score_index::ScoreIndex;
 impl PagedRun for Leaf {
     fn memory(&self) -> usize {
         self.bytes.capacity()
+    }
+
+    fn relocate(&mut self, step: &mut RelocationStep<'_>) {
+        step.relocate_vec(&mut self.bytes);
     }
 
     fn write(&self, out: &mut Vec<u8>) {
@@ -52,7 +57,7 @@ impl Collection {
         self.score_index.as_deref().or_else(|| self.owner_index.as_ref()?.keys.as_ref())
     }
 
-    fn paged_index_mut(&mut self) -> Option<&mut ScoreIndex> {
+    pub(super) fn paged_index_mut(&mut self) -> Option<&mut ScoreIndex> {
         self.score_index.as_deref_mut().or_else(|| self.owner_index.as_mut()?.keys.as_mut())
     }
 

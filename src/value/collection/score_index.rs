@@ -9,12 +9,14 @@ use std::cmp::Ordering;
 use std::ops::Range;
 
 use crate::base::prefetch::prefetch_all;
+use crate::base::relocation::RelocationStep;
 use crate::base::wire::{Cursor, StackBuffer, WireError, WireWrite};
 use crate::value::paging::PageSweep;
 
 use super::capacity::{copy_fitted, shrink_if_sparse, splice};
 use super::chunk::PagedRun;
 use super::chunk_list::{BatchVec, ChunkList, ChunkPosition, ElementRun};
+use super::relocation::ChunkCursor;
 
 /// A run is split above this size.
 const RUN_SIZE_MAX: usize = 512;
@@ -48,6 +50,10 @@ impl PagedRun for ScoreRun {
     /// Runs are always at least half full.
     fn memory(&self) -> usize {
         self.bytes.len() + self.bytes.len().div_ceil(4)
+    }
+
+    fn relocate(&mut self, step: &mut RelocationStep<'_>) {
+        step.relocate_vec(&mut self.bytes);
     }
 
     fn write(&self, out: &mut Vec<u8>) {
@@ -357,6 +363,15 @@ impl ScoreIndex {
             head.push(run.first_score, run.first_name());
             Some(head)
         })
+    }
+
+    /// See [`ChunkList::relocate`].
+    pub(super) fn relocate(
+        &mut self,
+        step: &mut RelocationStep<'_>,
+        cursor: &mut ChunkCursor,
+    ) -> bool {
+        self.chunks.relocate(step, cursor)
     }
 
     /// Returns the CLOCK hand to the first chunk.

@@ -3,6 +3,8 @@
 
 use std::ops::{Deref, DerefMut};
 
+use crate::base::relocation::RelocationStep;
+
 /// The items follow a gap of placeholders.
 #[derive(Clone, Debug)]
 pub(super) struct SliceDeque<T> {
@@ -26,6 +28,10 @@ impl<T: Clone> SliceDeque<T> {
         }
         self.gap -= 1;
         self.slots[self.gap] = item;
+    }
+
+    pub(super) fn relocate(&mut self, step: &mut RelocationStep<'_>) {
+        step.relocate_vec(&mut self.slots);
     }
 
     /// Removes an item.

@@ -1,0 +1,59 @@
+//! The reads that other nodes should know of, because those choose which keys are evicted.
+//!
+//! A read is listed only if it changes the key's cell in the [access table](super::access_table),
+//! so a key is listed about once a second. Reads beyond the list's capacity are dropped; a key that
+//! stays in use is listed later.
+
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use crate::base::id::VnodeId;
+use crate::base::time::UnixMs;
+use crate::runtime::lock::Mutex;
+
+use super::Store;
+
+/// Reads between two calls of [`Store::take_unreported_reads`].
+const READS_MAX: usize = 4_096;
+
+/// The reads of a store that wait for their report.
+#[derive(Debug)]
+pub(super) struct UnreportedReads {
+    /// By vnode, whether its reads are listed.
+    is_wanted: Box<[AtomicBool]>,
+    reads: Mutex<Vec<(VnodeId, u64)>>,
+}
+
+impl UnreportedReads {
+    pub(super) fn new(vnodes: u16) -> UnreportedReads {
+        let is_wanted = (0..vnodes).map(|_| AtomicBool::new(false)).collect();
+        UnreportedReads { is_wanted, reads: Mutex::default() }
+    }
+
+    pub(super) fn record(&self, vnode: VnodeId, hash: u64) {
+        if self.is_wanted[vnode.index()].load(Relaxed) {
+            let mut reads = self.reads.lock();
+            if reads.len() < READS_MAX {
+                reads.push((vnode, hash));
+            }
+        }
+    }
+}
+
+impl Store {
+    /// Sets whether the reads of `vnode` are listed for a report.
+    pub fn set_reports_reads(&self, vnode: VnodeId, is_wanted: bool) {
+        self.unreported_reads.is_wanted[vnode.index()].store(is_wanted, Relaxed);
+    }
+
+    /// Takes the vnode and the key hash of each listed read.
+    pub fn take_unreported_reads(&self) -> Vec<(VnodeId, u64)> {
+        std::mem::take(&mut self.unreported_reads.reads.lock())
+    }
+
+    /// Records that another node has served reads of the keys with these hashes.
+    pub fn record_reported_reads(&self, hashes: impl Iterator<Item = u64>, now: UnixMs) {
+        if self.sweep.has_budget() {
+            hashes.take(READS_MAX).for_each(|hash| _ = self.sweep.accesses.record(hash, now));
+        }
+    }
+}
