@@ -123,7 +123,8 @@ def parse(summaries: dict[str, str], commands: Collection[str]) -> Options:
     add("--clients-at", choices=("leader", "follower"), help="linear, etcd: which node (leader)")
     add("--trials", type=count, metavar="N", help="failover: faults of each kind (21, quick: 5)")
     add("--rate", type=count, metavar="N", help="compaction: writes per second (20000)")
-    add("--seconds", type=count, metavar="N", help="compaction: duration (120, quick: 30)")
+    add("--seconds", type=count, metavar="N",
+        help="compaction: duration (120, quick: 30); resident: of each row (600, quick: 10)")
     options = parser.parse_intermixed_args(namespace=Options())
     names = sum(options.subjects, options.only) or DEFAULT_SUBJECTS
     options.subjects = list(summaries if "all" in names else dict.fromkeys(names))

@@ -180,12 +180,14 @@ class Servers:
 
 
 class Kvorum(Servers):
-    """One node, or a cluster with the default N=3 R=1 W=2."""
+    """One node, or a cluster with the default N=3 R=1 W=2. Nodes beyond `nodes` join it."""
 
     def command(self, node: int) -> list[str]:
         ports = enumerate(zip(self.ports, self.peer_ports, strict=True), 1)
         members = ",".join(f"{number}=127.0.0.1:{port}@{peer}" for number, (port, peer) in ports)
-        command = [self.program, "server", "--node-id", str(node + 1), "--members", members]
+        command = [self.program, "server", "--node-id", str(node + 1)]
+        is_initial = node < self.nodes
+        command += ["--members", members] if is_initial else ["--join", f"127.0.0.1:{self.port}"]
         command += ["--port", str(self.ports[node]), "--peer-port", str(self.peer_ports[node])]
         command += ["--secret", "a secret of the bench", "--data-dir", f"{self.dir}/{node + 1}"]
         return command + (["--n", "1", "--w", "1"] if self.nodes == 1 else [])
