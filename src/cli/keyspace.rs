@@ -112,17 +112,20 @@ fn run(what: &str, flags: &ArgMatches) -> io::Result<String> {
         return call_with_retry(address, &words, Duration::ZERO).map(|reply| format_reply(&reply));
     };
     match what {
-        "create" => warn_and_confirm(flags, keyspace_advice::of_pattern(prefix).as_slice())?,
+        "create" => {
+            let mut warnings = Vec::from_iter(keyspace_advice::of_pattern(prefix));
+            warnings.extend(keyspace_advice::of_creation(address, prefix, options));
+            warn_and_confirm(flags, &warnings)?;
+        }
         "drop" => warn_and_confirm(flags, keyspace_advice::of_drop(address, prefix).as_slice())?,
         _ => {}
     }
     let reply = call_with_retry(address, &words, PREFIX_MOVE_TIMEOUT)
         .map_err(|why| keyspace_advice::explain(why, address, prefix, options))?;
-    if what == "create" {
-        let capping = keyspace_advice::of_capping(address, prefix, options);
-        for warning in capping.into_iter().chain(keyspace_advice::of_creation(address, prefix)) {
-            print_error(format_args!("kvorum: warning: {warning}"));
-        }
+    if what == "create"
+        && let Some(warning) = keyspace_advice::of_capping(address, prefix, options)
+    {
+        print_error(format_args!("kvorum: warning: {warning}"));
     }
     Ok(format_reply(&reply))
 }

@@ -37,21 +37,6 @@ impl ListedKeyspace {
         }
     }
 
-    /// The keyspace of `prefix`, and those around it, outermost first.
-    fn fetch_with_outer(
-        address: NodeAddress<'_>,
-        prefix: &str,
-    ) -> Option<(ListedKeyspace, Vec<ListedKeyspace>)> {
-        let mut chain = ListedKeyspace::fetch(address);
-        chain.retain(|one| prefix.as_bytes().starts_with(one.prefix()));
-        Some((chain.pop().filter(|own| own.prefix() == prefix.as_bytes())?, chain))
-    }
-
-    fn is_weaker_than(&self, other: &ListedKeyspace) -> bool {
-        self.level() < other.level()
-            || ["n", "w"].iter().any(|name| self.number(name) < other.number(name))
-    }
-
     fn bytes(&self, name: &str) -> &[u8] {
         map_field(&self.0, name).and_then(RespValue::as_bytes).unwrap_or_default()
     }
@@ -86,9 +71,12 @@ pub(super) fn of_pattern(prefix: &str) -> Option<String> {
 
 /// A warning if the keys with `prefix` have weaker guarantees once their keyspace is dropped.
 pub(super) fn of_drop(address: NodeAddress<'_>, prefix: &str) -> Option<String> {
-    let (own, chain) = ListedKeyspace::fetch_with_outer(address, prefix)?;
+    let mut chain = ListedKeyspace::fetch(address);
+    chain.retain(|one| prefix.as_bytes().starts_with(one.prefix()));
+    let own = chain.pop().filter(|own| own.prefix() == prefix.as_bytes())?;
     let outer = chain.last()?;
-    let is_weaker = outer.is_weaker_than(&own);
+    let is_weaker = outer.level() < own.level()
+        || ["n", "w"].iter().any(|name| outer.number(name) < own.number(name));
     let outer_policy = chain.iter().map(|one| one.bytes("policy")).rfind(|it| !it.is_empty());
     let is_protected = own.bytes("policy") == b"noeviction" && outer_policy != Some(b"noeviction");
     let losses = [
@@ -103,12 +91,30 @@ pub(super) fn of_drop(address: NodeAddress<'_>, prefix: &str) -> Option<String> 
         .then(|| format!("keys with prefix {prefix:?} will follow {outer}: {}", losses.join(", ")))
 }
 
-/// A warning if the keyspace that was just created is weaker than the one that had its keys.
-pub(super) fn of_creation(address: NodeAddress<'_>, prefix: &str) -> Option<String> {
-    let (own, chain) = ListedKeyspace::fetch_with_outer(address, prefix)?;
-    let outer = chain.last().filter(|outer| own.is_weaker_than(outer))?;
-    let (new, old) = (own.describe(), outer.describe());
-    Some(format!("keys with prefix {prefix:?} will have {new} instead of {old}"))
+/// The value of an option of `create`.
+fn option_value<'a>(options: &[&'a str], name: &str) -> Option<&'a str> {
+    Some(options.chunks_exact(2).rfind(|option| option[0].eq_ignore_ascii_case(name))?[1])
+}
+
+/// A warning if `options` give the keys with `prefix` weaker guarantees than they have now.
+pub(super) fn of_creation(
+    address: NodeAddress<'_>,
+    prefix: &str,
+    options: &[&str],
+) -> Option<String> {
+    let mut all = ListedKeyspace::fetch(address).into_iter();
+    let outer = all.rfind(|one| prefix.as_bytes().starts_with(one.prefix()))?;
+    let number = |name| option_value(options, name)?.parse::<i64>().ok();
+    let level = match option_value(options, "level") {
+        Some(name) => ConsistencyLevel::from_name(name.to_lowercase().as_bytes()),
+        // R and W alone give this level at most.
+        None => number("r").or(number("w")).map(|_| ConsistencyLevel::Quorum),
+    };
+    let is_lower = |name| number(name).is_some_and(|asked| asked < outer.number(name));
+    let is_weaker =
+        level.is_some() && level < outer.level() || ["n", "r", "w"].into_iter().any(is_lower);
+    let (new, old) = (options.join(" "), outer.describe());
+    is_weaker.then(|| format!("keys with prefix {prefix:?} will have {new} instead of {old}"))
 }
 
 /// A warning if the keyspace that was just created has a lower N than `options` ask for.
@@ -117,9 +123,9 @@ pub(super) fn of_capping(
     prefix: &str,
     options: &[&str],
 ) -> Option<String> {
-    let asked = options.chunks_exact(2).rfind(|option| option[0].eq_ignore_ascii_case("n"))?;
-    let asked: i64 = asked[1].parse().ok()?;
-    let (own, _) = ListedKeyspace::fetch_with_outer(address, prefix)?;
+    let asked: i64 = option_value(options, "n")?.parse().ok()?;
+    let own =
+        ListedKeyspace::fetch(address).into_iter().find(|it| it.prefix() == prefix.as_bytes())?;
     (own.number("n") < asked).then(|| {
         format!("too few members for N={asked}: until more join, it has {}", own.describe())
     })

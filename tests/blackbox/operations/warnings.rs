@@ -78,7 +78,7 @@ fn keyspace_that_gives_less_than_it_seems_to_is_announced() {
 #[test]
 fn weaker_keyspace_and_restart_with_a_lower_r_are_announced() {
     let mut cluster = Cluster::with(Options::new(3, 3, 2, 2).together().args("--vnodes 16"));
-    let weaker = "will have level eventual (N=3 R=1 W=1) instead of level quorum";
+    let weaker = "will have R 1 W 1 instead of level quorum";
     assert_prints(&cluster, "keyspace create s R 1 W 1", true, &[weaker]);
     cluster.terminate(3);
     cluster.set_contract(1, 2, "--vnodes 16");
