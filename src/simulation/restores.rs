@@ -344,10 +344,10 @@ fn request_that_waited_on_a_frozen_node_changes_nothing() {
                 scope.spawn(|| import_path(path, Destination::Cluster(&target), &mut new_report()));
             thread::sleep(ROUND_TRIP * 4);
             cluster.freeze(3);
-            let first = tool.join().unwrap();
-            assert!(first.is_err(), "the node has answered");
+            let frozen_at = Instant::now();
+            tool.join().unwrap().expect("the tool goes on at another node");
+            assert!(frozen_at.elapsed() > Duration::from_secs(18), "no write has waited");
         });
-        import_path(path, Destination::Cluster(&discover(cluster, 1)), &mut new_report()).unwrap();
         CLIENT_WRITES.iter().for_each(|words| _ = run(cluster, 1, words));
         let consumed = state(cluster, 1).unwrap();
         cluster.resume(3);
@@ -395,7 +395,8 @@ fn import_fails_and_leaves_its_marker_if_another_begins_the_same_key() {
         let why = thread::scope(|scope| {
             let tool = scope.spawn(move || import(target, rdb));
             await_key_in_parts(&cluster);
-            let field = client.call(&["HKEYS", RESTORE_MARKER]).unwrap().lines().remove(0);
+            let field =
+                client.call(&["HKEYS", RESTORE_MARKER]).unwrap().lines()[1].replace([' ', '"'], "");
             client.call(&["HSET", RESTORE_MARKER, &field, "another import"]).unwrap();
             tool.join().unwrap().unwrap_err().to_string()
         });
