@@ -61,8 +61,8 @@
 //! * The bytes are fully initialised before `Block::allocate` returns.
 //! * The address in a LARGE block is that of a `Box<Entry>` that the block owns: it is written only
 //!   in [`Block::large`] and [`Block::defragment`], lent with `&self` or `&mut self`, and freed only
-//!   in the latter and in `Drop`. LARGE is never set in a COLD block, and `record_state_frame` and `record_delta_frame`
-//!   touch other bits.
+//!   in the latter and in `Drop`. LARGE is never set in a COLD block, and `record_state_frame` and
+//!   `record_delta_frame` touch other bits.
 #![allow(unsafe_code)]
 
 use std::alloc::{self, Layout};

@@ -79,7 +79,7 @@ struct CopyQueue {
     /// `None` once it has exceeded `size_max`.
     batch: Mutex<Option<KeyBatch>>,
     size_max: usize,
-    /// How many segments and old collections the reader has taken, and has yet to visit.
+    /// How many segments and old values the reader has taken, and has yet to visit.
     taken: AtomicUsize,
     log: Option<Arc<Log>>,
 }
@@ -264,10 +264,10 @@ impl PointInTime {
         let copied = copied.ok_or_else(|| io::Error::other(OVERRUN))?;
         // These come last: they retain nothing until they change, and may take long.
         let unchanged = KeyBatch { large: mem::take(&mut scanned.large), ..KeyBatch::default() };
-        let taken = scanned.cold.len() + copied.cold.len() + copied.large.len();
+        let taken = scanned.cold.len() + copied.ends.len() + copied.cold.len() + copied.large.len();
         self.copies.taken.store(taken, Ordering::Relaxed);
         let release = || self.copies.taken.fetch_sub(1, Ordering::Relaxed);
-        for (batch, is_retained) in [(scanned, true), (copied, true), (unchanged, false)] {
+        for (batch, is_copied) in [(scanned, false), (copied, true), (unchanged, false)] {
             let mut decode = |bytes: &[u8]| {
                 let decoded = record::decode_with_seed(bytes, self.store.seed);
                 let (key, record) = decoded.map_err(io::Error::other)?;
@@ -276,6 +276,9 @@ impl PointInTime {
             let mut start = 0;
             for end in batch.ends {
                 decode(&batch.records[mem::replace(&mut start, end)..end])?;
+                if is_copied {
+                    release();
+                }
             }
             for (frame, log) in batch.cold.into_iter().zip(self.store.log.iter().cycle()) {
                 let bytes = log.read_pinned(&frame)?;
@@ -285,7 +288,7 @@ impl PointInTime {
             }
             for (key, entry) in batch.large {
                 visit(&key, Record::FullState(entry))?;
-                if is_retained {
+                if is_copied {
                     release();
                 }
             }

@@ -115,3 +115,20 @@ fn reader_fails_once_its_copies_outgrow_their_share_of_the_budget() {
     let why = instant.read(|_, _| Ok(())).expect_err("65 MiB wait");
     assert!(why.to_string().contains("a quarter of maxmemory"), "{why}");
 }
+
+#[test]
+fn copies_that_a_reader_has_taken_are_retained_until_it_has_visited_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Arc::new(started_store(dir.path()));
+    let write_all = || (0..3).for_each(|number| put(&store, VNODES[0], &name(number), b"value"));
+    write_all();
+    let mut instant = PointInTime::begin(&store, &VNODES, NOW);
+    write_all();
+    let (retained, mut seen) = (instant.retained(), Vec::new());
+    let visit = |_: &[u8], _: Record<'_>| {
+        seen.push(retained.is_any());
+        Ok(())
+    };
+    instant.read_copies(visit).unwrap();
+    assert_eq!((seen, retained.is_any()), (vec![true; 3], false));
+}
