@@ -2,7 +2,7 @@
 //! and runs it on a thread of its own, within a share of one core.
 //!
 //! ```text
-//!  resident memory outgrows the data ──► ask the allocator ──► passes, until little is left to gain
+//!  resident memory outgrows the data ──► ask the allocator ──► passes, while they gain enough
 //! ```
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

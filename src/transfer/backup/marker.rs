@@ -92,7 +92,8 @@ impl<'a> RestoreMarker<'a> {
     }
 
     /// Fails if the field has gone since it was set, as by a flush that took keys with it. It is
-    /// then written again, so that the same command can continue. Also fails if another run has set it.
+    /// then written again, so that the same command can continue. Also fails if another run has set
+    /// it.
     pub(in crate::transfer) fn check_present(&self) -> io::Result<()> {
         let mut value = RespValue::Null;
         for _ in 0..LOOKUPS {
