@@ -20,6 +20,9 @@ use super::request::Executor;
 /// limit. Then eviction stops: it would only replace the remaining keys by tombstones.
 const TOMBSTONES_DIVISOR: u64 = 4;
 
+/// An excess of more keys than this is evicted in the background, as after a limit is lowered.
+const BACKLOG_KEYS_MIN: usize = 1_024;
+
 impl Node {
     /// Sets `maxdisk` and the eviction policy of the default keyspace.
     pub(crate) fn set_data_limits(&self, maxdisk: u64, policy: EvictionPolicy) {
@@ -80,6 +83,17 @@ impl Node {
             let memory = (size.memory + room).saturating_sub(memory_excess);
             let limit = EvictionLimit { memory, spills, log_excess };
             store.set_eviction_limit((evicts && !is_stalled).then_some(limit));
+            let is_many =
+                |excess: usize, all: usize| excess > all / size.keys.max(1) * BACKLOG_KEYS_MIN;
+            // Growth of the log shows only here, so at `maxdisk` the batches must pay for all of it.
+            let is_at_maxdisk = spills && log_excess > 0;
+            store.set_eviction_backlog(
+                !is_at_maxdisk
+                    && (is_many(memory_excess, size.memory) || is_many(log_excess, size.log)),
+            );
+            if store.has_eviction_backlog() {
+                self.engine.idle.record_activity();
+            }
             store.set_over_disk_limit(limits.exceeds_disk(log, paged));
             store.track_accesses((has_lru || has_lfu).then_some(size.keys), !has_lru || has_lfu);
         }

@@ -282,6 +282,8 @@ impl Node {
         spawn(async move { ticking.tick_loop().await });
         let watching = self.executor.clone();
         spawn(async move { watching.hedge_loop().await });
+        let evicting = self.executor.clone();
+        spawn(async move { evicting.eviction_loop().await });
         let expiring = self.executor.clone();
         spawn(async move { expiring.expire_loop().await });
         spawn(request::shard::stray_keys::StrayKeyMover::new(self.executor.clone()).run());

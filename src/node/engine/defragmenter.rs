@@ -68,7 +68,7 @@ impl Defragmenter {
             return;
         }
         self.overhead.store(overhead, Relaxed);
-        if self.is_due() {
+        if engine.update_peak() >= GAIN_MIN && self.is_due() {
             let engine = engine.clone();
             *running = thread::spawn("kvorum-defrag", move || engine.defragmenter.run(&engine))
                 .inspect_err(|why| warn!(%why, "cannot start a thread; memory stays fragmented"))

@@ -1,5 +1,5 @@
 //! The task that runs a group's requests which no client's task carries: those that have waited for
-//! a leader or a lock, those whose leader or node is lost, expiry, and eviction for full peers.
+//! a leader or a lock, those whose leader or node is lost, expiry, and eviction.
 //!
 //! It is not the driver's task, because a command may run for long.
 
@@ -21,7 +21,7 @@ use super::store::StoreLoader;
 /// Interval between checks while the group is idle, and no key expires.
 const IDLE_TICK_MS: u64 = 4_000;
 
-/// How long one tick may delete expired keys.
+/// How long one tick may delete expired or evicted keys.
 const EXPIRY_WORK_MAX: Duration = Duration::from_millis(20);
 
 /// Runs until the group is stopped and its requests are answered.
@@ -66,7 +66,7 @@ pub(super) async fn keep_up(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
             next_tick = now.next_tick(TICK_MS);
             group.blocked.renew_promised();
             group.blocked.fire_claim_timers(batch.monotonic);
-            expire(&handle.loader, &mut batch).await;
+            delete_due_keys(&handle.loader, &mut batch).await;
             evict_for_peers(&handle.loader, &mut batch);
             node.finish_overdue(group, now);
         }
@@ -85,7 +85,7 @@ pub(super) async fn keep_up(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
     }
 }
 
-async fn expire(StoreLoader { node, group, .. }: &StoreLoader, batch: &mut Batch) {
+async fn delete_due_keys(StoreLoader { node, group, .. }: &StoreLoader, batch: &mut Batch) {
     let Some(executor) = group.executor() else { return };
     if matches!(group.route(), GroupRoute::Forward(_)) {
         let newest_write: UnixMs = executor.engine.store.ceiling().ms();
@@ -95,8 +95,9 @@ async fn expire(StoreLoader { node, group, .. }: &StoreLoader, batch: &mut Batch
     while group.route() == GroupRoute::Serve && Instant::now() < until {
         node.begin(batch);
         let has_more = executor.router.expire_as_leader(batch, &mut vnodes);
+        let has_evicted = executor.router.evict_backlog_as_leader(batch);
         node.coordinator.flush(batch);
-        if has_more != Some(true) {
+        if has_more != Some(true) && !has_evicted {
             return;
         }
         yield_now().await;

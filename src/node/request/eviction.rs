@@ -2,24 +2,54 @@
 //!
 //! A replica must not drop keys by itself: anti-entropy would restore them, or delete them
 //! everywhere. Each batch evicts before it commits, so the clients that add data pay for it. A
-//! timer evicts for the replicas that are full although their coordinators are not.
+//! timer evicts for the replicas that are full although their coordinators are not. A backlog
+//! that no batch has caused is evicted in short steps, between which clients are served.
+
+use std::time::Duration;
 
 use crate::base::eviction_policy::EvictionPolicy;
 use crate::base::id::VnodeId;
 use crate::node::cluster::Cluster;
 use crate::node::common::batch::Batch;
 use crate::ring::database::name_of;
+use crate::runtime::time::sleep;
 use crate::storage::store::eviction::{EvictOutcome, PolicyLookup, Victim};
 
+use super::Executor;
 use super::quorum::QuorumCoordinator;
 
-/// Victims per batch: a few milliseconds of work. Later batches and the node's timer do the rest.
+/// Victims per batch. Later batches and the node's timer do the rest.
 const VICTIMS_MAX: usize = 4_096;
+
+/// Victims per step of a backlog: a few milliseconds of work.
+const BACKLOG_STEP: usize = 256;
+
+/// The pause between two such steps, and between two checks for a backlog.
+const STEP_PAUSE: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The keys to evict so that full peers get room.
 pub(in crate::node) struct PeerExcess {
     vnodes: Vec<VnodeId>,
     key_count: usize,
+}
+
+impl Executor {
+    /// Evicts the backlogs of the node's own store, forever.
+    pub(in crate::node) async fn eviction_loop(&self) {
+        let (mut batch, mut has_evicted) = (self.batch(), false);
+        loop {
+            sleep(if has_evicted { STEP_PAUSE } else { POLL_INTERVAL }).await;
+            self.engine.idle.wait().await;
+            has_evicted = false;
+            if self.engine.store.has_eviction_backlog() {
+                self.begin(&mut batch);
+                has_evicted = self.coordinator.evict_backlog(&mut batch);
+                // An eviction that is not committed is repeated after a restart.
+                let _ = self.commit_batch(&mut batch).await;
+            }
+        }
+    }
 }
 
 impl QuorumCoordinator {
@@ -31,8 +61,18 @@ impl QuorumCoordinator {
 
     fn evict(&self, batch: &mut Batch) -> bool {
         self.evict_each(batch, |batch, policy_of| {
-            let exceeds = self.engine.store.exceeds_eviction_limit();
+            let store = &self.engine.store;
+            let exceeds = store.exceeds_eviction_limit() && store.exceeds_eviction_backlog();
             exceeds.then(|| self.next_victim(batch, policy_of)).flatten()
+        })
+    }
+
+    /// Evicts one step of the store's backlog. Returns whether it evicted any key.
+    pub(in crate::node) fn evict_backlog(&self, batch: &mut Batch) -> bool {
+        let mut left = BACKLOG_STEP;
+        self.evict_each(batch, |batch, policy_of| {
+            left = left.checked_sub(1).filter(|_| self.engine.store.has_eviction_backlog())?;
+            self.next_victim(batch, policy_of)
         })
     }
 

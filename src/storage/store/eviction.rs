@@ -99,6 +99,8 @@ pub(super) struct EvictionState {
     memory_limit: AtomicUsize,
     spills: AtomicBool,
     log_excess: AtomicIsize,
+    /// With a backlog, the bytes in memory that batches must not exceed; otherwise 0.
+    backlog_level: AtomicUsize,
     /// The number of tombstones, and the approximate size of each. Every measurement corrects them.
     tombstones: AtomicIsize,
     tombstone_size: AtomicUsize,
@@ -251,6 +253,29 @@ impl Store {
         self.eviction.has_limit.load(Relaxed)
     }
 
+    /// Sets whether the present excess is a backlog: too large for the next batch, and left to the
+    /// background.
+    pub fn set_eviction_backlog(&self, is_backlog: bool) {
+        let level = if is_backlog { self.limited_memory() } else { 0 };
+        self.eviction.backlog_level.store(level, Relaxed);
+    }
+
+    /// Whether such a backlog is left, and can be evicted here.
+    pub fn has_eviction_backlog(&self) -> bool {
+        self.eviction.backlog_level.load(Relaxed) > 0 && self.needs_eviction()
+    }
+
+    /// Whether the data has grown beyond the backlog, if there is one.
+    pub fn exceeds_eviction_backlog(&self) -> bool {
+        let memory = self.limited_memory();
+        let level = self.eviction.backlog_level.fetch_min(memory, Relaxed);
+        level == 0 || memory > level
+    }
+
+    fn limited_memory(&self) -> usize {
+        self.data_memory(self.eviction.spills.load(Relaxed))
+    }
+
     /// Whether keys should be evicted now.
     #[inline]
     pub fn needs_eviction(&self) -> bool {
@@ -261,7 +286,7 @@ impl Store {
     pub fn exceeds_eviction_limit(&self) -> bool {
         let state = &self.eviction;
         state.log_excess.load(Relaxed) > 0
-            || self.data_memory(state.spills.load(Relaxed)) > state.memory_limit.load(Relaxed)
+            || self.limited_memory() > state.memory_limit.load(Relaxed)
     }
 
     /// Whether a script holds the lock of `vnode`, perhaps for long.

@@ -354,3 +354,21 @@ fn joining_node_evicts_nothing_from_a_cache_that_fits() {
     fill(&mut client, "page", 1_500..9_000);
     await_bounded(&cluster, 1..5);
 }
+
+#[test]
+fn lowered_limit_is_reached_without_a_client_at_each_level() {
+    for level in ["", "--level linear"] {
+        let args = format!("--maxmemory 64mb --maxmemory-policy allkeys-lru {level}");
+        let cluster = Cluster::with(Options::new(1, 1, 1, 1).together().args(&args));
+        let mut client = cluster.client(1);
+        run(&mut client, "SET ready 1");
+        assert_eq!(try_fill(&mut client, ("key", 0..40_000), 100, &[]), []);
+        run(&mut client, "CONFIG SET maxmemory 2mb");
+        until("the backlog is evicted", SOON, || {
+            match info(&mut client, "stats", "evicted_keys") {
+                24_000..36_000 => Ok(()),
+                evicted => Err(format!("{evicted} keys")),
+            }
+        });
+    }
+}

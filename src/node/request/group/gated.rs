@@ -254,6 +254,13 @@ impl Router {
         }
     }
 
+    /// Evicts one step of the store's backlog, if this replica serves. Returns whether it did.
+    pub(in crate::node) fn evict_backlog_as_leader(&self, batch: &mut Batch) -> bool {
+        self.engine.store.has_eviction_backlog()
+            && self.run_gated(batch, true, |batch| self.coordinator.evict_backlog(batch))
+                == Some(true)
+    }
+
     /// Deletes some expired keys of `vnodes`, by ordinary entries. Returns whether more are due, or
     /// `None` if this replica does not serve.
     pub(in crate::node) fn expire_as_leader(
