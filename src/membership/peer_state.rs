@@ -109,6 +109,11 @@ impl PeerStateMachine {
         self.linked
     }
 
+    /// Whether the peer may be serving, but stays out of the routes until its heartbeats are back.
+    pub fn is_awaiting_heartbeats(&self) -> bool {
+        self.suspicion == Suspicion::Confirmed && (self.is_eligible || !self.reported_ineligible)
+    }
+
     /// Whether going down from `before` to the current status needs a failover. Even a peer that was
     /// still returning may have sent others writes that this node lacks. But one that has said all
     /// along that it lacks data has coordinated nothing, and its links may break again and again.

@@ -291,6 +291,13 @@ impl Cluster {
         peer != self.routes.me() && entry.state.status() == PeerStatus::Down
     }
 
+    /// Whether exchanges with `peer` must wait for its heartbeats. Until then this node neither
+    /// forwards reads to it nor consults it, so they would see its transactions arrive key by key.
+    pub(in crate::node) fn is_awaiting_heartbeats(&self, peer: MemberIndex) -> bool {
+        !self.routes.is_async(peer)
+            && self.members.entries[usize::from(peer)].lock().state.is_awaiting_heartbeats()
+    }
+
     /// Records that `peer` has declared `lost` dead; `too` if in reply to this node. A sync for the
     /// writes of `lost` that only `peer` has is already scheduled.
     pub(in crate::node) fn on_declared_dead(

@@ -653,7 +653,9 @@ impl RepairService {
             return true;
         }
         let node = self.cluster.routes.node(session.peer);
-        if self.cluster.unsettled.read(|pending| pending.fills_locally_first(vnode, node)) {
+        if self.cluster.unsettled.read(|pending| pending.fills_locally_first(vnode, node))
+            || self.cluster.is_awaiting_heartbeats(session.peer)
+        {
             return false;
         }
         if self.replication.waits_for_large_records(session.peer) {

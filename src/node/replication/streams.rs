@@ -239,6 +239,7 @@ impl Replication {
             return false;
         };
         !self.waits_for_large_records(peer)
+            && !self.cluster.is_awaiting_heartbeats(peer)
             && self.cluster.unsettled.read(|pending| pending.can_exchange(node, has_delivered))
     }
 

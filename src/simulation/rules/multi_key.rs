@@ -359,22 +359,25 @@ fn replica_that_has_missed_the_last_mset_of_its_coordinator_shows_no_part_of_it(
     });
 }
 
-/// No node resends it, because later writes have displaced it in the WAL's tail.
+/// No node resends it, because later writes have displaced it in the WAL's tail. The replica's data
+/// links usually return before the heartbeats, while it still coordinates for its own clients.
 #[test]
 fn replica_shows_no_part_of_an_mset_from_a_dropped_backlog() {
     simulate(|| {
-        let (cluster, value) = (&start(3, EVENTUAL, "--stream-backlog-size 1mb"), long_value());
-        let mut reader = read_only_client(cluster, 3);
-        run(cluster, 1, &on_keys("KV.QUORUM W 3 MSET", "old"));
-        cluster.partition(&[3], &[1, 2]);
-        settle();
-        run(cluster, 1, &on_keys("MSET", &value));
-        let mut rng = fastrand::Rng::with_seed(1);
-        let filler = String::from_iter((0..50_000).map(|_| rng.alphanumeric()));
-        run_each(cluster, 1, 0..200, &format!("SET filler {filler}"));
-        cluster.throttle(3, SLOW_RATE);
-        cluster.heal();
-        await_whole(&mut reader, &value);
+        for (node, others) in [(3, [1, 2]), (2, [1, 3]), (1, [2, 3])] {
+            let (cluster, value) = (&start(3, EVENTUAL, "--stream-backlog-size 1mb"), long_value());
+            let mut reader = read_only_client(cluster, node);
+            run(cluster, 1, &on_keys("KV.QUORUM W 3 MSET", "old"));
+            cluster.partition(&[node], &others);
+            settle();
+            run(cluster, others[0], &on_keys("MSET", &value));
+            let mut rng = fastrand::Rng::with_seed(1);
+            let filler = String::from_iter((0..50_000).map(|_| rng.alphanumeric()));
+            run_each(cluster, others[0], 0..200, &format!("SET filler {filler}"));
+            cluster.throttle(node, SLOW_RATE);
+            cluster.heal();
+            await_whole(&mut reader, &value);
+        }
     });
 }
 
