@@ -100,9 +100,10 @@ fn set(cluster: &Cluster, at: usize, from: usize, to: usize) {
     let mut client = cluster.client(at);
     for key in from..to {
         // Two nodes may briefly disagree about a coordinator while they apply a new topology.
+        // One that learns of it from a peer that started with it is ineligible until it has it.
         let reply = until("the coordinator has changed", WITHIN, || {
             match client.call(&["SET", &format!("key:{key}"), &key.to_string()]) {
-                Ok(Value::Error(why)) if why.contains("coordinator is changing") => Err(why),
+                Ok(Value::Error(why)) if why.ends_with("nothing was done") => Err(why),
                 reply => Ok(reply),
             }
         });
