@@ -59,7 +59,7 @@ impl LocalExecutor {
         keys.all(|index| is_in_vnode(request.args[index])).then_some(vnode)
     }
 
-    /// Returns `Err` with the request's cold keys, if it has any.
+    /// Returns `Err` with the request's cold keys, unless it has already waited for the disk.
     pub(super) fn require_hot(
         &self,
         request: &Request<'_>,
@@ -67,8 +67,9 @@ impl LocalExecutor {
         batch: &Batch,
     ) -> Result<(), ColdKeys> {
         let is_mget = || matches!(request.spec.fast_path, FastPath::Get);
-        if loads_on_demand(request)
-            || request.is_multi_key() && (batch.loads_under_locks || !is_mget())
+        if batch.loads_under_locks
+            || loads_on_demand(request)
+            || request.is_multi_key() && !is_mget()
         {
             return Ok(());
         }

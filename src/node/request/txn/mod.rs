@@ -54,6 +54,7 @@ use crate::resp::reply::Reply;
 use crate::ring::keyspace_ring::Ring;
 use crate::ring::slot::slot_of;
 use crate::runtime::lock::MutexGuard;
+use crate::runtime::task::block_in_place;
 use crate::runtime::time::Instant;
 use crate::script::source::ScriptSource;
 use crate::storage::store::cold_read::Tier;
@@ -380,7 +381,7 @@ impl LocalTxn<'_> {
                 return write_watch_digests(txn, request, &mut batch.random, out);
             }
             if unlikely!(txn.has_cold()) {
-                self.require_hot(txn)?;
+                self.require_hot(txn, batch.loads_under_locks)?;
             }
             if owns_ring {
                 txn.allow_any_key();
@@ -436,13 +437,18 @@ impl LocalTxn<'_> {
         }
     }
 
+    /// With `may_load`, the values are loaded here. Outside the locks, making room for one of them
+    /// could spill another every time.
     #[inline(never)]
-    fn require_hot(&self, txn: &TxnGuard<'_>) -> Result<(), ColdKeys> {
+    fn require_hot(&self, txn: &mut TxnGuard<'_>, may_load: bool) -> Result<(), ColdKeys> {
         let is_cold = |one: &&LocatedKey<'_>| {
             txn.read_vnode(one.vnode).is_some_and(|keys| keys.tier(one.key) == Tier::Cold)
         };
         let cold: ColdKeys = self.keys.iter().filter(is_cold).map(|one| one.key.to_vec()).collect();
-        if cold.is_empty() || loads_on_demand(self.request) { Ok(()) } else { Err(cold) }
+        let can_run = cold.is_empty()
+            || loads_on_demand(self.request)
+            || may_load && block_in_place(|| cold.iter().all(|key| txn.load(key).is_ok()));
+        if can_run { Ok(()) } else { Err(cold) }
     }
 }
 
