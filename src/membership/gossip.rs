@@ -87,6 +87,9 @@ const AFTER_PAUSE_MS: u64 = 1_000;
 /// connection takes a backoff and four round trips.
 const FIRST_HEARTBEAT_WAIT_MS: u64 = 10_000;
 
+/// While all is well, other regions get rumours in one of so many rounds.
+const ROUNDS_PER_REMOTE_RUMOUR: u64 = 10;
+
 /// One more witness is required per this many members.
 const MEMBERS_PER_EXTRA_WITNESS: usize = 75;
 
@@ -605,8 +608,22 @@ impl Gossip {
         self.version.counter += 1;
         let message = self.message(wall);
         for at in self.round_targets() {
-            out.push(Effect::Send { to: self.members[at].node, message: message.clone() });
+            let (member, mut message) = (&self.members[at], message.clone());
+            if !self.needs_rumours(member) {
+                message.rumours.clear();
+            }
+            out.push(Effect::Send { to: member.node, message });
         }
+    }
+
+    /// Whether this round's rumours are worth their bytes. A member of a small cluster that suspects
+    /// no other hears them all itself, and a link between regions may be paid by the byte.
+    fn needs_rumours(&self, member: &GossipMember) -> bool {
+        member.region == 0
+            || self.members.len() > self.options.broadcast_max
+            || !member.suspects.is_empty()
+            || self.members.iter().any(|other| other.state != MemberState::Alive)
+            || self.version.counter.is_multiple_of(ROUNDS_PER_REMOTE_RUMOUR)
     }
 
     /// The indices of this round's recipients.
