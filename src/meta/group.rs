@@ -15,6 +15,7 @@
 //! version was committed only on disks that are lost, but other members route by it, the next
 //! version is built on their topology.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::mem;
 use std::sync::Arc;
@@ -563,11 +564,15 @@ impl MetaGroup {
         out.must_persist = true;
     }
 
+    fn has_newest_document(&self) -> bool {
+        self.topology.epoch() <= self.document.epoch() && !self.is_provisional
+    }
+
     /// The base for the next version: the newest topology in use, even if the voters that committed
     /// it have lost their disks.
     fn base_document(&self) -> TopologyDocument {
         let topology = &self.topology;
-        if topology.epoch() <= self.document.epoch() && !self.is_provisional {
+        if self.has_newest_document() {
             return self.document.clone();
         }
         // Addresses may differ from member to member.
@@ -822,8 +827,9 @@ impl MetaGroup {
         // Before the first committed change, a newer topology was installed on purpose; leave it
         // alone.
         let base = match self.document.epoch() {
-            Epoch(0..=1) => self.document.clone(),
-            _ => self.base_document(),
+            Epoch(0..=1) => Cow::Borrowed(&self.document),
+            _ if self.has_newest_document() => Cow::Borrowed(&self.document),
+            _ => Cow::Owned(self.base_document()),
         };
         let next = next_step(&base, &self.reports, MOVING_MAX).or_else(|| {
             // The voters have lost the newest version, so commit it again.

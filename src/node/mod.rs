@@ -344,7 +344,8 @@ impl Node {
         let mut batch = self.executor.batch();
         let mut ticks = Ticker::new(TICK);
         let mut reads = read_reports::ReadReporter::default();
-        for tick in 0u32.. {
+        let mut tick = 0u32;
+        loop {
             ticks.tick().await;
             self.executor.begin(&mut batch);
             self.executor.coordinator.expire_inflight(&mut batch);
@@ -361,11 +362,12 @@ impl Node {
             self.repair.poll_recovery();
             self.repair.poll_idle();
             let is_stats_tick = tick.is_multiple_of(STATS_EVERY_TICKS);
+            let is_resting = self.engine.idle.is_resting();
+            let step = if is_resting && tick.is_multiple_of(2) { 2 } else { 1 };
+            tick = (tick + step) % STATS_EVERY_TICKS;
+            ticks.set_period(TICK * step);
             if is_stats_tick || !self.engine.idle.is_idle() {
-                self.engine.poll_memory();
-                if is_stats_tick || self.engine.has_memory_limit() {
-                    self.engine.poll_fragmentation();
-                }
+                self.engine.poll_memory(is_stats_tick && !is_resting);
                 self.poll_data_limits();
             }
             reads.poll(&self.executor);
@@ -375,7 +377,9 @@ impl Node {
                 self.engine.measure_usage();
                 self.shrink_idle_logs();
                 self.replication.send_keepalives(&self.engine);
-                self.repair.poll_readiness();
+                if !is_resting {
+                    self.repair.poll_readiness();
+                }
                 self.persist_moved_members();
             }
             // On failure, waiting requests are answered at their next deadline.

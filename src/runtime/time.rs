@@ -135,20 +135,20 @@ pub fn timeout<T>(
     timeout_at(Instant::after(limit), work)
 }
 
-/// The tickers whose period is a multiple of this tick together, so their thread wakes once for all.
-const TICK_GRID_NS: u128 = 50_000_000;
+/// The tickers whose period is a multiple of one of these tick together, so their thread wakes once
+/// for all.
+const TICK_GRIDS_NS: [u128; 2] = [100_000_000, 50_000_000];
 
 /// The point of that grid which is nearest to `due`, for such a `period`.
 fn align(due: Instant, period: Duration) -> Instant {
     static ORIGIN: OnceLock<Instant> = OnceLock::new();
     // Simulated nodes share the process, and must not tick in step.
     if_simulated!(due);
-    if !period.as_nanos().is_multiple_of(TICK_GRID_NS) {
-        return due;
-    }
+    let grid = TICK_GRIDS_NS.into_iter().find(|&grid| period.as_nanos().is_multiple_of(grid));
+    let Some(grid) = grid else { return due };
     let origin = *ORIGIN.get_or_init(Instant::now);
-    let steps = ((due - origin).as_nanos() + TICK_GRID_NS / 2) / TICK_GRID_NS;
-    origin + Duration::from_nanos((steps * TICK_GRID_NS) as u64)
+    let steps = ((due - origin).as_nanos() + grid / 2) / grid;
+    origin + Duration::from_nanos((steps * grid) as u64)
 }
 
 /// Ticks at a fixed period, the first time at once. Ticks that are missed are left out.
@@ -163,6 +163,11 @@ impl Ticker {
     pub fn new(period: Duration) -> Ticker {
         let due = Instant::now();
         Ticker { period, due, timer: Box::pin(sleep_until(due)) }
+    }
+
+    /// Changes the period after the next tick.
+    pub fn set_period(&mut self, period: Duration) {
+        self.period = period;
     }
 
     /// Waits for the next tick. Cancel-safe.

@@ -6,7 +6,7 @@
 //! Invariant: the gate also opens once per [`IDLE_INTERVAL`], so a change that is not reported here
 //! only delays work. Failure detection never waits at it.
 
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -17,13 +17,18 @@ use crate::runtime::time::Instant;
 /// How long nothing must change, and how often an idle node's loops run.
 pub(in crate::node) const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Costly loops run in the first so many idle intervals, and then once in so many.
+const SETTLING_INTERVALS: u64 = 2;
+const RESTING_INTERVALS: u64 = 16;
+
 /// Numbers that change whenever there may be new work.
 pub(in crate::node) type ActivityCounters = [u64; 3];
 
 /// Where background loops wait while the node is idle.
 #[derive(Debug, Default)]
 pub(in crate::node) struct IdleGate {
-    is_idle: AtomicBool,
+    /// The intervals that the node has been idle for.
+    idle_intervals: AtomicU64,
     /// The counters at the last poll, and when the current interval began.
     last: Mutex<Option<(ActivityCounters, Instant)>>,
     opened: Notify,
@@ -31,7 +36,13 @@ pub(in crate::node) struct IdleGate {
 
 impl IdleGate {
     pub(in crate::node) fn is_idle(&self) -> bool {
-        self.is_idle.load(SeqCst)
+        self.idle_intervals.load(SeqCst) > 0
+    }
+
+    /// Whether costly checks may be left out, because several have already found nothing new.
+    pub(in crate::node) fn is_resting(&self) -> bool {
+        let intervals = self.idle_intervals.load(SeqCst);
+        intervals > SETTLING_INTERVALS && !intervals.is_multiple_of(RESTING_INTERVALS)
     }
 
     /// Returns at once unless the node is idle.
@@ -39,6 +50,14 @@ impl IdleGate {
         let opened = self.opened.notified();
         if self.is_idle() {
             opened.await;
+        }
+    }
+
+    /// The same for a costly loop, which also waits while the node [rests](Self::is_resting).
+    pub(in crate::node) async fn wait_long(&self) {
+        self.wait().await;
+        while self.is_resting() {
+            self.wait().await;
         }
     }
 
@@ -59,7 +78,10 @@ impl IdleGate {
         if unchanged_since.is_none_or(|since| now - since >= IDLE_INTERVAL) {
             *last = Some((counters, now));
             drop(last);
-            self.is_idle.store(unchanged_since.is_some() && !has_work(), SeqCst);
+            match unchanged_since.is_some() && !has_work() {
+                true => _ = self.idle_intervals.fetch_add(1, SeqCst),
+                false => self.idle_intervals.store(0, SeqCst),
+            }
             self.opened.notify_waiters();
         }
     }
@@ -90,5 +112,15 @@ mod tests {
         assert_eq!([poll(7, 2, false), poll(9, 2, false)], [(true, false), (true, true)]);
         gate.record_activity();
         assert_eq!(poll(9, 2, false), (true, false));
+    }
+
+    #[test]
+    fn resting_node_still_checks_now_and_then_and_after_a_change() {
+        let (gate, start) = (IdleGate::default(), Instant::now());
+        let is_checking = |&nth: &u32| {
+            gate.poll(start + IDLE_INTERVAL * nth, [u64::from(nth / 36); 3], || false);
+            !gate.is_resting()
+        };
+        assert_eq!(Vec::from_iter((0..40).filter(is_checking)), [0, 1, 2, 16, 32, 36, 37, 38]);
     }
 }

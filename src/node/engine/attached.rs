@@ -23,12 +23,12 @@ impl Engine {
         group.set_maxmemory(self.budget.load(Ordering::Relaxed));
         group.set_data_limits(self.data_limits().disk, self.eviction_policy());
         self.attached.write().push(group.clone());
-        self.share_memory();
+        self.share_memory(resident_bytes());
     }
 
     pub(in crate::node) fn detach(&self, group: &Arc<Engine>) {
         self.attached.write().retain(|other| !Arc::ptr_eq(other, group));
-        self.share_memory();
+        self.share_memory(resident_bytes());
     }
 
     /// The engines of the groups.
@@ -61,15 +61,14 @@ impl Engine {
 
     /// Divides `maxmemory` among the stores, and tells each how much of the process's memory the
     /// others do not account for.
-    pub(super) fn share_memory(&self) {
+    pub(super) fn share_memory(&self, resident: u64) {
         let limit = self.budget.load(Ordering::Relaxed) as usize;
         if limit == 0 {
             return;
         }
         let attached = self.attached();
         let stores = attached.iter().map(|group| &group.store).chain([&self.store]);
-        let (used, resident): (usize, _) =
-            (stores.clone().map(|store| store.used()).sum(), resident_bytes());
+        let used: usize = stores.clone().map(|store| store.used()).sum();
         for store in stores {
             let of_others = used.saturating_sub(store.used());
             store.resize_budget(

@@ -226,15 +226,21 @@ impl Engine {
         Ok(())
     }
 
-    /// Reports the process's memory use to the store.
-    pub(in crate::node) fn poll_memory(&self) {
+    /// Reports the process's memory use to the stores and the defragmenter. Without a limit, it is
+    /// measured only if that `is_due`.
+    pub(in crate::node) fn poll_memory(self: &Arc<Engine>, is_due: bool) {
         self.update_peak();
+        if !is_due && !self.has_memory_limit() {
+            return;
+        }
+        let resident = resident_bytes();
+        self.defragmenter.poll(self, resident);
         if self.has_memory_limit() {
             self.store.update_growth_reserve(clock::now());
             self.attached()
                 .iter()
                 .for_each(|group| group.store.update_growth_reserve(clock::now()));
-            self.share_memory();
+            self.share_memory(resident);
         }
     }
 
@@ -251,16 +257,11 @@ impl Engine {
         self.maintenance.compaction.set_node_idle(self.idle.is_idle());
     }
 
-    /// Starts defragmentation if that is due. Call periodically.
-    pub(in crate::node) fn poll_fragmentation(self: &Arc<Engine>) {
-        self.defragmenter.poll(self, resident_bytes());
-    }
-
     /// Starts defragmentation if it may gain anything, although earlier passes have not.
     pub(crate) fn purge_memory(self: &Arc<Engine>) {
         if !self.is_loading() {
             self.defragmenter.reset();
-            self.poll_fragmentation();
+            self.defragmenter.poll(self, resident_bytes());
         }
     }
 

@@ -38,7 +38,7 @@ impl RepairService {
         let (mut pending, mut is_support_recorded, mut reports) = (None, false, 0u64);
         loop {
             sleep(REPORT_INTERVAL).await;
-            self.engine.idle.wait().await;
+            self.engine.idle.wait_long().await;
             if self.engine.is_loading() || self.purges_immediately() {
                 continue;
             }

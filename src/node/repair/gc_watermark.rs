@@ -51,6 +51,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// because an even load affects clients least.
 const PURGE_SPREAD: Duration = Duration::from_millis(CANDIDATE_INTERVAL_MS * 7 / 8);
 
+/// The work after which a pass lets other tasks run.
+const PURGE_SLICE: Duration = Duration::from_millis(1);
+
 /// A tombstone older than this is being held up by some node.
 const OVERDUE_MS: u64 = 10_000;
 
@@ -199,12 +202,13 @@ impl RepairService {
         let mut batch = self.executor.batch();
         loop {
             sleep(POLL_INTERVAL).await;
-            self.engine.idle.wait().await;
+            self.engine.idle.wait_long().await;
             if self.engine.is_loading() || self.purges_immediately() {
                 continue;
             }
             let (mut next_at, uses_authors) =
                 (Instant::now(), self.all_support_author_watermarks());
+            let mut yielded_at = next_at;
             for vnode in self.cluster.vnodes() {
                 next_at += PURGE_SPREAD / u32::from(self.cluster.routes.vnodes());
                 if !self.raise_watermark(vnode, uses_authors) {
@@ -216,6 +220,11 @@ impl RepairService {
                 let _ = self.executor.commit_batch(&mut batch).await;
                 if is_any {
                     sleep_until(next_at).await;
+                }
+                // Checks that purge nothing take time too, and a late pass does not sleep.
+                if yielded_at.elapsed() > PURGE_SLICE {
+                    yield_now().await;
+                    yielded_at = Instant::now();
                 }
             }
         }
