@@ -88,6 +88,11 @@ const INITIAL_RESERVE_DIVISOR: usize = 8;
 const RESERVE_RISE_DIVISOR: usize = 4;
 const RESERVE_FALL_DIVISOR: usize = 64;
 
+/// A cache keeps its values in memory until the process exceeds the budget by this part of it, and
+/// by so many bytes. With a smaller budget than those, spilling would gain too little.
+const CACHE_OVERHEAD_DIVISOR: usize = 8;
+const CACHE_OVERHEAD_BYTES: usize = 32 << 20;
+
 const BUDGET_UNREACHABLE: usize = usize::MAX / 2;
 
 /// The memory budget and the state of the CLOCK sweep.
@@ -98,6 +103,8 @@ pub(in crate::storage) struct SpillState {
     had_budget: AtomicBool,
     /// Bytes of the budget kept free because the process uses more memory than is accounted for.
     reserve: AtomicUsize,
+    /// The same where eviction keeps the budget.
+    cache_reserve: AtomicUsize,
     /// Bytes of the budget kept free for the tables' next growth step.
     growth: AtomicUsize,
     /// The next vnode to sweep.
@@ -123,6 +130,19 @@ impl SpillState {
         budget - free.min(budget / FREE_MAX_DIVISOR)
     }
 
+    /// A cache spills for its resident memory instead of evicting: the excess may be a passing one,
+    /// and a replica cannot evict.
+    fn update_cache_reserve(&self, resident: usize) {
+        let (budget, reserve) = (self.budget(), self.cache_reserve.load(Ordering::Relaxed));
+        let allowed = budget.saturating_add(budget / CACHE_OVERHEAD_DIVISOR + CACHE_OVERHEAD_BYTES);
+        let next = match resident.checked_sub(allowed) {
+            _ if budget <= CACHE_OVERHEAD_BYTES => 0,
+            Some(excess) => reserve + excess / RESERVE_RISE_DIVISOR,
+            None => reserve.saturating_sub((allowed - resident) / RESERVE_FALL_DIVISOR),
+        };
+        self.cache_reserve.store(next.min(budget / RESERVE_MAX_DIVISOR), Ordering::Relaxed);
+    }
+
     pub(super) fn has_budget(&self) -> bool {
         self.budget() > 0
     }
@@ -140,12 +160,17 @@ impl SpillState {
 
 impl Store {
     /// The memory above which values are spilled; 0 if unlimited. Where eviction keeps the budget,
-    /// that is only for what it has not removed yet, and its tombstones displace no values.
+    /// that is only for what it has not removed yet, or if the process is too large all the same.
     fn spill_limit(&self) -> usize {
         match self.eviction.replaces_spilling() && self.sweep.has_budget() {
             true => {
                 let budget = self.sweep.budget();
                 budget.saturating_add(budget / OVERHEAD_DIVISOR + self.eviction.tombstone_bytes())
+                    - self
+                        .sweep
+                        .cache_reserve
+                        .load(Ordering::Relaxed)
+                        .min(budget / FREE_MAX_DIVISOR)
             }
             false => self.sweep.limit(),
         }
@@ -182,7 +207,7 @@ impl Store {
     /// The current limit for blocks and tables, in bytes; 0 if unlimited.
     #[cfg(test)]
     pub(in crate::storage) fn memory_limit(&self) -> usize {
-        self.sweep.limit()
+        self.spill_limit()
     }
 
     /// Adjusts the reserve to the process's resident memory, in bytes. Call periodically.
@@ -206,6 +231,7 @@ impl Store {
             reserve.saturating_sub(low.saturating_sub(resident) / RESERVE_FALL_DIVISOR)
         };
         self.sweep.reserve.store(next.min(budget / RESERVE_MAX_DIVISOR), Ordering::Relaxed);
+        self.sweep.update_cache_reserve(resident);
     }
 
     /// Reserves memory for upcoming table growth. Call periodically.

@@ -23,6 +23,7 @@ use crate::storage::log::tests::sim_disk::SimDisk;
 use crate::storage::log::{Log, LogLayout, Options};
 use crate::storage::store::Store;
 use crate::storage::store::cold_read::{LoadOutcome, ReadMode, Tier};
+use crate::storage::store::eviction::EvictionLimit;
 use crate::value::mutation::{Amount, Expire, Mutation};
 use crate::value::plain_string::PlainString;
 use crate::value::record::{self, Record};
@@ -626,4 +627,18 @@ fn table_growth_is_reserved_in_advance() {
         assert!(ahead < 24.0 && ahead > 10.0, "{ahead} bytes a key at {number} keys");
     }
     assert!(greatest > 13.0, "{greatest}");
+}
+
+#[test]
+fn cache_spills_only_while_its_process_is_too_large() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = started_store(dir.path());
+    store.set_budget(256 << 20);
+    let limit = EvictionLimit { memory: 256 << 20, spills: false, log_excess: 0 };
+    store.set_eviction_limit(Some(limit));
+    let limit_at = |megabytes: u64| {
+        (0..500).for_each(|_| store.record_resident(megabytes << 20));
+        store.memory_limit() >> 20
+    };
+    assert_eq!([310, 350, 300].map(limit_at), [272, 208, 272]);
 }
