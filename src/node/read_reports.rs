@@ -1,7 +1,8 @@
-//! Reports reads to the nodes that evict their keys, so that a key is in use if any node uses it.
+//! Reports reads to the nodes that may evict their keys: a key is in use if any node uses it.
 //!
 //! A vnode's coordinator evicts its keys, and with `HOME any` each region has one. It does not see
-//! the reads at other replicas. Reports are hints: one that is lost costs at most a cache miss.
+//! the reads at other replicas, and its successor has not seen its own. Reports are hints: one that
+//! is lost costs at most a cache miss.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +21,7 @@ type Evictors = SmallVec<[MemberIndex; 4]>;
 /// Sends the reports of one node.
 #[derive(Debug, Default)]
 pub(super) struct ReadReporter {
-    /// By vnode, the peers that evict its keys.
+    /// By vnode, the peers that evict its keys, or would after a failover.
     evictors: Vec<Evictors>,
     /// The version of the routes that those are from; `None` while no policy ranks keys by use.
     routes_version: Option<u64>,
@@ -55,12 +56,10 @@ impl ReadReporter {
 }
 
 fn evictors_of(routes: &RoutingTable, vnode: VnodeId) -> Evictors {
-    let mut peers = Evictors::from_iter(routes.route(vnode).coordinator);
-    if routes.is_home_any(vnode) {
-        let coordinates = |peer| routes.candidate_in(vnode, routes.region(peer)) == Some(peer);
-        let replicas = routes.all_replicas(vnode).iter().copied();
-        peers.extend(replicas.filter(|&peer| routes.is_remote(peer) && coordinates(peer)));
-    }
-    peers.retain(|peer| *peer != routes.me());
-    peers
+    let coordinates = |peer| match routes.is_home_any(vnode) {
+        true => routes.candidate_in(vnode, routes.region(peer)) == Some(peer),
+        false => routes.route(vnode).coordinator == Some(peer),
+    };
+    let peers = routes.all_replicas(vnode).iter().copied().filter(|&peer| peer != routes.me());
+    peers.filter(|&peer| !routes.is_remote(peer) || coordinates(peer)).collect()
 }

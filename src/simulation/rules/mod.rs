@@ -7,6 +7,7 @@ mod data_loss;
 mod disk_stalls;
 mod failover;
 mod hints;
+mod memory_limits;
 mod multi_key;
 mod names;
 mod quorums;

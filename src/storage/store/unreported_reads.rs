@@ -21,20 +21,21 @@ pub(super) struct UnreportedReads {
     /// By vnode, whether its reads are listed.
     is_wanted: Box<[AtomicBool]>,
     reads: Mutex<Vec<(VnodeId, u64)>>,
+    /// Spares the readers of a busy node the lock.
+    is_full: AtomicBool,
 }
 
 impl UnreportedReads {
     pub(super) fn new(vnodes: u16) -> UnreportedReads {
         let is_wanted = (0..vnodes).map(|_| AtomicBool::new(false)).collect();
-        UnreportedReads { is_wanted, reads: Mutex::default() }
+        UnreportedReads { is_wanted, reads: Mutex::default(), is_full: false.into() }
     }
 
     pub(super) fn record(&self, vnode: VnodeId, hash: u64) {
-        if self.is_wanted[vnode.index()].load(Relaxed) {
+        if self.is_wanted[vnode.index()].load(Relaxed) && !self.is_full.load(Relaxed) {
             let mut reads = self.reads.lock();
-            if reads.len() < READS_MAX {
-                reads.push((vnode, hash));
-            }
+            reads.push((vnode, hash));
+            self.is_full.store(reads.len() >= READS_MAX, Relaxed);
         }
     }
 }
@@ -47,7 +48,9 @@ impl Store {
 
     /// Takes the vnode and the key hash of each listed read.
     pub fn take_unreported_reads(&self) -> Vec<(VnodeId, u64)> {
-        std::mem::take(&mut self.unreported_reads.reads.lock())
+        let mut reads = self.unreported_reads.reads.lock();
+        self.unreported_reads.is_full.store(false, Relaxed);
+        std::mem::take(&mut reads)
     }
 
     /// Records that another node has served reads of the keys with these hashes.

@@ -1,0 +1,83 @@
+//! Eviction and spilling under `maxmemory`.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use crate::platform::thread;
+use crate::simulation::seeds::simulate;
+use crate::support::client::Value;
+use crate::support::cluster::Cluster;
+use crate::support::filler::noise;
+
+use super::{EVENTUAL, QUORUM, run, run_each, settle, start};
+
+const CACHE: &str = "--maxmemory 4mb --maxmemory-policy allkeys-lru";
+
+/// The cache holds about 400 of them.
+fn write_pages(cluster: &Cluster, node: usize, numbers: Range<u64>) {
+    let page = |nth| vec![b"SET".to_vec(), format!("{{page}}{nth}").into(), noise(nth, 10_000)];
+    cluster.client(node).pipeline(numbers.map(page)).expect("replies");
+}
+
+/// Overfills the cache through n1, while `reader` reads the used keys.
+fn read_while_filling(cluster: &Cluster, reader: usize) {
+    for first in (0..1_200).step_by(40) {
+        run_each(cluster, reader, 0..20, "GET {page}used:#");
+        write_pages(cluster, 1, first..first + 40);
+        thread::sleep(Duration::from_millis(200));
+    }
+    assert_eq!(run(cluster, 1, "EXISTS {page}0 {page}1 {page}2"), Value::Integer(0));
+}
+
+fn assert_used_keys_are_left(cluster: &Cluster) {
+    // A key loses its access time when one with the same fingerprint is evicted.
+    let is_lost = |nth: &usize| run(cluster, 2, &format!("GET {{page}}used:{nth}")).is_nil();
+    let lost = (0..20).filter(is_lost).count();
+    assert!(lost <= 1, "{lost} of the used keys were evicted");
+}
+
+/// n3 forwards no request to n1, so nothing but its reads shows it that n1 answers again.
+#[test]
+fn coordinator_that_was_slow_evicts_no_key_that_is_read_elsewhere() {
+    simulate(|| {
+        let cluster = &start(3, QUORUM, CACHE);
+        run_each(cluster, 1, 0..20, "SET {page}used:# 1");
+        cluster.stall(&[1], &[3]);
+        run(cluster, 3, "GET {page}used:0");
+        cluster.heal();
+        read_while_filling(cluster, 3);
+        assert_used_keys_are_left(cluster);
+    });
+}
+
+#[test]
+fn successor_evicts_no_key_that_was_read_before_the_failover() {
+    simulate(|| {
+        for (level, reader) in [(EVENTUAL, 1), (QUORUM, 3)] {
+            let cluster = &mut start(3, level, CACHE);
+            run_each(cluster, 1, 0..20, "SET {page}used:# 1");
+            read_while_filling(cluster, reader);
+            cluster.kill(1);
+            settle();
+            write_pages(cluster, 2, 1_200..1_260);
+            assert_used_keys_are_left(cluster);
+        }
+    });
+}
+
+/// Admitting a request spills values, perhaps those that were just loaded for it.
+#[test]
+fn request_runs_although_its_cold_values_displace_each_other() {
+    simulate(|| {
+        for level in [EVENTUAL, QUORUM] {
+            let cluster = &start(3, level, "--maxmemory 1mb");
+            let keys = String::from_iter((0..150).map(|nth| format!(" {{page}}{nth}")));
+            write_pages(cluster, 1, 0..300);
+            let script = "return(#redis.call('MGET',unpack(KEYS)))";
+            assert_eq!(run(cluster, 1, &format!("EVAL {script} 150{keys}")), Value::Integer(150));
+            write_pages(cluster, 1, 150..300);
+            let stored = run(cluster, 1, &format!("BITOP OR {{page}}all{keys}"));
+            assert_eq!(stored, Value::Integer(10_000));
+        }
+    });
+}
