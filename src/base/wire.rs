@@ -5,6 +5,8 @@
 
 use std::fmt;
 
+use bytes::{Bytes, BytesMut};
+
 use smallvec::SmallVec;
 
 /// Why decoding failed. Nothing was changed.
@@ -201,7 +203,7 @@ fn put_long_varint(out: &mut bytes::BytesMut, mut value: u64) {
     out.put_u8(value as u8);
 }
 
-impl WireWrite for bytes::BytesMut {
+impl WireWrite for BytesMut {
     #[inline(always)]
     fn put_varint(&mut self, value: u64) {
         if value < 0x80 { self.put_u8(value as u8) } else { put_long_varint(self, value) }
@@ -347,6 +349,14 @@ impl<'a> Cursor<'a> {
     pub(crate) fn end(self) -> Result<(), WireError> {
         if self.is_empty() { Ok(()) } else { Err(WireError::Malformed("trailing bytes")) }
     }
+}
+
+/// Replaces the first `len` bytes of a large buffer, without making a second copy of the rest.
+pub(crate) fn replace_prefix(buffer: BytesMut, len: usize, prefix: &[u8]) -> BytesMut {
+    let mut bytes = Vec::from(buffer);
+    bytes.reserve_exact(prefix.len().saturating_sub(len));
+    bytes.splice(..len, prefix.iter().copied());
+    Bytes::from(bytes).into()
 }
 
 #[cfg(test)]

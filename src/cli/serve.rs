@@ -35,6 +35,7 @@ use crate::script::engine::STACK_SIZE;
 use crate::server::sockets::{ClientListeners, listen_tcp};
 use crate::server::tls_acceptor::TlsAcceptor;
 use crate::server::{self, Server, linger, output_limit, user_source};
+use crate::storage::allocator::purge_huge_allocations_eagerly;
 use crate::storage::log::disk::local_disk;
 use crate::storage::log::{self, Log, LogLayout};
 use crate::storage::node_state::NodeState;
@@ -76,6 +77,7 @@ pub(crate) fn run_server(mut settings: Settings) -> ExitCode {
              the limit; with --maxmemory 60% it moves values to disk instead"
         );
     }
+    purge_huge_allocations_eagerly();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(settings.threads)
         .event_interval(POLLS_BEFORE_EVENTS)

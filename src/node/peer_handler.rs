@@ -83,11 +83,7 @@ struct LinkReader {
 impl LinkReader {
     /// Call between two messages.
     fn free_large_buffers(&mut self) {
-        let records = &mut self.batch.records;
-        if records.bytes.capacity() > REUSED_SIZE_MAX {
-            records.clear();
-            records.bytes = BytesMut::new();
-        }
+        self.batch.records.free_if_large();
         if self.reply.bytes.capacity() > REUSED_SIZE_MAX {
             self.reply = Reply::default();
         }

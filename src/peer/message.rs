@@ -560,10 +560,7 @@ impl<'a> Message<'a> {
     pub fn encode(&self, out: &mut BytesMut) {
         match *self {
             Message::Rep { vnode, record } => {
-                // Hot path: write the fixed-size header inline.
-                let ([a, b, c, d], [low, high]) =
-                    (frame_size(3 + record.len()), vnode.0.to_le_bytes());
-                out.extend_from_slice(&[a, b, c, d, kind::REP, low, high]);
+                out.extend_from_slice(&rep_header(vnode, record.len()));
                 out.extend_from_slice(record);
             }
             Message::RepDeferred { vnode, size } => {
@@ -830,6 +827,13 @@ pub(super) fn decode_rep(frame: &[u8]) -> Option<(VnodeId, &[u8])> {
         Ok(Message::Rep { vnode, record }) => Some((vnode, record)),
         _ => None,
     }
+}
+
+/// What precedes a record of `size` bytes in the frame of a [`Message::Rep`].
+#[inline]
+pub(crate) fn rep_header(vnode: VnodeId, size: usize) -> [u8; 7] {
+    let ([a, b, c, d], [low, high]) = (frame_size(3 + size), vnode.0.to_le_bytes());
+    [a, b, c, d, kind::REP, low, high]
 }
 
 #[inline]

@@ -21,11 +21,10 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::mem;
-use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use tokio::sync::Notify;
 
 use crate::base::time::MonotonicMs;
@@ -74,17 +73,20 @@ const COALESCE_SIZE_MAX: usize = 32 << 10;
 /// Whole frames.
 enum OutboxFrames<'a> {
     Borrowed(&'a [u8]),
-    Owned(BytesMut),
+    Shared(&'a [Bytes]),
 }
 
-impl Deref for OutboxFrames<'_> {
-    type Target = [u8];
+impl OutboxFrames<'_> {
+    fn pieces(&self) -> impl Iterator<Item = &[u8]> {
+        let (borrowed, owned) = match *self {
+            OutboxFrames::Borrowed(frames) => (Some(frames), &[][..]),
+            OutboxFrames::Shared(pieces) => (None, pieces),
+        };
+        borrowed.into_iter().chain(owned.iter().map(|piece| &piece[..]))
+    }
 
-    fn deref(&self) -> &[u8] {
-        match self {
-            OutboxFrames::Borrowed(frames) => frames,
-            OutboxFrames::Owned(frames) => frames,
-        }
+    fn len(&self) -> usize {
+        self.pieces().map(<[u8]>::len).sum()
     }
 }
 
@@ -291,8 +293,8 @@ impl Outbox {
     }
 
     /// Like `Outbox::append`, for a large run, which is not copied.
-    pub fn append_owned(&self, frames: BytesMut, change_count: u64) -> Result<u64, OutboxError> {
-        self.append_run(OutboxFrames::Owned(frames), change_count, false)
+    pub fn append_shared(&self, pieces: &[Bytes], change_count: u64) -> Result<u64, OutboxError> {
+        self.append_run(OutboxFrames::Shared(pieces), change_count, false)
     }
 
     fn append_run(
@@ -301,10 +303,10 @@ impl Outbox {
         change_count: u64,
         may_wait: bool,
     ) -> Result<u64, OutboxError> {
-        if !self.fits(&frames) {
+        if !frames.pieces().all(|piece| self.fits(piece)) {
             return Err(OutboxError::TooLarge);
         }
-        let (mut queue, is_empty) = (self.queue.lock(), frames.is_empty());
+        let (mut queue, is_empty) = (self.queue.lock(), frames.len() == 0);
         let (was_coalescing, has_pending) = (queue.coalescing_since.is_some(), queue.has_pending());
         let upto = self.append_to(&mut queue, frames, change_count)?;
         queue.update_queue_depth();
@@ -335,7 +337,7 @@ impl Outbox {
         };
         if closed.is_some() {
             if change_count > 0 {
-                stream.append_by_kind(&frames, false);
+                frames.pieces().for_each(|piece| _ = stream.append_by_kind(piece, false));
             }
             return Err(OutboxError::Closed);
         }
@@ -355,7 +357,10 @@ impl Outbox {
         }
         if stream.is_live() {
             return Ok(match frames {
-                OutboxFrames::Owned(frames) => stream.append_owned(frames),
+                OutboxFrames::Shared(pieces) => {
+                    pieces.iter().for_each(|piece| _ = stream.append_owned(piece.clone()));
+                    stream.appended()
+                }
                 OutboxFrames::Borrowed(frames) => {
                     stream.append_buffer(frames.len()).extend_from_slice(frames);
                     stream.commit_appended(change_count)
@@ -363,7 +368,8 @@ impl Outbox {
             });
         }
         *resend_credit += 2 * rate_control::cost(change_count as usize, frames.len());
-        Ok(stream.append_by_kind(&frames, true))
+        frames.pieces().for_each(|piece| _ = stream.append_by_kind(piece, true));
+        Ok(stream.appended())
     }
 
     /// Appends one message; as [`Outbox::append`].

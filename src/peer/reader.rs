@@ -7,11 +7,12 @@
 use std::mem;
 use std::time::Duration;
 
-use bytes::{Buf, BytesMut};
+use bytes::{Buf, BufMut, BytesMut};
 use tokio::io::AsyncReadExt;
 
 use crate::base::id::NodeId;
 use crate::net::stream::StreamReader;
+use crate::runtime::task::yield_now;
 use crate::runtime::time::{Instant, Ticker};
 
 use super::counters::PeerCounters;
@@ -27,8 +28,12 @@ const BUFFER_SIZE: usize = 256 << 10;
 /// Minimum free space for a read.
 const READ_SIZE_MIN: usize = 64 << 10;
 
-/// A buffer that has grown beyond this size is freed once it is empty.
+/// A buffer that has grown beyond this size is freed after its next delivery.
 const RETAINED_SIZE_MAX: usize = 4 << 20;
+
+/// A delivery of more frames takes milliseconds. Clients are served after it, and the next read is
+/// limited to [`READ_SIZE_MIN`].
+const FRAMES_PER_TURN: u64 = 512;
 
 /// The receiving half of one link.
 pub struct LinkReadHalf<'a> {
@@ -58,7 +63,9 @@ impl LinkReadHalf<'_> {
         let mut tick = Ticker::new(self.ping_interval);
         let closed = self.outbox.wait_for_close();
         tokio::pin!(closed);
+        let mut read_max = BUFFER_SIZE;
         loop {
+            let mut space = (&mut buffer).limit(read_max);
             let read = tokio::select! {
                 biased;
                 () = &mut closed => return self.outbox.close_reason().unwrap_or(DownReason::ClosedLocally),
@@ -71,13 +78,14 @@ impl LinkReadHalf<'_> {
                     }
                     continue;
                 }
-                read = socket.read_buf(&mut buffer) => read,
+                read = socket.read_buf(&mut space) => read,
             };
             match read {
                 Ok(0) => return DownReason::Closed,
                 Ok(count) => self.count_read(count),
                 Err(error) => return DownReason::Broken(error.kind()),
             }
+            let frames_before = self.counters.frames_in.read();
             match self.deliver(&mut buffer, stream_seq, started_at) {
                 Ok(DeliveryOutcome { stream_seq: upto, persist, close_reason }) => {
                     stream_seq = upto;
@@ -89,6 +97,11 @@ impl LinkReadHalf<'_> {
                     }
                 }
                 Err(reason) => return reason,
+            }
+            read_max = BUFFER_SIZE;
+            if self.counters.frames_in.read() > frames_before + FRAMES_PER_TURN {
+                read_max = READ_SIZE_MIN;
+                yield_now().await;
             }
         }
     }
@@ -155,10 +168,11 @@ struct DeliveryOutcome {
 }
 
 fn consume(buffer: &mut BytesMut, whole: usize) {
-    if whole < buffer.len() {
+    if buffer.capacity() > RETAINED_SIZE_MAX {
+        let large = mem::replace(buffer, BytesMut::with_capacity(BUFFER_SIZE));
+        buffer.extend_from_slice(&large[whole..]);
+    } else if whole < buffer.len() {
         buffer.advance(whole);
-    } else if buffer.capacity() > RETAINED_SIZE_MAX {
-        *buffer = BytesMut::with_capacity(BUFFER_SIZE);
     } else {
         buffer.clear();
     }

@@ -385,16 +385,18 @@ impl ReplicationStream {
     }
 
     /// Appends frames like [`ReplicationStream::append_buffer`], but without copying large changes.
-    pub fn append_owned(&mut self, frames: BytesMut) -> u64 {
-        let frames = frames.freeze();
+    pub fn append_owned(&mut self, frames: impl Into<Bytes>) -> u64 {
+        let frames: Bytes = frames.into();
+        // A slice keeps all of `frames` in memory, so slices pay only if they are most of them.
+        let long_bytes: usize =
+            FrameIter::new(&mut &frames[..]).map(<[u8]>::len).filter(|&len| len > CHUNK_SIZE).sum();
         let mut rest = &frames[..];
         for frame in FrameIter::new(&mut rest) {
             let change = decode_rep(frame);
             let is_large =
                 self.sends_parts && change.is_some_and(|(_, record)| is_slow_to_merge(record));
-            // A slice keeps all of `frames` in memory, so it pays only for most of them.
-            let is_most = frame.len() > CHUNK_SIZE.max(frames.len() / 2);
-            if !is_large && !is_most {
+            let is_sliced = is_large || frame.len() > CHUNK_SIZE && long_bytes > frames.len() / 2;
+            if !is_sliced {
                 self.append_buffer(frame.len()).extend_from_slice(frame);
                 self.appended += u64::from(change.is_some());
                 continue;

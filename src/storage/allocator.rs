@@ -4,7 +4,7 @@
 //! all of them are free. The controls are those of jemalloc(3).
 #![allow(unsafe_code)]
 
-use std::ffi::{CStr, c_uint};
+use std::ffi::{CStr, CString, c_uint};
 use std::hint::black_box;
 use std::marker::PhantomData;
 use std::ptr::{self, NonNull};
@@ -16,6 +16,9 @@ use crate::base::relocation::RelocationAdvisor;
 
 /// A slab is sparse if more than this part of it is free.
 const SPARSE_DIVISOR: usize = 16;
+
+/// jemalloc has a separate arena for allocations of this size or more.
+const HUGE_SIZE: usize = 8 << 20;
 
 /// A control of jemalloc, whose name is looked up once.
 struct Control {
@@ -57,6 +60,18 @@ static IS_GLOBAL: LazyLock<bool> = LazyLock::new(|| {
         allocated() != before
     }
 });
+
+/// Has freed allocations of [`HUGE_SIZE`] return to the system at once. The background thread would
+/// come only after the next copy of a large value has been made. `None` with another allocator.
+pub fn purge_huge_allocations_eagerly() -> Option<()> {
+    IS_GLOBAL.then_some(())?;
+    let huge = black_box(Vec::<u8>::with_capacity(HUGE_SIZE));
+    // SAFETY: jemalloc has allocated the pointer, and the control is an `unsigned`.
+    let arena: c_uint = unsafe { Control::find(c"arenas.lookup")?.call(huge.as_ptr()) }?;
+    let decay = Control::find(&CString::new(format!("arena.{arena}.dirty_decay_ms")).ok()?)?;
+    // SAFETY: the control is an `ssize_t`.
+    unsafe { decay.call::<isize, isize>(0) }.map(drop)
+}
 
 /// The allocator's totals, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use smallvec::SmallVec;
 
 use crate::base::hash::Digest;
@@ -17,9 +17,10 @@ use crate::base::limits::{
     FORWARD_SIZE_MAX, KEY_SIZE_MAX, PEER_FRAME_SIZE_MAX, WHOLE_COLLECTION_SIZE_MAX,
 };
 use crate::base::time::{MonotonicMs, UnixMs};
+use crate::base::wire::replace_prefix;
 use crate::coordinator::blocked_queue::WaiterId;
 use crate::coordinator::tally::AckTally;
-use crate::peer::message::{FwdStatus, Message, PUBLISH_TO_ALL};
+use crate::peer::message::{FwdStatus, Message, PUBLISH_TO_ALL, rep_header};
 use crate::storage::log::CommitPoint;
 use crate::value::record::{encode_txn, is_dependent};
 
@@ -145,6 +146,8 @@ pub(in crate::node) const REUSED_SIZE_MAX: usize = 4 << 20;
 /// The frames that a batch sends to one peer.
 #[derive(Debug, Default)]
 pub(in crate::node) struct OutgoingFrames {
+    /// Runs of frames that precede `frames`.
+    pub(in crate::node) closed: Vec<Bytes>,
     pub(in crate::node) frames: BytesMut,
     pub(in crate::node) reps: u64,
     pub(in crate::node) waits: Vec<AckWait>,
@@ -162,6 +165,16 @@ impl OutgoingFrames {
     pub(in crate::node) fn replicate(&mut self, vnode: VnodeId, record: &[u8]) {
         Message::Rep { vnode, record }.encode(&mut self.frames);
         self.reps += 1;
+    }
+
+    /// The same for a large write, whose frame is shared with the other peers.
+    pub(in crate::node) fn replicate_shared(&mut self, frame: &Bytes) {
+        self.closed.extend([std::mem::take(&mut self.frames).freeze(), frame.clone()]);
+        self.reps += 1;
+    }
+
+    pub(in crate::node) fn is_empty(&self) -> bool {
+        self.frames.is_empty() && self.closed.is_empty()
     }
 }
 
@@ -207,9 +220,28 @@ impl CommandRecords {
         (self.has_dependent, self.is_txn) = (false, false);
     }
 
+    /// Clears the records if their buffer is too large to be reused, and frees it.
+    pub(in crate::node) fn free_if_large(&mut self) {
+        if self.bytes.capacity() > REUSED_SIZE_MAX {
+            self.clear();
+            self.bytes = BytesMut::new();
+        }
+    }
+
+    /// Bytes of all records, also after [`CommandRecords::take_frame`].
+    pub(in crate::node) fn size(&self) -> usize {
+        self.ends.last().copied().unwrap_or(0)
+    }
+
+    /// Turns the only record into the frame that replicates it. It cannot be read here afterwards.
+    pub(in crate::node) fn take_frame(&mut self, vnode: VnodeId) -> Bytes {
+        let header = rep_header(vnode, self.bytes.len());
+        replace_prefix(std::mem::take(&mut self.bytes), 0, &header).freeze()
+    }
+
     /// Ends a record: everything appended since the previous one.
     pub(in crate::node) fn end_record(&mut self) {
-        let start = self.ends.last().copied().unwrap_or(0);
+        let start = self.size();
         self.has_dependent |= is_dependent(&self.bytes[start..]);
         self.ends.push(self.bytes.len());
     }
@@ -306,8 +338,8 @@ pub struct Batch {
     pub(crate) is_barrier: bool,
     /// Whether the current request has waited for locked slots, and is next.
     pub(in crate::node) has_lock_turn: bool,
-    /// Whether a multi-key command loads cold values under its locks. Otherwise values that do not
-    /// fit in memory together might be spilled again before every attempt.
+    /// Whether a request of several keys loads cold values under its locks. Otherwise values that do
+    /// not fit in memory together might be spilled again before every attempt.
     pub(in crate::node) loads_under_locks: bool,
     /// What must be in the WAL before the batch's output is sent.
     pub(in crate::node) commit: CommitPoint,
@@ -327,7 +359,7 @@ pub struct Batch {
 impl Batch {
     /// Frees the buffers that large requests have grown. Nothing may be waiting to be sent.
     pub fn release_buffers(&mut self) {
-        debug_assert!(self.outgoing.iter().all(|peer| peer.frames.is_empty()));
+        debug_assert!(self.outgoing.iter().all(OutgoingFrames::is_empty));
         self.records = CommandRecords::default();
         self.outgoing = OutgoingByPeer::default();
     }

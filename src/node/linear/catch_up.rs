@@ -28,7 +28,7 @@ use crate::storage::log::segment::{lane_dir, segment_name};
 
 use super::copy_message::{CopyChunk, CopyMessage, CopyOffset, FilePiece};
 use super::files::{GroupFiles, sync_dir};
-use super::link::{GroupChannel, GroupLinks, Urgency};
+use super::link::{GroupChannel, GroupLinks, PartWriter, Urgency};
 use super::stored::{PlacedSeal, find_seal, read_entries};
 
 /// Bytes of entries, or of a file, in one message.
@@ -182,8 +182,9 @@ impl LaneCopies {
             let send = move || match reads.into_iter().map(read_piece).collect() {
                 Ok(pieces) => {
                     let chunk = CopyMessage::Chunk(CopyChunk { at, files, pieces });
-                    let encode = |out: &mut Vec<u8>| chunk.encode(out);
-                    links.send(to, group, GroupChannel::Copy, Urgency::Immediate, encode);
+                    let frames =
+                        PartWriter::encode(group, GroupChannel::Copy, |out| chunk.encode(out));
+                    links.send(to, &frames, Urgency::Immediate);
                 }
                 Err(why) => warn!(%to, %why, "cannot read a segment for a follower's copy"),
             };
@@ -267,8 +268,10 @@ async fn fetch_files(
         (log_dir.join(lane_dir(0)), Some(CopyOffset { last, file: 0, offset: 0 }));
     while let Some(at) = next {
         let request = || {
-            let encode = |out: &mut Vec<u8>| CopyMessage::Request(at).encode(out);
-            links.send(from, group, GroupChannel::Copy, Urgency::Immediate, encode);
+            let frames = PartWriter::encode(group, GroupChannel::Copy, |out| {
+                CopyMessage::Request(at).encode(out)
+            });
+            links.send(from, &frames, Urgency::Immediate);
         };
         let chunk = receive_chunk(at, request, &mut received).await?;
         let size = chunk.pieces.iter().map(|piece| piece.bytes.len() as u64).sum();

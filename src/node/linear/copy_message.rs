@@ -45,7 +45,7 @@ pub(super) enum CopyMessage {
 }
 
 impl CopyMessage {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+    pub(super) fn encode(&self, out: &mut impl WireWrite) {
         let (CopyMessage::Request(at) | CopyMessage::Chunk(CopyChunk { at, .. })) = self;
         out.put_u8(u8::from(matches!(self, CopyMessage::Chunk(_))));
         put_log_id(out, at.last);

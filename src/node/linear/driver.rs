@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::sync::oneshot;
 use tracing::{error, info};
 
@@ -41,7 +42,7 @@ use crate::storage::store::point_in_time::PointInTime;
 
 use super::catch_up::{CopyOffer, LaneCopies, read_stored};
 use super::copy_message::CopyMessage;
-use super::link::{GroupChannel, GroupLinks, Urgency};
+use super::link::{GroupChannel, GroupLinks, PartWriter, Urgency};
 use super::store::{GroupStore, StoreLoader};
 use super::stored::PlacedSeal;
 use super::view::GroupView;
@@ -476,10 +477,10 @@ impl GroupDriver {
     }
 
     async fn apply_all(&mut self, effects: Vec<Effect>) {
-        let mut effects = effects.into_iter();
+        let (mut effects, mut last_sent) = (effects.into_iter(), None);
         while let Some(effect) = effects.next() {
             let is_persist = matches!(effect, Effect::Persist(_));
-            self.apply(effect).await;
+            self.apply(effect, &mut last_sent).await;
             if is_persist && self.has_state_error {
                 let now = (self.links.clock.now(), clock::now());
                 return self
@@ -488,7 +489,8 @@ impl GroupDriver {
         }
     }
 
-    async fn apply(&mut self, effect: Effect) {
+    /// Followers that get the same message share the frames of the one that was `last_sent`.
+    async fn apply(&mut self, effect: Effect, last_sent: &mut Option<(Message, Bytes)>) {
         match effect {
             Effect::Persist(state) => self.persist(state).await,
             _ if self.handle.is_stopped.load(Ordering::Acquire) => {}
@@ -500,8 +502,14 @@ impl GroupDriver {
                     true => Urgency::Coalesced,
                     false => Urgency::Immediate,
                 };
-                let encode = |out: &mut Vec<u8>| message.encode(out);
-                self.links.send(to, group, GroupChannel::Replica, urgency, encode);
+                let frames = match last_sent.take() {
+                    Some((last, frames)) if last == message => frames,
+                    _ => {
+                        PartWriter::encode(group, GroupChannel::Replica, |out| message.encode(out))
+                    }
+                };
+                self.links.send(to, &frames, urgency);
+                *last_sent = Some((message, frames));
             }
             Effect::ReadStored(to, after) => {
                 let Some(log) = self.store.as_ref().map(|store| store.log.clone()) else { return };

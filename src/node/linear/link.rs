@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 
 use crate::base::id::NodeId;
 use crate::base::time::MonotonicMs;
@@ -25,7 +25,7 @@ use crate::ring::topology::groups::GroupId;
 use crate::runtime::lock::Mutex;
 
 /// Longer messages are sent in parts, since an entry may exceed the frame size.
-const PART_SIZE: usize = 16 << 20;
+const PART_SIZE: usize = 4 << 20;
 
 /// A longer message is dropped.
 const MESSAGE_SIZE_MAX: usize = u32::MAX as usize;
@@ -44,6 +44,52 @@ pub(super) enum GroupChannel {
 pub(super) enum Urgency {
     Immediate,
     Coalesced,
+}
+
+/// Cuts a message into frames while it is encoded.
+pub(super) struct PartWriter {
+    frames: BytesMut,
+    /// The next frame's body; the first `head` bytes are its group and kind.
+    body: Vec<u8>,
+    head: usize,
+}
+
+impl PartWriter {
+    /// The frames of the message that `encode` writes.
+    pub(super) fn encode(
+        group: GroupId,
+        channel: GroupChannel,
+        encode: impl FnOnce(&mut PartWriter),
+    ) -> Bytes {
+        let mut body = Vec::with_capacity(128);
+        body.put_varint(group.0);
+        body.put_u8(PART);
+        let mut writer = PartWriter { frames: BytesMut::new(), head: body.len(), body };
+        encode(&mut writer);
+        writer.body[writer.head - 1] = channel as u8;
+        writer.end_frame();
+        writer.frames.freeze()
+    }
+
+    fn end_frame(&mut self) {
+        Message::Linear { body: &self.body }.encode(&mut self.frames);
+        self.body.truncate(self.head);
+    }
+}
+
+impl WireWrite for PartWriter {
+    fn put(&mut self, mut bytes: &[u8]) {
+        while let Some((part, rest)) = bytes.split_at_checked(PART_SIZE - self.body.len()) {
+            if self.frames.is_empty() {
+                // Growing later would copy them.
+                self.frames.reserve(rest.len() + 2 * PART_SIZE);
+            }
+            self.body.extend_from_slice(part);
+            self.end_frame();
+            bytes = rest;
+        }
+        self.body.extend_from_slice(bytes);
+    }
 }
 
 /// The groups' view of the links.
@@ -72,42 +118,16 @@ impl GroupLinks {
         }
     }
 
-    /// Sends the message that `encode` writes. It is dropped if there is no link, or no space.
-    pub(super) fn send(
-        &self,
-        to: NodeId,
-        group: GroupId,
-        channel: GroupChannel,
-        urgency: Urgency,
-        encode: impl FnOnce(&mut Vec<u8>),
-    ) {
-        let Some(link) =
-            self.cluster.routes.index(to).and_then(|peer| self.replication.outbox(peer))
-        else {
-            return;
-        };
-        let mut body = Vec::with_capacity(128);
-        body.put_varint(group.0);
-        body.put_u8(channel as u8);
-        let head = body.len();
-        encode(&mut body);
-        if body.len() <= PART_SIZE {
-            let mut frame = BytesMut::new();
-            Message::Linear { body: &body }.encode(&mut frame);
-            let _ = match urgency {
-                Urgency::Immediate => link.append(&frame, 0),
-                Urgency::Coalesced => link.append_coalesced(&frame, 0),
-            };
-            return;
-        }
+    /// Sends the frames of a message. It is dropped if there is no link, or no space.
+    pub(super) fn send(&self, to: NodeId, frames: &Bytes, urgency: Urgency) {
+        let peer = self.cluster.routes.index(to);
+        let Some(link) = peer.and_then(|peer| self.replication.outbox(peer)) else { return };
         // One append, so that the parts are consecutive, and all are sent or none.
-        let (mut frames, count) = (BytesMut::new(), (body.len() - head).div_ceil(PART_SIZE));
-        for (nth, bytes) in (1..).zip(body[head..].chunks(PART_SIZE)) {
-            let kind = if nth == count { channel as u8 } else { PART };
-            Message::Linear { body: &[&body[..head - 1], &[kind], bytes].concat() }
-                .encode(&mut frames);
-        }
-        let _ = link.append_owned(frames, 0);
+        let _ = match urgency {
+            _ if frames.len() > PART_SIZE => link.append_shared(std::slice::from_ref(frames), 0),
+            Urgency::Immediate => link.append(frames, 0),
+            Urgency::Coalesced => link.append_coalesced(frames, 0),
+        };
     }
 
     /// Calls `deliver` if `body` completes a message.

@@ -95,14 +95,16 @@ impl Replication {
         let mut stream = state.stream.lock();
         let appended = match &mut stream.parked {
             Some(parked) => {
+                outgoing.closed.iter().for_each(|frames| _ = parked.append_by_kind(frames, false));
                 parked.append_by_kind(&outgoing.frames, false);
                 Err(OutboxError::Closed)
             }
             None => state.outbox().map_or(Err(OutboxError::Closed), |link| {
                 let (is_long, reps) = (outgoing.frames.len() > LARGE_RECORD_SIZE, outgoing.reps);
                 match outgoing.is_awaited {
-                    _ if is_long && reps > 0 => {
-                        link.append_owned(std::mem::take(&mut outgoing.frames), reps)
+                    _ if is_long || !outgoing.closed.is_empty() => {
+                        outgoing.closed.push(std::mem::take(&mut outgoing.frames).freeze());
+                        link.append_shared(&outgoing.closed, reps)
                     }
                     true => link.append(&outgoing.frames, reps),
                     false => link.append_coalesced(&outgoing.frames, reps),

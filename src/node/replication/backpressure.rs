@@ -186,10 +186,20 @@ impl Replication {
         }
     }
 
-    /// Sends a status message to peers with deferred requests, so that these do not time out.
+    /// Keeps the requests of `requester` from timing out, because one has turned out to be a large
+    /// write. Its size may show only here, as with the removal of many elements.
+    pub(in crate::node) fn keep_alive_until(&self, requester: MemberIndex, until: MonotonicMs) {
+        self.peers[usize::from(requester)].keepalive_until_ms.fetch_max(until.0, Ordering::Relaxed);
+    }
+
+    /// Sends a status message to peers with deferred or large requests, so that these do not time
+    /// out.
     pub(in crate::node) fn send_keepalives(&self, engine: &Engine) {
         for peer in self.cluster.peers() {
-            if self.peers[usize::from(peer)].deferred.load(Ordering::Relaxed) > 0 {
+            let state = &self.peers[usize::from(peer)];
+            if state.deferred.load(Ordering::Relaxed) > 0
+                || state.keepalive_until_ms.load(Ordering::Relaxed) > self.cluster.monotonic_now().0
+            {
                 self.send_status(peer, engine);
             }
         }

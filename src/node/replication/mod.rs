@@ -63,8 +63,10 @@ struct PeerReplication {
     status_lock: Mutex<()>,
     /// Number of its requests deferred here by backpressure.
     deferred: AtomicUsize,
-    /// When it last replied to anything, in Unix milliseconds.
+    /// When it last replied to anything, on the monotonic clock.
     last_reply_ms: AtomicU64,
+    /// Until when a large write that it has forwarded may take.
+    keepalive_until_ms: AtomicU64,
     /// When it last acknowledged writes, in Unix milliseconds.
     last_ack_ms: AtomicU64,
 }
@@ -85,6 +87,7 @@ impl PeerReplication {
             status_lock: Mutex::default(),
             deferred: AtomicUsize::new(0),
             last_reply_ms: AtomicU64::new(0),
+            keepalive_until_ms: AtomicU64::new(0),
             last_ack_ms: AtomicU64::new(0),
         }
     }

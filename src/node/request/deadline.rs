@@ -20,6 +20,12 @@ const DIVERGENCE_TIMEOUT_MS: u32 = 60_000;
 /// What each hop is charged, because no node can measure the time that a request spent on a link.
 const HOP_MS: u32 = 20;
 
+/// The time that `size` bytes get beyond the request timeout: half a second per MiB, because a
+/// collection is merged element by element.
+pub(super) const fn extra_time_ms(size: usize) -> u32 {
+    (size >> 11) as u32
+}
+
 impl LocalExecutor {
     /// The deadline for a round trip of `size` bytes to other nodes.
     pub(super) fn deadline(&self, batch: &Batch, size: usize) -> MonotonicMs {
@@ -40,10 +46,9 @@ impl LocalExecutor {
         }
     }
 
-    /// How long to wait for other nodes. Adds half a second per MiB, because a collection is merged
-    /// element by element.
+    /// How long to wait for other nodes.
     fn timeout_ms(&self, size: usize) -> u32 {
-        self.request_timeout_ms.saturating_add((size >> 11) as u32)
+        self.request_timeout_ms.saturating_add(extra_time_ms(size))
     }
 
     /// The deadline for a peer's part of this request, which has `size` bytes.

@@ -316,6 +316,7 @@ impl Forwarder {
             request: &batch.records.bytes,
         };
         batch.outgoing.to(peer).send(&message);
+        batch.records.free_if_large();
         self.metrics.forwarded.bump();
         RequestOutcome::Pending
     }

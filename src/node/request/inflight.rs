@@ -219,7 +219,7 @@ impl QuorumCoordinator {
         };
         let mut again = false;
         for peer in 0..batch.outgoing.len() {
-            if !batch.outgoing[peer].frames.is_empty() {
+            if !batch.outgoing[peer].is_empty() {
                 again |= !self.send(batch, peer as MemberIndex, &keys);
             }
         }
@@ -253,6 +253,7 @@ impl QuorumCoordinator {
             self.on_acks_lost(batch, peer, &lost);
             self.inflight.on_forwards_lost(batch, peer);
         }
+        outgoing.closed.clear();
         outgoing.frames.clear();
         if outgoing.frames.capacity() > REUSED_SIZE_MAX {
             outgoing.frames = Default::default();

@@ -270,8 +270,7 @@ impl Run {
         let (candidates, replicas) =
             router.coordinator.replicate(batch, vnode, &[], Some(waiter), w.0);
         let (peers, is_joint) = (candidates.count_ones() as usize, replicas.is_joint());
-        let (confirmation, size) =
-            (Confirmation::Acks { w: w.0, peers }, batch.records.bytes.len());
+        let (confirmation, size) = (Confirmation::Acks { w: w.0, peers }, batch.records.size());
         let deadline = router.local.deadline(batch, size);
         let outcome = if !is_joint
             && self.can_join(batch, confirmation)

@@ -416,6 +416,9 @@ impl Session {
                     self.drain(&mut out);
                 }
                 reason = self.run_batch(server, &mut input, &mut scanner, &mut out);
+                if input_size > REUSE_SIZE_MAX && input.len() <= READ_SIZE {
+                    input = BytesMut::from(&input[..]);
+                }
                 server
                     .node
                     .executor
@@ -432,9 +435,6 @@ impl Session {
                 }
                 if reason == StopReason::Drained && self.exceeds_query_buffer(input.len()) {
                     reason = StopReason::Close;
-                }
-                if input.is_empty() && input_size > REUSE_SIZE_MAX {
-                    input = BytesMut::with_capacity(READ_SIZE);
                 }
                 continue;
             }

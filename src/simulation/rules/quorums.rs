@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::platform::thread;
+use crate::platform::{Instant, thread};
 use crate::simulation::seeds::simulate;
 use crate::support::client::{Client, Value};
 use crate::support::cluster::Cluster;
@@ -130,24 +130,38 @@ fn write_that_overtakes_a_missed_one_does_not_remove_it() {
     });
 }
 
-/// n3 forwards no request to n1, so nothing but its reads shows it that n1 answers again.
+/// All streams share the frame of a large write. n3 gets the second round from its backlog.
 #[test]
-fn coordinator_that_was_slow_evicts_no_key_that_is_read_elsewhere() {
+fn large_writes_keep_their_place_among_small_ones_in_every_stream() {
     simulate(|| {
-        let cluster = &start(3, QUORUM, "--maxmemory 4mb --maxmemory-policy allkeys-lru");
-        run_each(cluster, 1, 0..20, "SET used:# 1");
-        cluster.stall(&[1], &[3]);
-        run(cluster, 3, "GET used:0");
-        cluster.heal();
-        let page = |nth| vec![b"SET".to_vec(), format!("page:{nth}").into(), noise(nth, 10_000)];
-        for first in (0..1_200).step_by(40) {
-            run_each(cluster, 3, 0..20, "GET used:#");
-            cluster.client(1).pipeline((first..first + 40).map(page)).expect("replies");
-            thread::sleep(Duration::from_millis(200));
+        let cluster = &start(3, EVENTUAL, "");
+        for round in 0..2 {
+            let set = |(nth, size)| {
+                vec![b"SET".to_vec(), format!("key:{round}:{nth}").into(), noise(nth, size)]
+            };
+            let writes = (0..).zip([10, 5 << 20, 10, 17 << 20, 5 << 20, 10]).map(set);
+            assert_eq!(cluster.client(1).pipeline(writes).expect("replies"), vec![Value::ok(); 6]);
+            cluster.heal();
+            await_equal(cluster);
+            cluster.partition(&[1], &[3]);
         }
-        assert_eq!(run(cluster, 1, "EXISTS page:0 page:1 page:2"), Value::Integer(0));
-        // A key loses its access time when one with the same fingerprint is evicted.
-        let is_lost = |nth: &usize| run(cluster, 1, &format!("GET used:{nth}")).is_nil();
-        assert!((0..20).filter(is_lost).count() <= 1);
+        assert!(!cluster.log_text(3).contains("sequence mismatch"));
+    });
+}
+
+/// The request is short, so n2 cannot know that its record takes seconds to reach n3.
+#[test]
+fn forwarded_write_with_a_large_record_does_not_time_out() {
+    simulate(|| {
+        for level in [EVENTUAL, QUORUM] {
+            let cluster = &start(3, level, "");
+            let stored = cluster.client(1).call(&[b"SET", b"key", &noise(1, 12 << 20)[..]]);
+            assert_eq!(stored.expect("a reply"), Value::ok());
+            settle();
+            cluster.throttle(3, 3 << 20);
+            let began = Instant::now();
+            assert_eq!(try_run(cluster, 2, "KV.QUORUM W 3 EXPIRE key 100"), Value::Integer(1));
+            assert!(began.elapsed() > Duration::from_secs(3), "the record was small");
+        }
     });
 }

@@ -11,6 +11,9 @@ use super::frame::FrameKind;
 use super::position::LogPosition;
 use super::prewrite::PrewrittenFrame;
 
+/// A larger frame is written at once, so that its buffer is freed before its block is allocated.
+const BUFFERED_SIZE_MAX: u32 = 16 << 20;
+
 impl Log {
     /// Appends a frame to its vnode's lane, where it is buffered until written. The caller holds
     /// the vnode's lock.
@@ -21,8 +24,17 @@ impl Log {
         write: impl FnOnce(&mut BytesMut),
     ) -> LogPosition {
         let (position, end) = self.lane_of(vnode).append(kind, vnode, write);
-        self.appended[vnode.index()].store(end, Ordering::Release);
+        self.on_appended(vnode, position, end);
         position
+    }
+
+    #[inline]
+    fn on_appended(&self, vnode: VnodeId, position: LogPosition, end: u64) {
+        self.appended[vnode.index()].store(end, Ordering::Release);
+        if end as u32 - position.offset > BUFFERED_SIZE_MAX {
+            // After an error the frame stays in memory, and the commit reports it.
+            let _ = self.lane_of(vnode).write_out(&self.core.context, end, false);
+        }
     }
 
     /// The same for the frame that `write` encodes and returns the size of, if it is no new change:
@@ -34,8 +46,9 @@ impl Log {
     ) -> LogPosition {
         let lane = self.lane_of(vnode);
         let (next_size, mut buffer) = (lane.next_size(), lane.buffer.lock());
-        let position = buffer.append(next_size, write);
-        self.appended[vnode.index()].store(buffer.end(), Ordering::Release);
+        let (position, end) = (buffer.append(next_size, write), buffer.end());
+        drop(buffer);
+        self.on_appended(vnode, position, end);
         position
     }
 

@@ -6,6 +6,7 @@ use bytes::BytesMut;
 
 use crate::base::branch_hint::cold_path;
 use crate::base::id::VnodeId;
+use crate::base::wire::replace_prefix;
 
 use super::frame::{self, FrameKind};
 use super::position::{LogPosition, pack_position};
@@ -120,10 +121,16 @@ impl LaneBuffer {
     /// Starts the next segment with the bytes from `start` on.
     #[cold]
     fn move_to_next_segment(&mut self, start: usize, next_size: u32) {
-        let moved = BytesMut::from(&self.bytes[start..]);
+        // Either part may be a large value, so only the shorter one is copied.
+        let (moved, skipped) = if start < self.bytes.len() / 2 {
+            let kept = BytesMut::from(&self.bytes[..start]);
+            (std::mem::replace(&mut self.bytes, kept), start)
+        } else {
+            (BytesMut::from(&self.bytes[start..]), 0)
+        };
         self.roll(next_size);
         self.append_marks();
-        self.bytes.extend_from_slice(&moved);
+        self.bytes = replace_prefix(moved, skipped, &self.bytes);
     }
 
     /// Adds the last `size` bytes to the open entry, if the log has entries.

@@ -118,3 +118,19 @@ fn resting_connections_free_their_buffers() {
     });
     assert!(clients[0].run("GET key").expect("an answer") == Value::bulk(&value));
 }
+
+#[test]
+fn large_string_is_in_memory_only_twice_while_it_is_written() {
+    const SIZE: u64 = 64 << 20;
+    let mut cluster = Cluster::start(1, 1, 1, 1);
+    let (mut client, value) = (cluster.client(1), noise(1, SIZE as usize));
+    // The large frame then has to move to the next segment.
+    assert_eq!(client.run("SET key small").expect("an answer"), Value::ok());
+    let before = cluster.rss_bytes(1);
+    assert_eq!(client.call(&[b"SET", b"key", &value[..]]).expect("an answer"), Value::ok());
+    let growth = cluster.peak_rss_bytes(1) - before;
+    assert!(growth < 3 * SIZE, "{growth} bytes");
+    cluster.kill(1);
+    cluster.restart(1);
+    assert!(cluster.client(1).run("GET key").expect("an answer") == Value::bulk(&value));
+}

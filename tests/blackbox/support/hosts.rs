@@ -234,11 +234,20 @@ impl Cluster {
 
     /// Current resident memory of `node`, in bytes.
     pub(crate) fn rss_bytes(&mut self, node: usize) -> u64 {
+        self.status_bytes(node, "VmRSS:")
+    }
+
+    /// The highest that it has been.
+    pub(crate) fn peak_rss_bytes(&mut self, node: usize) -> u64 {
+        self.status_bytes(node, "VmHWM:")
+    }
+
+    fn status_bytes(&mut self, node: usize, field: &str) -> u64 {
         let path = format!("/proc/{}/status", self.child(node).id());
         let status = fs::read_to_string(path).expect("a running process has a status");
-        let line = status.lines().find(|line| line.starts_with("VmRSS:")).expect("VmRSS");
+        let line = status.lines().find(|line| line.starts_with(field)).expect(field);
         let kib = line.split_ascii_whitespace().nth(1).and_then(|word| word.parse::<u64>().ok());
-        kib.expect("VmRSS is a number of kB") << 10
+        kib.expect("a number of kB") << 10
     }
 
     /// Whether the process of `node` still runs.

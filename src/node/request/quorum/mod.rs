@@ -488,7 +488,7 @@ impl QuorumCoordinator {
         operation.reply_to =
             operation.reply_to.take().map(|reply_to| self.local.attach_publishes(batch, reply_to));
         // The command may have run for long and written much, so restart the replicas' deadline.
-        operation.deadline = self.local.deadline(batch, batch.records.bytes.len());
+        operation.deadline = self.begin_ack_wait(batch, operation.reply_to.as_ref());
         if batch.records.ends.is_empty() {
             // States only grow, so if this equals the confirmed state, the command ran on that.
             return Some(self.key_states(batch.now, work));

@@ -3,15 +3,19 @@
 use smallvec::SmallVec;
 
 use crate::base::id::{MemberIndex, VnodeId};
+use crate::base::time::MonotonicMs;
 use crate::coordinator::replica_set::ReplicaSet;
 use crate::coordinator::routing_table::WriteRecipient;
 use crate::coordinator::sloppy_quorum::{Fallback, QuorumPlan};
-use crate::node::common::batch::{AckWait, AckWaiter, Batch, PendingWrite, ReplyTo, TakeReplyTo};
+use crate::node::common::batch::{
+    AckWait, AckWaiter, Batch, PendingWrite, REUSED_SIZE_MAX, ReplyTo, TakeReplyTo,
+};
 use crate::node::common::reply_queue::ReplyBytes;
 use crate::node::common::{ColdKeys, DONE, RequestOutcome, VnodeRequest, locked_out};
+use crate::node::request::deadline::extra_time_ms;
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::Reply;
-use crate::value::record::{decode_key, decode_txn, is_txn};
+use crate::value::record::{LARGE_RECORD_SIZE, decode_key, decode_txn, is_txn};
 
 use super::QuorumCoordinator;
 
@@ -102,6 +106,19 @@ impl QuorumCoordinator {
         self.await_acks(batch, sent, (plan.effective.w, plan.contract_w), reply_to, reply);
     }
 
+    /// Returns the deadline for the acknowledgements of the last command's records. A peer that has
+    /// forwarded it is kept waiting as long.
+    pub(super) fn begin_ack_wait(&self, batch: &Batch, reply_to: Option<&ReplyTo>) -> MonotonicMs {
+        let size = batch.records.size();
+        if size > LARGE_RECORD_SIZE
+            && let Some(requester) = reply_to.and_then(ReplyTo::peer)
+        {
+            let until = MonotonicMs(batch.monotonic.0 + u64::from(extra_time_ms(size)));
+            self.replication.keep_alive_until(requester, until);
+        }
+        self.local.deadline(batch, size)
+    }
+
     /// Holds the reply of the write that was just [replicated](Self::replicate) with a waiter.
     pub(in crate::node::request) fn await_acks(
         &self,
@@ -112,7 +129,7 @@ impl QuorumCoordinator {
         reply: ReplyBytes,
     ) {
         let (nth, deadline) =
-            (batch.pending_writes.len(), self.local.deadline(batch, batch.records.bytes.len()));
+            (batch.pending_writes.len(), self.begin_ack_wait(batch, Some(&reply_to)));
         match self.cluster.routes.tally(replicas, candidates, w, contract_w) {
             Some(tally) => {
                 batch.pending_writes.push(PendingWrite { tally, reply_to, reply, deadline })
@@ -147,23 +164,32 @@ impl QuorumCoordinator {
         }
         let (mut candidates, replicas) = (0, self.cluster.routes.replica_set(vnode));
         let first = self.cluster.routes.first_write_targets(vnode, usize::from(w.max(2) - 1));
-        let (outgoing, records) = (&mut batch.outgoing, &batch.records);
+        let (outgoing, records) = (&mut batch.outgoing, &mut batch.records);
         let is_here = records.ends.len() <= 1 && !records.is_txn;
         // A record split from a transaction goes to the vnode of its own key.
         let home = |record: &[u8]| match decode_key(record) {
             Ok(key) => self.cluster.vnode_of(key),
             Err(_) => vnode,
         };
+        let can_share = records.bytes.len() > REUSED_SIZE_MAX
+            && records.ends == [records.bytes.len()]
+            && !is_txn(&records.bytes);
+        let shared = can_share
+            .then(|| records.take_frame(if is_here { vnode } else { home(&records.bytes) }));
         self.cluster.routes.recipients(replicas, fallbacks).for_each(
             |WriteRecipient { position: replica_index, peer, is_quorum_eligible }| {
                 let outgoing = outgoing.to(peer);
-                for record in records.iter() {
-                    if is_txn(record) && !self.replication.has_txns(peer) {
-                        let parts = decode_txn(record).and_then(Result::ok).unwrap_or_default();
-                        parts.into_iter().for_each(|part| outgoing.replicate(home(part), part));
-                        continue;
+                if let Some(frame) = &shared {
+                    outgoing.replicate_shared(frame);
+                } else {
+                    for record in records.iter() {
+                        if is_txn(record) && !self.replication.has_txns(peer) {
+                            let parts = decode_txn(record).and_then(Result::ok).unwrap_or_default();
+                            parts.into_iter().for_each(|part| outgoing.replicate(home(part), part));
+                            continue;
+                        }
+                        outgoing.replicate(if is_here { vnode } else { home(record) }, record);
                     }
-                    outgoing.replicate(if is_here { vnode } else { home(record) }, record);
                 }
                 outgoing.is_awaited |= first.contains(&peer) || !fallbacks.is_empty();
                 if is_quorum_eligible {
