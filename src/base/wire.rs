@@ -226,7 +226,9 @@ impl WireWrite for BytesMut {
 
 #[cold]
 #[inline(never)]
-fn put_growing(out: &mut bytes::BytesMut, bytes: &[u8]) {
+fn put_growing(out: &mut BytesMut, bytes: &[u8]) {
+    // With some room for the fields after a large value, which would otherwise copy it.
+    out.reserve(bytes.len() + bytes.len() / 256);
     out.extend_from_slice(bytes);
 }
 

@@ -46,6 +46,7 @@ const CLOCK_SKEWED: u8 = 4;
 const NEEDS_EVICTION: u8 = 8;
 const DISK_SLOW: u8 = 16;
 const DISK_STALLED: u8 = 32;
+const BUSY: u8 = 64;
 
 /// A member's report about itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -70,6 +71,8 @@ pub struct GossipReport {
     pub disk_wait_ms: u32,
     /// Whether its disk has stalled.
     pub is_disk_stalled: bool,
+    /// Whether a long command keeps it from answering the heartbeat's recipient.
+    pub is_busy: bool,
 }
 
 /// The version of a heartbeat: the generation orders a member's processes, and the counter the
@@ -136,7 +139,8 @@ impl Message {
                 | flag(self.clock_skewed, CLOCK_SKEWED)
                 | flag(self.own.needs_eviction, NEEDS_EVICTION)
                 | flag(self.own.disk_wait_ms > 0, DISK_SLOW)
-                | flag(self.own.is_disk_stalled, DISK_STALLED),
+                | flag(self.own.is_disk_stalled, DISK_STALLED)
+                | flag(self.own.is_busy, BUSY),
         );
         out.put_u64(self.version.generation);
         out.put_u64(self.version.counter);
@@ -178,7 +182,8 @@ impl Message {
         if ![FORMAT, FORMAT_WITH_USAGE, FORMAT_WITH_REGION_LAG].contains(&format) {
             return Err(WireError::Malformed("format of a heartbeat"));
         }
-        let known = ELIGIBLE | LEAVING | CLOCK_SKEWED | NEEDS_EVICTION | DISK_SLOW | DISK_STALLED;
+        let known =
+            ELIGIBLE | LEAVING | CLOCK_SKEWED | NEEDS_EVICTION | DISK_SLOW | DISK_STALLED | BUSY;
         let flags = flags(cursor.u8()?, known)?;
         let version = HeartbeatVersion { generation: cursor.u64()?, counter: cursor.u64()? };
         let (wall, epoch) = (UnixMs(cursor.u64()?), cursor.u64()?);
@@ -186,6 +191,7 @@ impl Message {
             counting: flags & ELIGIBLE != 0,
             needs_eviction: flags & NEEDS_EVICTION != 0,
             is_disk_stalled: flags & DISK_STALLED != 0,
+            is_busy: flags & BUSY != 0,
             disk_wait_ms: 0,
             epoch,
             processor_percent: cursor.u16()?,
@@ -291,6 +297,7 @@ mod tests {
             |(own, wait_ms, is_disk_stalled)| GossipReport {
                 disk_wait_ms: wait_ms.unwrap_or(0),
                 is_disk_stalled,
+                is_busy: own.epoch % 2 == 1,
                 ..own
             },
         );

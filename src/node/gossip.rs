@@ -10,7 +10,7 @@ use tracing::{debug, info, warn};
 use crate::base::id::{MemberIndex, NodeId};
 use crate::base::time::MonotonicMs;
 use crate::membership::gossip::{Effect, Gossip, MemberState, Options};
-use crate::membership::heartbeat::Message;
+use crate::membership::heartbeat::{GossipReport, Message};
 use crate::membership::peer_state::{PeerStateMachine, Suspicion};
 use crate::node::common::clock;
 use crate::peer::format::FORMAT_WITH_USAGE;
@@ -72,7 +72,16 @@ impl Node {
         });
         for peer in self.cluster.peers() {
             self.repair.update_peer_state(peer, PeerStateMachine::on_tick);
+            if self.is_busy_for(peer, &own) {
+                // Its replies may be among the unread messages.
+                self.replication.record_reply(peer, now);
+            }
         }
+    }
+
+    /// Whether this node is [busy](super::busy_detector).
+    fn is_busy_for(&self, peer: MemberIndex, own: &GossipReport) -> bool {
+        self.busy.is_busy_for(peer, own, self.cluster.monotonic_now())
     }
 
     /// Keeps a node that has stepped down ineligible until it has its links again. Before that it
@@ -104,6 +113,9 @@ impl Node {
                 let now = self.cluster.monotonic_now();
                 if let Some(index) = self.cluster.routes.index(peer) {
                     self.on_peer_epoch(index, Epoch(message.own.epoch));
+                    if message.own.is_busy {
+                        self.replication.on_peer_busy(index, now);
+                    }
                 }
                 self.update_gossip(|gossip, out| {
                     gossip.on_message(peer, &message, now, clock::now(), out);
@@ -164,6 +176,8 @@ impl Node {
                 let supports =
                     |what| peer.is_some_and(|peer| self.replication.supports(peer, what));
                 message.own.needs_eviction &= supports(Capability::PeerEviction);
+                message.own.is_busy = supports(Capability::BusyReports)
+                    && peer.is_some_and(|peer| self.is_busy_for(peer, &message.own));
                 if !supports(Capability::DiskStalls) {
                     (message.own.disk_wait_ms, message.own.is_disk_stalled) = (0, false);
                 }

@@ -29,6 +29,7 @@
 
 pub(crate) mod access;
 pub(crate) mod backup;
+mod busy_detector;
 pub(crate) mod cluster;
 pub(crate) mod common;
 mod data_limits;
@@ -106,6 +107,7 @@ pub(crate) struct Node {
     meta: topology::meta_driver::MetaDriver,
     prefix_search: topology::prefix_move::PrefixSearch,
     users: topology::users::UserReplication,
+    busy: busy_detector::BusyDetector,
     /// Whether the node holds too much, and has no key left that it may evict itself.
     needs_peer_eviction: AtomicBool,
     /// Set while the node loads its data or has stepped down.
@@ -202,6 +204,7 @@ impl Node {
             backups: backup::Backups::new(&engine.node_state),
             prefix_search: topology::prefix_move::PrefixSearch::default(),
             users: topology::users::UserReplication::default(),
+            busy: busy_detector::BusyDetector::new(),
             needs_peer_eviction: AtomicBool::new(false),
             may_reject_clients: AtomicBool::new(true),
             access: executor.local.access.clone(),
@@ -348,6 +351,7 @@ impl Node {
         loop {
             ticks.tick().await;
             self.executor.begin(&mut batch);
+            self.busy.on_tick(batch.monotonic);
             self.executor.coordinator.expire_inflight(&mut batch);
             self.executor.coordinator.expire_operations(&mut batch);
             self.executor.router.poll_blocked(&mut batch);
@@ -363,7 +367,7 @@ impl Node {
             self.repair.poll_idle();
             let is_stats_tick = tick.is_multiple_of(STATS_EVERY_TICKS);
             let is_resting = self.engine.idle.is_resting();
-            let step = if is_resting && tick.is_multiple_of(2) { 2 } else { 1 };
+            let step = if self.engine.idle.is_idle() && tick.is_multiple_of(2) { 2 } else { 1 };
             tick = (tick + step) % STATS_EVERY_TICKS;
             ticks.set_period(TICK * step);
             if is_stats_tick || !self.engine.idle.is_idle() {

@@ -235,6 +235,14 @@ impl PeerHandler for NodePeerHandler {
         node.executor.spawn_commit(batch);
     }
 
+    fn on_partial_frame(&self, peer: NodeId) {
+        let Node { cluster, replication, .. } = &*self.node;
+        // It may be a reply, or have replies behind it.
+        if let Some(index) = cluster.routes.index(peer) {
+            replication.record_reply(index, cluster.monotonic_now());
+        }
+    }
+
     fn on_messages(
         &self,
         peer: NodeId,
@@ -248,6 +256,7 @@ impl PeerHandler for NodePeerHandler {
             return None;
         }
         node.executor.begin(&mut reader.batch);
+        let _handling = node.busy.begin_handling(index, reader.batch.monotonic);
         let mut ahead: SmallVec<[(Message<'_>, u64); PREFETCH_WINDOW]> = SmallVec::new();
         loop {
             ahead.clear();
@@ -261,6 +270,9 @@ impl PeerHandler for NodePeerHandler {
             }
             node.prefetch(ahead.iter().map(|(message, _)| message));
             for (message, number) in &ahead {
+                if reader.batch.is_full() {
+                    node.commit_early(reader, index);
+                }
                 if reader.is_void {
                     break;
                 }
@@ -291,7 +303,8 @@ impl PeerHandler for NodePeerHandler {
         }
         // A peer that expects no durability from this node must not wait for it either.
         let waited = if is_durable || reader.announced_lossy { waited } else { Vec::new() };
-        if node.engine.is_committed(&reader.batch) {
+        // A commit also spills for what was loaded.
+        if node.engine.is_committed(&reader.batch) && reader.batch.added_size == 0 {
             if must_ack && is_durable {
                 node.replication.record_committed(index, upto);
             }
@@ -671,6 +684,18 @@ impl Node {
         {
             self.on_lost_member_report(batch, peer, lost, belief);
         }
+    }
+
+    /// Commits a full batch between two messages of one read. Their acknowledgement follows later.
+    fn commit_early(&self, reader: &mut LinkReader, peer: MemberIndex) {
+        if self.engine.is_ignoring_changes() {
+            return;
+        }
+        if block_in_place(|| self.executor.commit_batch_blocking(&mut reader.batch)).is_err() {
+            reader.is_void = true;
+            self.replication.close_link(peer);
+        }
+        self.executor.begin(&mut reader.batch);
     }
 
     /// Begins a large record, which arrives in fragments.

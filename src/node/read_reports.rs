@@ -56,10 +56,8 @@ impl ReadReporter {
 }
 
 fn evictors_of(routes: &RoutingTable, vnode: VnodeId) -> Evictors {
-    let coordinates = |peer| match routes.is_home_any(vnode) {
-        true => routes.candidate_in(vnode, routes.region(peer)) == Some(peer),
-        false => routes.route(vnode).coordinator == Some(peer),
-    };
-    let peers = routes.all_replicas(vnode).iter().copied().filter(|&peer| peer != routes.me());
-    peers.filter(|&peer| !routes.is_remote(peer) || coordinates(peer)).collect()
+    let home = routes.route(vnode).coordinator.map(|peer| routes.region(peer));
+    let may_coordinate = |peer| routes.is_home_any(vnode) || Some(routes.region(peer)) == home;
+    let replicas = routes.all_replicas(vnode).iter().copied();
+    replicas.filter(|&peer| peer != routes.me() && may_coordinate(peer)).collect()
 }

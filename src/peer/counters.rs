@@ -44,6 +44,8 @@ pub struct PeerCounters {
     pub links_down: LinkCounter,
     /// Failed connection or handshake attempts.
     pub attempts_failed: LinkCounter,
+    /// Heartbeats in which the peer has said that it is too busy to answer.
+    pub busy_reports: LinkCounter,
     /// The last round trip of a ping, in microseconds; 0 before the first.
     pub round_trip_us: LinkCounter,
 }

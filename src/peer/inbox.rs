@@ -108,6 +108,9 @@ pub trait PeerHandler: Send + Sync + 'static {
         let _ = (peer, address);
     }
 
+    /// More of a large frame has arrived, which is not complete yet.
+    fn on_partial_frame(&self, _peer: NodeId) {}
+
     /// Handles a gossip message directly from `peer`. Called on the gossip thread, so it is not
     /// delayed by other work, and must itself be quick.
     fn on_gossip(&self, peer: NodeId, body: &[u8]) {

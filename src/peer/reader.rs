@@ -31,8 +31,8 @@ const READ_SIZE_MIN: usize = 64 << 10;
 /// A buffer that has grown beyond this size is freed after its next delivery.
 const RETAINED_SIZE_MAX: usize = 4 << 20;
 
-/// A delivery of more frames takes milliseconds. Clients are served after it, and the next read is
-/// limited to [`READ_SIZE_MIN`].
+/// A delivery of more frames takes milliseconds. Clients are served after it, and only longer
+/// frames are read by more than [`READ_SIZE_MIN`].
 const FRAMES_PER_TURN: u64 = 512;
 
 /// The receiving half of one link.
@@ -63,7 +63,7 @@ impl LinkReadHalf<'_> {
         let mut tick = Ticker::new(self.ping_interval);
         let closed = self.outbox.wait_for_close();
         tokio::pin!(closed);
-        let mut read_max = BUFFER_SIZE;
+        let mut read_max = READ_SIZE_MIN;
         loop {
             let mut space = (&mut buffer).limit(read_max);
             let read = tokio::select! {
@@ -82,7 +82,10 @@ impl LinkReadHalf<'_> {
             };
             match read {
                 Ok(0) => return DownReason::Closed,
-                Ok(count) => self.count_read(count),
+                Ok(count) => {
+                    self.count_read(count);
+                    read_max = (2 * count).clamp(READ_SIZE_MIN, BUFFER_SIZE);
+                }
                 Err(error) => return DownReason::Broken(error.kind()),
             }
             let frames_before = self.counters.frames_in.read();
@@ -98,7 +101,6 @@ impl LinkReadHalf<'_> {
                 }
                 Err(reason) => return reason,
             }
-            read_max = BUFFER_SIZE;
             if self.counters.frames_in.read() > frames_before + FRAMES_PER_TURN {
                 read_max = READ_SIZE_MIN;
                 yield_now().await;
@@ -120,6 +122,9 @@ impl LinkReadHalf<'_> {
     ) -> Result<DeliveryOutcome, DownReason> {
         let found = frame::scan(buffer, self.frame_size_max).map_err(DownReason::Malformed)?;
         if found.complete == 0 {
+            if buffer.len() > BUFFER_SIZE {
+                self.inbox.on_partial_frame(self.peer);
+            }
             reserve_for_read(buffer, found.missing);
             return Ok(DeliveryOutcome { stream_seq, persist: None, close_reason: None });
         }
@@ -188,6 +193,7 @@ fn reserve_for_read(buffer: &mut BytesMut, missing: usize) {
 struct IdleTracker {
     bytes_in: u64,
     bytes_out: u64,
+    busy_reports: u64,
     /// Consecutive ticks without received data. Counted rather than timed, so that a process that
     /// was paused reads pending data before it times out.
     silent: u32,
@@ -196,13 +202,15 @@ struct IdleTracker {
 impl IdleTracker {
     fn new(counters: &PeerCounters) -> IdleTracker {
         let (bytes_in, bytes_out) = (counters.bytes_in.read(), counters.bytes_out.read());
-        IdleTracker { bytes_in, bytes_out, silent: 0 }
+        IdleTracker { bytes_in, bytes_out, busy_reports: 0, silent: 0 }
     }
 
     /// The number of consecutive idle ticks, including this one.
     fn silent_ticks(&mut self, counters: &PeerCounters) -> u32 {
         let before = mem::replace(&mut self.bytes_in, counters.bytes_in.read());
-        self.silent = if before == self.bytes_in { self.silent + 1 } else { 0 };
+        let reports = mem::replace(&mut self.busy_reports, counters.busy_reports.read());
+        let is_silent = before == self.bytes_in && reports == self.busy_reports;
+        self.silent = if is_silent { self.silent + 1 } else { 0 };
         self.silent
     }
 
@@ -226,6 +234,17 @@ mod tests {
         reserve_for_read(&mut buffer, 700 << 20);
         assert!(buffer.capacity() >= 2 << 20);
         assert!(buffer.capacity() <= 4 << 20);
+    }
+
+    #[test]
+    fn silence_does_not_count_while_the_peer_reports_that_it_is_busy() {
+        let counters = PeerCounters::default();
+        let mut idle = IdleTracker::new(&counters);
+        let tick = |reports| {
+            counters.busy_reports.add(reports);
+            idle.silent_ticks(&counters)
+        };
+        assert_eq!([0, 0, 2, 3, 0].map(tick), [1, 2, 0, 0, 1]);
     }
 
     #[test]

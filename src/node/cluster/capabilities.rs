@@ -57,6 +57,8 @@ pub(in crate::node) enum Capability {
     ScriptDenials = 33,
     /// Reports of reads to the node that evicts their keys.
     ReadReports = 34,
+    /// Heartbeats that say that a long command delays the sender.
+    BusyReports = 35,
 }
 
 /// A set of up to 64 capabilities. Bits that this release does not know have no effect.
@@ -92,6 +94,7 @@ impl Capabilities {
         Capability::Shards,
         Capability::PeerEviction,
         Capability::ReadReports,
+        Capability::BusyReports,
     ]);
 
     /// What is assumed of a peer until its first handshake.

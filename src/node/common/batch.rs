@@ -143,6 +143,9 @@ pub(in crate::node) struct AckWait {
 /// A buffer that has grown beyond this is freed after its use. Some batches live as long as a link.
 pub(in crate::node) const REUSED_SIZE_MAX: usize = 4 << 20;
 
+/// See [`Batch::is_full`].
+const ADDED_SIZE_MAX: usize = 2 << 20;
+
 /// The frames that a batch sends to one peer.
 #[derive(Debug, Default)]
 pub(in crate::node) struct OutgoingFrames {
@@ -331,6 +334,8 @@ pub struct Batch {
     pub(in crate::node) is_deferred: bool,
     /// Set when the write being submitted has run on this node, so that only its reply is left.
     pub has_run: bool,
+    /// Bytes of the cold values that it has loaded, and of the large records that it has made.
+    pub(in crate::node) added_size: usize,
     /// Whether the client's fan-out reads leave out the vnodes that another node coordinates.
     pub(crate) scans_own_slots: bool,
     /// Set when the request being submitted runs in several steps, which no link keeps in order
@@ -357,6 +362,12 @@ pub struct Batch {
 }
 
 impl Batch {
+    /// Whether it should be committed before the next request. Short requests can take much memory,
+    /// and nothing is spilled, written or sent until then.
+    pub(crate) fn is_full(&self) -> bool {
+        self.added_size > ADDED_SIZE_MAX
+    }
+
     /// Frees the buffers that large requests have grown. Nothing may be waiting to be sent.
     pub fn release_buffers(&mut self) {
         debug_assert!(self.outgoing.iter().all(OutgoingFrames::is_empty));
@@ -385,6 +396,7 @@ impl Batch {
             slow: Vec::new(),
             is_deferred: false,
             has_run: false,
+            added_size: 0,
             scans_own_slots: false,
             is_barrier: false,
             has_lock_turn: false,

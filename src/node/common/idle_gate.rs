@@ -17,8 +17,7 @@ use crate::runtime::time::Instant;
 /// How long nothing must change, and how often an idle node's loops run.
 pub(in crate::node) const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Costly loops run in the first so many idle intervals, and then once in so many.
-const SETTLING_INTERVALS: u64 = 2;
+/// Costly checks run once in so many idle intervals.
 const RESTING_INTERVALS: u64 = 16;
 
 /// Numbers that change whenever there may be new work.
@@ -39,10 +38,9 @@ impl IdleGate {
         self.idle_intervals.load(SeqCst) > 0
     }
 
-    /// Whether costly checks may be left out, because several have already found nothing new.
+    /// Whether costly checks are left out in this interval.
     pub(in crate::node) fn is_resting(&self) -> bool {
-        let intervals = self.idle_intervals.load(SeqCst);
-        intervals > SETTLING_INTERVALS && !intervals.is_multiple_of(RESTING_INTERVALS)
+        !self.idle_intervals.load(SeqCst).is_multiple_of(RESTING_INTERVALS)
     }
 
     /// Returns at once unless the node is idle.
@@ -121,6 +119,6 @@ mod tests {
             gate.poll(start + IDLE_INTERVAL * nth, [u64::from(nth / 36); 3], || false);
             !gate.is_resting()
         };
-        assert_eq!(Vec::from_iter((0..40).filter(is_checking)), [0, 1, 2, 16, 32, 36, 37, 38]);
+        assert_eq!(Vec::from_iter((0..40).filter(is_checking)), [0, 16, 32, 36]);
     }
 }

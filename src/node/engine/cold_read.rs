@@ -92,7 +92,10 @@ impl Engine {
                     self.store.load(self.store.vnode_of(key), key, batch.now, ReadMode::CachedOnly);
                 matches!(loaded, LoadOutcome::Done)
             };
-            if cold.is_empty() || !cold.iter().all(load) {
+            let used = self.store.used();
+            let is_loaded = !cold.is_empty() && cold.iter().all(load);
+            batch.added_size += self.store.used().saturating_sub(used);
+            if !is_loaded {
                 return Err(cold);
             }
         }
@@ -142,6 +145,15 @@ impl Engine {
             self.store.read_unless_busy(vnode, now, || false, |keys| keys.tier(key) == Tier::Cold)
         };
         homes.filter(is_cold).map(|(_, key)| key.to_vec()).collect()
+    }
+
+    /// The bytes of a write's arguments, and of the cold values that it may load and replicate.
+    pub(in crate::node) fn write_size(&self, request: &Request<'_>, vnode: VnodeId) -> usize {
+        let cold_size = |(vnode, key)| {
+            self.store.read_unless_busy(vnode, UnixMs(0), || None, |keys| keys.cold_size(key))
+        };
+        let keys = self.has_memory_limit().then(|| self.keys_with_vnodes(request, vnode));
+        request.size() + keys.into_iter().flatten().filter_map(cold_size).sum::<usize>()
     }
 
     pub(in crate::node) fn load_blocking(

@@ -445,6 +445,13 @@ impl GroupDriver {
             self.replica.set_cpu_wait(cpu_wait_percent());
         }
         if let Some(store) = &self.store {
+            // A follower may get no entry after its limit was lowered.
+            let keys = &store.executor.engine.store;
+            let spilled = keys.spilled_count();
+            keys.spill_if_needed(UnixMs(0));
+            if keys.spilled_count() != spilled {
+                self.active_at = now.0;
+            }
             let (end, (due_at, due_end)) = (store.log.end_position(), self.compaction_due);
             if end >= due_end || is_active && now.0 >= due_at {
                 self.compaction_due =

@@ -87,11 +87,15 @@ pub(super) async fn keep_up(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
 
 async fn delete_due_keys(StoreLoader { node, group, .. }: &StoreLoader, batch: &mut Batch) {
     let Some(executor) = group.executor() else { return };
+    let (until, mut vnodes) = (Instant::now() + EXPIRY_WORK_MAX, group.spec.vnodes.clone());
     if matches!(group.route(), GroupRoute::Forward(_)) {
         let newest_write: UnixMs = executor.engine.store.ceiling().ms();
-        return executor.local.expire_as_follower(newest_write);
+        while executor.local.expire_as_follower(newest_write, &mut vnodes) && Instant::now() < until
+        {
+            yield_now().await;
+        }
+        return;
     }
-    let (until, mut vnodes) = (Instant::now() + EXPIRY_WORK_MAX, group.spec.vnodes.clone());
     while group.route() == GroupRoute::Serve && Instant::now() < until {
         node.begin(batch);
         let has_more = executor.router.expire_as_leader(batch, &mut vnodes);

@@ -36,9 +36,13 @@ impl RepairService {
     pub(super) async fn progress_report_loop(&self) {
         let grace_periods = &self.executor.grace_periods;
         let (mut pending, mut is_support_recorded, mut reports) = (None, false, 0u64);
+        let mut is_for_all = true;
         loop {
             sleep(REPORT_INTERVAL).await;
-            self.engine.idle.wait_long().await;
+            // Other regions get the last report before the node rests.
+            if is_for_all || self.purges_immediately() {
+                self.engine.idle.wait_long().await;
+            }
             if self.engine.is_loading() || self.purges_immediately() {
                 continue;
             }
@@ -48,7 +52,7 @@ impl RepairService {
                 pending.take_if(|(_, _, token)| grace_periods.has_elapsed(token))
             {
                 reports += 1;
-                let is_for_all =
+                is_for_all =
                     reports.is_multiple_of(REMOTE_REPORT_EVERY) || self.engine.idle.is_idle();
                 self.report_progress(actor, clocks, is_for_all);
             }

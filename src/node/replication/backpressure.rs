@@ -23,7 +23,6 @@ use tokio::sync::MutexGuard;
 
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::time::MonotonicMs;
-use crate::node::common::Request;
 use crate::node::engine::Engine;
 use crate::peer::queue_depth::QueueDepth;
 
@@ -61,10 +60,10 @@ impl Replication {
     /// Whether a write must wait for the vnode's replicas.
     pub(in crate::node) fn must_throttle_write(
         &self,
-        request: &Request<'_>,
         vnode: VnodeId,
+        size: impl FnOnce() -> usize,
     ) -> bool {
-        self.lagging_replica(vnode, || request.size()).is_some()
+        self.lagging_replica(vnode, size).is_some()
     }
 
     /// Whether a large write must wait.
@@ -207,7 +206,17 @@ impl Replication {
 
     /// Records a reply from `peer`, which shows that it is processing requests.
     pub(in crate::node) fn record_reply(&self, peer: MemberIndex, now: MonotonicMs) {
-        self.peers[usize::from(peer)].last_reply_ms.store(now.0, Ordering::Relaxed);
+        self.peers[usize::from(peer)].last_reply_ms.fetch_max(now.0, Ordering::Relaxed);
+    }
+
+    /// Records that `peer` is silent only because it is at work, so that neither its link nor the
+    /// requests forwarded to it time out.
+    pub(in crate::node) fn on_peer_busy(&self, peer: MemberIndex, now: MonotonicMs) {
+        self.record_reply(peer, now);
+        let node = self.cluster.routes.node(peer);
+        if let Some(counters) = self.running().and_then(|links| links.counters(node)) {
+            counters.busy_reports.add(1);
+        }
     }
 
     /// Whether `peer` has replied to anything within the request timeout.

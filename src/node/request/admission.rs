@@ -100,7 +100,10 @@ impl QuorumCoordinator {
 
     /// Whether a write must wait for the replication streams. A group does not use them.
     pub(super) fn must_throttle_write(&self, request: &Request<'_>, vnode: VnodeId) -> bool {
-        self.local.scope.is_none() && self.replication.must_throttle_write(request, vnode)
+        self.local.scope.is_none()
+            && self
+                .replication
+                .must_throttle_write(vnode, || self.engine.write_size(request, vnode))
     }
 
     /// Replies with the reason for a rejection, and counts it.

@@ -41,7 +41,7 @@ impl Executor {
     }
 
     /// The same on a blocking thread.
-    pub(super) fn commit_batch_blocking(&self, batch: &mut Batch) -> Result<(), LogError> {
+    pub(in crate::node) fn commit_batch_blocking(&self, batch: &mut Batch) -> Result<(), LogError> {
         self.finish_commands(batch);
         if let Some(log) = self.engine.log.as_ref().filter(|_| self.local.scope.is_none()) {
             self.engine.store.spill_if_needed(batch.now);

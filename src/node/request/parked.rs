@@ -66,6 +66,7 @@ struct ParkedRequest {
     cold_keys: Mutex<ColdKeys>,
     /// The backpressure condition that it waits for, if any.
     capacity_wait: Option<CapacityWait>,
+    /// Of a write, for backpressure.
     size: usize,
     /// The time left for routing it. Waiting in a queue that makes progress does not count.
     routing_ms: u64,
@@ -246,7 +247,7 @@ impl Router {
                 true => self.local.scope.is_none().then_some(CapacityWait::ReplicaAcks),
                 false => batch.origin.map(CapacityWait::ReplyDrain),
             },
-            size: request.size(),
+            size: if request.writes() { self.engine.write_size(request, vnode) } else { 0 },
             routing_ms: self.local.routing_deadline(batch, request.size()).since(batch.monotonic),
             busy_error: Mutex::new(None),
             parked_at: batch.monotonic,

@@ -390,7 +390,7 @@ impl Node {
         let mut number = fastrand::u64(..u64::MAX / 2);
         loop {
             let mut out = Ready::default();
-            ticks.set_period(if self.engine.idle.is_resting() { 2 * TICK } else { TICK });
+            ticks.set_period(if self.engine.idle.is_idle() { 2 * TICK } else { TICK });
             tokio::select! {
                 biased;
                 () = ticks.tick() => self.tick_meta_group(&mut group, &mut unreachable, &mut out),

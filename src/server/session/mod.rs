@@ -56,6 +56,7 @@ use crate::node::request::run::Run;
 use crate::resp::reply::{Protocol, Reply};
 use crate::resp::scanner::{RequestLimits, RequestScanner};
 use crate::ring::database::Database;
+use crate::runtime::task::yield_now;
 use crate::runtime::time::{self, Instant, sleep, timeout};
 
 use super::Server;
@@ -435,6 +436,8 @@ impl Session {
                 }
                 if reason == StopReason::Drained && self.exceeds_query_buffer(input.len()) {
                     reason = StopReason::Close;
+                } else if reason == StopReason::BatchFull {
+                    yield_now().await;
                 }
                 continue;
             }
@@ -557,7 +560,7 @@ impl Session {
     /// not read is still served. Its replies may use as much memory as its waiting requests do.
     fn can_resume(&self, server: &Server, reason: StopReason, input: usize, out: usize) -> bool {
         match reason {
-            StopReason::NewInput => true,
+            StopReason::NewInput | StopReason::BatchFull => true,
             StopReason::Drained | StopReason::Close => false,
             StopReason::FlushReplies => out < WRITE_EARLY || input > out && self.is_authenticated(),
             StopReason::WindowFull => self.window.can_resume(),
@@ -576,6 +579,7 @@ impl Session {
                 StopReason::NewInput | StopReason::Drained | StopReason::Blocked => true,
                 StopReason::FlushReplies => self.is_authenticated(),
                 StopReason::Backpressure(_)
+                | StopReason::BatchFull
                 | StopReason::WindowFull
                 | StopReason::AwaitReplies
                 | StopReason::ClientPause

@@ -39,6 +39,8 @@ pub(in crate::server) enum StopReason {
     NewInput,
     /// Replies must be written first.
     FlushReplies,
+    /// The batch has taken much memory, and must be committed first.
+    BatchFull,
     /// A peer link has too much queued to take a request of this size.
     Backpressure(usize),
     /// The flow control window is full: some replies must arrive first.
@@ -207,6 +209,9 @@ impl Session {
         }
         if unlikely!(out.bytes.len() >= self.write_at) {
             return Some(StopReason::FlushReplies);
+        }
+        if self.batch.is_full() {
+            return Some(StopReason::BatchFull);
         }
         if self.pending > 0 && self.window.is_full() {
             return Some(StopReason::WindowFull);

@@ -14,7 +14,7 @@ use super::{await_convergence, await_reply, two_regions};
 fn keys_that_any_replica_of_any_region_reads_are_not_evicted() {
     simulate(|| {
         let args = "--home any --maxmemory 2mb --maxmemory-policy allkeys-lru";
-        let cluster = Cluster::with(two_regions(args));
+        let mut cluster = Cluster::with(two_regions(args));
         await_reply(&cluster, 1, "SET unread 1", &Value::ok());
         let set = |key: String| vec![b"SET".to_vec(), key.into(), noise(1, 2_000)];
         let keys_of = |node: usize| (0..10).map(move |nth| format!("used:{node}:{nth}"));
@@ -33,5 +33,11 @@ fn keys_that_any_replica_of_any_region_reads_are_not_evicted() {
             thread::sleep(Duration::from_millis(300));
         }
         await_reply(&cluster, 4, "EXISTS unread", &Value::Integer(0));
+        cluster.kill(1);
+        await_reply(&cluster, 2, "SET unread 1", &Value::ok());
+        cluster.client(2).pipeline((0..300).map(|nth| set(format!("page:last:{nth}")))).unwrap();
+        let is_left = |key: &String| !cluster.client(2).call(&["GET", key]).unwrap().is_nil();
+        let left = (1..=6).flat_map(keys_of).filter(is_left).count();
+        assert!(left >= 57, "{left} keys are left after the failover");
     });
 }

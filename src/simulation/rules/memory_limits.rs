@@ -6,10 +6,10 @@ use std::time::Duration;
 use crate::platform::thread;
 use crate::simulation::seeds::simulate;
 use crate::support::client::Value;
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, Options};
 use crate::support::filler::noise;
 
-use super::{EVENTUAL, QUORUM, run, run_each, settle, start};
+use super::{EVENTUAL, QUORUM, await_equal, run, run_each, settle, start};
 
 const CACHE: &str = "--maxmemory 4mb --maxmemory-policy allkeys-lru";
 
@@ -79,5 +79,47 @@ fn request_runs_although_its_cold_values_displace_each_other() {
             let stored = run(cluster, 1, &format!("BITOP OR {{page}}all{keys}"));
             assert_eq!(stored, Value::Integer(10_000));
         }
+    });
+}
+
+fn info_field(cluster: &Cluster, node: usize, field: &str) -> usize {
+    cluster.client(node).info("all", field).expect("INFO").parse().expect("a number")
+}
+
+/// The coordinator spills between the requests, so the first values are cold again at the end.
+#[test]
+fn pipeline_of_short_requests_does_not_hold_all_its_cold_values() {
+    simulate(|| {
+        for (node, fsync) in [(1, "everysec"), (3, "everysec"), (3, "always")] {
+            let cluster = &start(3, EVENTUAL, &format!("--maxmemory 2mb --appendfsync {fsync}"));
+            let keys = Vec::from_iter((0..100).map(|nth| nth.to_string()));
+            for key in &keys {
+                let set = [b"SET", key.as_bytes(), &noise(1, 100_000)];
+                assert_eq!(cluster.client(1).call(&set).expect("a reply"), Value::ok());
+            }
+            let before = info_field(cluster, 1, "cold_reads");
+            let reads = keys.iter().chain(&keys).map(|key| vec!["GETBIT", key, "0"]);
+            cluster.client(node).pipeline(reads).expect("replies");
+            let count = info_field(cluster, 1, "cold_reads") - before;
+            assert!(count > 120, "{count} loads through n{node}");
+            let writes = keys.iter().map(|key| vec!["EXPIRE", key, "999"]);
+            let replies = cluster.client(node).pipeline(writes).expect("replies");
+            assert_eq!(replies, vec![Value::Integer(1); keys.len()]);
+            await_equal(cluster);
+        }
+    });
+}
+
+#[test]
+fn every_replica_of_an_idle_group_spills_when_it_gets_a_limit() {
+    simulate(|| {
+        let cluster = &Cluster::with(Options::new(3, 3, 2, 2).together().args("--level linear"));
+        run(cluster, 1, "SET ready 1");
+        write_pages(cluster, 1, 0..1_000);
+        settle();
+        (1..=3).for_each(|node| drop(run(cluster, node, "CONFIG SET maxmemory 2mb")));
+        settle();
+        let used = [1, 2, 3].map(|node| info_field(cluster, node, "used_memory"));
+        assert!(used.iter().all(|&bytes| bytes <= 2 << 20), "{used:?}");
     });
 }

@@ -165,3 +165,17 @@ fn forwarded_write_with_a_large_record_does_not_time_out() {
         }
     });
 }
+
+#[test]
+fn forwarded_read_does_not_time_out_while_its_reply_arrives() {
+    simulate(|| {
+        let (cluster, value) = (&start(3, EVENTUAL, ""), noise(1, 12 << 20));
+        let stored = cluster.client(1).call(&[b"SET", b"key", &value[..]]);
+        assert_eq!(stored.expect("a reply"), Value::ok());
+        settle();
+        cluster.throttle(1, 3 << 20);
+        let began = Instant::now();
+        assert!(try_run(cluster, 2, "GET key") == Value::bulk(&value));
+        assert!(began.elapsed() > Duration::from_secs(3), "the link was fast");
+    });
+}

@@ -105,17 +105,19 @@ impl LocalExecutor {
         self.own_vnodes().any(|vnode| store.has_expiry_due(VnodeId(vnode), until))
     }
 
-    /// As follower, drops from the expiry index the keys that the leader has deleted by `now`.
-    pub(in crate::node) fn expire_as_follower(&self, now: UnixMs) {
+    /// As follower, drops from the expiry index some keys of `vnodes` that the leader has deleted by
+    /// `now`. Returns whether there were any.
+    pub(in crate::node) fn expire_as_follower(&self, now: UnixMs, vnodes: &mut Range<u16>) -> bool {
         let (store, later) = (&self.engine.store, UnixMs(now.0 + EXPIRY_RETRY_MS));
-        for vnode in self.own_vnodes().map(VnodeId) {
-            while store.has_expiry_due(vnode, now) {
-                store.write(vnode, now, |locked| {
-                    let keys = locked.take_expired(now, EXPIRED_KEYS_MAX);
-                    keys.iter().for_each(|key| locked.defer_expiry(key, later));
-                });
-            }
-        }
+        let Some(due) = vnodes.find(|&it| store.has_expiry_due(VnodeId(it), now)) else {
+            return false;
+        };
+        vnodes.start = due;
+        store.write(VnodeId(due), now, |locked| {
+            let keys = locked.take_expired(now, EXPIRED_KEYS_MAX);
+            keys.iter().for_each(|key| locked.defer_expiry(key, later));
+        });
+        true
     }
 }
 

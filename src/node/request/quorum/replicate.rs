@@ -7,9 +7,7 @@ use crate::base::time::MonotonicMs;
 use crate::coordinator::replica_set::ReplicaSet;
 use crate::coordinator::routing_table::WriteRecipient;
 use crate::coordinator::sloppy_quorum::{Fallback, QuorumPlan};
-use crate::node::common::batch::{
-    AckWait, AckWaiter, Batch, PendingWrite, REUSED_SIZE_MAX, ReplyTo, TakeReplyTo,
-};
+use crate::node::common::batch::{AckWait, AckWaiter, Batch, PendingWrite, ReplyTo, TakeReplyTo};
 use crate::node::common::reply_queue::ReplyBytes;
 use crate::node::common::{ColdKeys, DONE, RequestOutcome, VnodeRequest, locked_out};
 use crate::node::request::deadline::extra_time_ms;
@@ -171,9 +169,12 @@ impl QuorumCoordinator {
             Ok(key) => self.cluster.vnode_of(key),
             Err(_) => vnode,
         };
-        let can_share = records.bytes.len() > REUSED_SIZE_MAX
+        let is_large = records.bytes.len() > LARGE_RECORD_SIZE;
+        batch.added_size += if is_large { records.bytes.len() } else { 0 };
+        let can_share = is_large
             && records.ends == [records.bytes.len()]
-            && !is_txn(&records.bytes);
+            && (!is_txn(&records.bytes)
+                || self.cluster.peers().all(|peer| self.replication.has_txns(peer)));
         let shared = can_share
             .then(|| records.take_frame(if is_here { vnode } else { home(&records.bytes) }));
         self.cluster.routes.recipients(replicas, fallbacks).for_each(
