@@ -9,6 +9,7 @@ use crate::base::id::VnodeId;
 use crate::coordinator::data_limits::{DataLimits, head_start};
 use crate::linear::replica::GroupRoute;
 use crate::ring::topology::Topology;
+use crate::runtime::task::yield_now;
 use crate::storage::store::Store;
 use crate::storage::store::eviction::{EvictionLimit, StoreSize};
 
@@ -100,10 +101,16 @@ impl Node {
     }
 
     /// Evicts for the peers that ask for it. Groups do so in their own tasks, which may be idle.
-    pub(in crate::node) fn evict_for_full_peers(&self, batch: &mut Batch) {
+    pub(in crate::node) async fn evict_for_full_peers(&self, batch: &mut Batch) {
         let Executor { coordinator, groups, .. } = &*self.executor;
         if let Some(excess) = coordinator.poll_peer_excess(&self.cluster) {
-            coordinator.evict_for_peers(batch, &excess);
+            for step in excess.steps() {
+                coordinator.evict_for_peers(batch, &step);
+                // An eviction that is not committed is repeated after a restart.
+                let _ = self.executor.commit_batch(batch).await;
+                yield_now().await;
+                self.executor.begin(batch);
+            }
         }
         if self.engine.store.has_eviction_limit() && !self.cluster.vnodes_of_full_peers().is_empty()
         {

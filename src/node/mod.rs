@@ -375,7 +375,7 @@ impl Node {
                 self.poll_data_limits();
             }
             reads.poll(&self.executor);
-            self.evict_for_full_peers(&mut batch);
+            self.evict_for_full_peers(&mut batch).await;
             if is_stats_tick {
                 self.engine.update_maintenance_metrics();
                 self.engine.measure_usage();

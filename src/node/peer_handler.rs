@@ -44,6 +44,7 @@ use super::cluster::capabilities::Capability;
 use super::cluster::handover::StatusMessage;
 use super::cluster::handshake::HandshakeInfo;
 use super::common::batch::{Batch, REUSED_SIZE_MAX};
+use super::read_reports::record_report;
 use super::replication::pending_rpc::PendingRpc;
 use super::request::forward::{IncomingForward, peek_key};
 use super::request::replica::dependent_record::SharedWaitingRecords;
@@ -499,10 +500,7 @@ impl Node {
             }
             Message::EntrySent { id } => reader.waiting.lock().on_answered(id),
             Message::AuthorProgress { body } => self.repair.on_progress_report(peer, body),
-            Message::ReadReport { hashes } => {
-                let hashes = hashes.as_chunks().0.iter().copied().map(u64::from_le_bytes);
-                self.engine.store.record_reported_reads(hashes, batch.now);
-            }
+            Message::ReadReport { reads } => record_report(&self.executor, reads, batch.now),
             Message::Fork { fork, is_new } => {
                 reader.is_void = !self.directory_check.on_fork(peer, fork, is_new);
             }

@@ -9,12 +9,16 @@ use std::collections::BTreeMap;
 use smallvec::SmallVec;
 
 use crate::base::id::{MemberIndex, VnodeId};
+use crate::base::time::UnixMs;
 use crate::base::wire::WireWrite;
 use crate::coordinator::routing_table::RoutingTable;
 use crate::peer::message::Message;
 
 use super::cluster::capabilities::Capability;
 use super::request::Executor;
+
+/// The rest of a longer report is ignored.
+const REPORTED_MAX: usize = 16 << 10;
 
 type Evictors = SmallVec<[MemberIndex; 4]>;
 
@@ -23,7 +27,7 @@ type Evictors = SmallVec<[MemberIndex; 4]>;
 pub(super) struct ReadReporter {
     /// By vnode, the peers that evict its keys, or would after a failover.
     evictors: Vec<Evictors>,
-    /// The version of the routes that those are from; `None` while no policy ranks keys by use.
+    /// The version of the routes that those are from.
     routes_version: Option<u64>,
 }
 
@@ -31,26 +35,43 @@ impl ReadReporter {
     /// Reports the reads since the last call.
     pub(super) fn poll(&mut self, executor: &Executor) {
         let Executor { engine, cluster, replication, .. } = executor;
-        let version = engine.store.is_evicting_by_use().then(|| cluster.routes.version());
-        if std::mem::replace(&mut self.routes_version, version) != version {
-            let of_vnode = |vnode| version.map(|_| evictors_of(&cluster.routes, vnode));
-            self.evictors = cluster.vnodes().map(|it| of_vnode(it).unwrap_or_default()).collect();
-            for (vnode, peers) in cluster.vnodes().zip(&self.evictors) {
-                engine.store.set_reports_reads(vnode, !peers.is_empty());
-            }
+        let mut reads = Vec::new();
+        for store in engine.attached().iter().chain([engine]).map(|it| it.store()) {
+            store.set_reports_reads(store.is_evicting_by_use() && cluster.routes.members() > 1);
+            reads.append(&mut store.take_unreported_reads());
+        }
+        let version = cluster.routes.version();
+        if !reads.is_empty() && self.routes_version.replace(version) != Some(version) {
+            self.evictors = cluster.vnodes().map(|it| evictors_of(&cluster.routes, it)).collect();
         }
         let mut reports: BTreeMap<MemberIndex, Vec<u8>> = BTreeMap::new();
-        for (vnode, hash) in engine.store.take_unreported_reads() {
+        for (vnode, hash) in reads {
             for &peer in self.evictors.get(vnode.index()).into_iter().flatten() {
-                reports.entry(peer).or_default().put_u64(hash);
+                let report = reports.entry(peer).or_default();
+                report.put_u16(vnode.0);
+                report.put_u64(hash);
             }
         }
-        for (peer, hashes) in reports {
+        for (peer, reads) in reports {
             if replication.supports(peer, Capability::ReadReports)
                 && let Some(link) = replication.outbox(peer)
             {
-                let _ = link.send(&Message::ReadReport { hashes: &hashes });
+                let _ = link.send(&Message::ReadReport { reads: &reads });
             }
+        }
+    }
+}
+
+/// Records the reads of a peer's report in the stores of their vnodes.
+pub(super) fn record_report(executor: &Executor, reads: &[u8], now: UnixMs) {
+    let mut groups = BTreeMap::new();
+    for &[low, high, ref hash @ ..] in reads.as_chunks::<10>().0.iter().take(REPORTED_MAX) {
+        let vnode = VnodeId(u16::from_le_bytes([low, high]));
+        if vnode.0 < executor.cluster.routes.vnodes() {
+            let group =
+                groups.entry(vnode).or_insert_with(|| executor.groups.of_vnode(vnode)?.executor());
+            let store = &group.as_deref().unwrap_or(executor).engine.store;
+            store.record_reported_read(u64::from_le_bytes(*hash), now);
         }
     }
 }

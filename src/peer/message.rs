@@ -348,8 +348,8 @@ pub enum Message<'a> {
     },
     /// Keys that clients have read at the sender. Sent only to peers that support read reports.
     ReadReport {
-        /// The hash of each, in eight bytes.
-        hashes: &'a [u8],
+        /// For each, its vnode in two bytes and its hash in eight.
+        reads: &'a [u8],
     },
     /// The sender's [fork](crate::membership::lineage). Sent only to peers that have a lineage.
     Fork {
@@ -623,8 +623,8 @@ impl<'a> Message<'a> {
             Message::GcWatermarks { body } => {
                 MessageHeader::new(kind::GC_WATERMARKS).finish(body, out)
             }
-            Message::ReadReport { hashes } => {
-                MessageHeader::new(kind::READ_REPORT).finish(hashes, out)
+            Message::ReadReport { reads } => {
+                MessageHeader::new(kind::READ_REPORT).finish(reads, out)
             }
             Message::AuthorProgress { body } => {
                 MessageHeader::new(kind::AUTHOR_PROGRESS).finish(body, out)
@@ -762,7 +762,7 @@ impl<'a> Message<'a> {
                 let gc_watermark = cursor.take(size as usize)?;
                 Message::PutWithWatermark { id, vnode, gc_watermark, record: cursor.rest() }
             }
-            kind::READ_REPORT => Message::ReadReport { hashes: cursor.rest() },
+            kind::READ_REPORT => Message::ReadReport { reads: cursor.rest() },
             kind::AUTHOR_PROGRESS => Message::AuthorProgress { body: cursor.rest() },
             kind::FORK => Message::Fork { fork: cursor.u64()?, is_new: read_final_bool(cursor)? },
             kind::GC_WATERMARKS => Message::GcWatermarks { body: cursor.rest() },

@@ -256,10 +256,15 @@ impl<T> Replica<T> {
         }
     }
 
+    /// The bytes of the entries that this leader has yet to commit.
+    pub fn uncommitted_size(&self) -> usize {
+        self.leadership.as_ref().map_or(0, |own| own.uncommitted_size)
+    }
+
     /// How long a batch waits for the next commit. While a majority takes the entries, that is half a
     /// second more per MiB, since a follower merges a collection element by element.
     fn commit_timeout_ms(&self, now: MonotonicMs) -> u64 {
-        let merge_ms = self.leadership.as_ref().map_or(0, |own| own.uncommitted_size as u64 >> 11);
+        let merge_ms = self.uncommitted_size() as u64 >> 11;
         let takes_entries = |node| self.is_ready(node, now) && !self.is_retaining_for(node);
         let is_merging = merge_ms > 0 && self.raft.members().is_majority(takes_entries);
         self.options.request_timeout_ms + if is_merging { merge_ms } else { 0 }

@@ -144,7 +144,7 @@ pub(in crate::node) struct AckWait {
 pub(in crate::node) const REUSED_SIZE_MAX: usize = 4 << 20;
 
 /// See [`Batch::is_full`].
-const ADDED_SIZE_MAX: usize = 2 << 20;
+pub(in crate::node) const ADDED_SIZE_MAX: usize = 2 << 20;
 
 /// The frames that a batch sends to one peer.
 #[derive(Debug, Default)]

@@ -7,7 +7,7 @@ use tracing::error;
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
 use crate::command::spec::flags::Flag;
-use crate::node::common::batch::Batch;
+use crate::node::common::batch::{ADDED_SIZE_MAX, Batch};
 use crate::node::common::{ColdKeys, Request, keys_of};
 use crate::runtime::task::block_in_place;
 use crate::storage::store::cold_read::{LoadOutcome, ReadMode, Tier};
@@ -33,6 +33,11 @@ impl Engine {
     /// Whether the batch can be sent without waiting for the WAL.
     pub(in crate::node) fn is_committed(&self, batch: &Batch) -> bool {
         self.log.as_ref().is_none_or(|log| log.is_committed(&batch.commit))
+    }
+
+    /// Whether the WAL's buffers hold as much for the batch as makes it [full](Batch::is_full).
+    pub(crate) fn has_buffered_much(&self, batch: &Batch) -> bool {
+        self.log.as_ref().is_some_and(|log| log.has_unwritten(&batch.commit, ADDED_SIZE_MAX as u32))
     }
 
     /// Whether a request would grow a value that is already too large for this node's memory.

@@ -39,6 +39,7 @@ use crate::runtime::time::{Instant, sleep, sleep_until};
 use crate::storage::log::disk::is_disk_full;
 use crate::storage::log::group_commit::yield_to_queue;
 use crate::storage::store::point_in_time::PointInTime;
+use crate::value::record::LARGE_RECORD_SIZE;
 
 use super::catch_up::{CopyOffer, LaneCopies, read_stored};
 use super::copy_message::CopyMessage;
@@ -439,6 +440,9 @@ impl GroupDriver {
         let is_retaining = self.replica.retained_position().is_some();
         if is_retaining && store.is_some_and(|store| store.is_too_large(node)) {
             self.replica.on_lane_too_large();
+        }
+        if self.replica.uncommitted_size() > LARGE_RECORD_SIZE {
+            self.links.keep_forwards_alive();
         }
         let is_active = !self.handle.loader.group.is_idle.load(Ordering::Relaxed);
         if is_active && self.route == GroupRoute::Serve {

@@ -30,6 +30,9 @@ const PART_SIZE: usize = 4 << 20;
 /// A longer message is dropped.
 const MESSAGE_SIZE_MAX: usize = u32::MAX as usize;
 
+/// Long enough for the node to send its next keepalive.
+const KEEP_FORWARDS_MS: u64 = 600;
+
 const PART: u8 = 0;
 
 /// The receiver of a message within a group's driver.
@@ -166,6 +169,12 @@ impl GroupLinks {
             // The next one takes the place of one that is dropped.
             let _ = links.gossip().send(peer, &[]);
         }
+    }
+
+    /// Keeps the peers waiting for their forwarded requests, while a large entry delays the replies.
+    pub(super) fn keep_forwards_alive(&self) {
+        let until = MonotonicMs(self.cluster.monotonic_now().0 + KEEP_FORWARDS_MS);
+        self.cluster.peers().for_each(|peer| self.replication.keep_alive_until(peer, until));
     }
 
     pub(super) fn supports(&self, peer: NodeId, capability: Capability) -> bool {

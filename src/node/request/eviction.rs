@@ -34,6 +34,16 @@ pub(in crate::node) struct PeerExcess {
     key_count: usize,
 }
 
+impl PeerExcess {
+    /// Divides it into steps, between which clients can be served.
+    pub(in crate::node) fn steps(&self) -> impl Iterator<Item = PeerExcess> {
+        (0..self.key_count.min(VICTIMS_MAX)).step_by(BACKLOG_STEP).map(|done| PeerExcess {
+            vnodes: self.vnodes.clone(),
+            key_count: BACKLOG_STEP.min(self.key_count - done),
+        })
+    }
+}
+
 impl Executor {
     /// Evicts the backlogs of the node's own store, forever.
     pub(in crate::node) async fn eviction_loop(&self) {

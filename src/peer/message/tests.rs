@@ -87,7 +87,7 @@ impl OwnedTestMessage {
             kind::KNOWN_WRITES_REQUEST => Message::KnownWritesRequest,
             kind::KNOWN_WRITES => Message::KnownWrites { body: bytes },
             kind::REGION => Message::Region { body: bytes },
-            kind::READ_REPORT => Message::ReadReport { hashes: bytes },
+            kind::READ_REPORT => Message::ReadReport { reads: bytes },
             kind::AUTHOR_PROGRESS => Message::AuthorProgress { body: bytes },
             kind::FORK => Message::Fork { fork: id, is_new: a & 1 == 1 },
             kind::GC_WATERMARKS => Message::GcWatermarks { body: bytes },

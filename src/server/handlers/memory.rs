@@ -73,6 +73,14 @@ fn advice(memory: &MemoryStats, heap: HeapStats, resident: u64) -> String {
             format_bytes(buffers)
         );
     }
+    let excess = memory.used.saturating_sub(memory.budget);
+    if memory.budget > 0 && is_large(excess) {
+        issues += &format!(
+            "- Over the limit: the data exceeds maxmemory by {}. Values are moving to disk, unless \
+             the keys alone do not fit or the log cannot be written.\n",
+            format_bytes(excess)
+        );
+    }
     if issues.is_empty() && memory.used < DIAGNOSIS_MIN {
         return EMPTY.to_owned();
     }
@@ -146,6 +154,7 @@ mod tests {
         for (memory, heap, expected) in [
             (memory, heap(105, 300), "MEMORY PURGE"),
             (MemoryStats { used: 1, defrag_percent: 10, ..memory }, heap(5, 300), "is running"),
+            (MemoryStats { budget: 16 << 20, ..memory }, heap(105, 115), "Over the limit"),
             (memory, heap(295, 300), "Buffers"),
         ] {
             let report = advice(&memory, heap, 320 << 20);

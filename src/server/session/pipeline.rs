@@ -97,6 +97,9 @@ impl Session {
             match end {
                 _ if self.closing => break StopReason::Close,
                 _ if self.blocked.is_some() => break StopReason::Blocked,
+                ScanEnd::More if server.node.engine.has_buffered_much(&self.batch) => {
+                    break StopReason::BatchFull;
+                }
                 ScanEnd::More => {}
                 ScanEnd::Partial => break StopReason::Drained,
                 ScanEnd::Error(error) => {

@@ -29,9 +29,9 @@ fn read_while_filling(cluster: &Cluster, reader: usize) {
     assert_eq!(run(cluster, 1, "EXISTS {page}0 {page}1 {page}2"), Value::Integer(0));
 }
 
-fn assert_used_keys_are_left(cluster: &Cluster) {
+fn assert_used_keys_are_left(cluster: &Cluster, node: usize) {
     // A key loses its access time when one with the same fingerprint is evicted.
-    let is_lost = |nth: &usize| run(cluster, 2, &format!("GET {{page}}used:{nth}")).is_nil();
+    let is_lost = |nth: &usize| run(cluster, node, &format!("GET {{page}}used:{nth}")).is_nil();
     let lost = (0..20).filter(is_lost).count();
     assert!(lost <= 1, "{lost} of the used keys were evicted");
 }
@@ -46,7 +46,7 @@ fn coordinator_that_was_slow_evicts_no_key_that_is_read_elsewhere() {
         run(cluster, 3, "GET {page}used:0");
         cluster.heal();
         read_while_filling(cluster, 3);
-        assert_used_keys_are_left(cluster);
+        assert_used_keys_are_left(cluster, 2);
     });
 }
 
@@ -60,7 +60,7 @@ fn successor_evicts_no_key_that_was_read_before_the_failover() {
             cluster.kill(1);
             settle();
             write_pages(cluster, 2, 1_200..1_260);
-            assert_used_keys_are_left(cluster);
+            assert_used_keys_are_left(cluster, 2);
         }
     });
 }
@@ -121,5 +121,21 @@ fn every_replica_of_an_idle_group_spills_when_it_gets_a_limit() {
         settle();
         let used = [1, 2, 3].map(|node| info_field(cluster, node, "used_memory"));
         assert!(used.iter().all(|&bytes| bytes <= 2 << 20), "{used:?}");
+    });
+}
+
+#[test]
+fn next_leader_evicts_no_key_that_was_read_before_the_failover() {
+    simulate(|| {
+        let args = format!("--level linear {CACHE}");
+        let cluster = &mut Cluster::with(Options::new(3, 3, 2, 2).together().args(&args));
+        run_each(cluster, 1, 0..20, "SET {page}used:# 1");
+        read_while_filling(cluster, 1);
+        let is_leader = |&node: &usize| info_field(cluster, node, "evicted_keys") > 0;
+        let leader = (1..=3).find(is_leader).expect("a node has evicted");
+        cluster.kill(leader);
+        settle();
+        write_pages(cluster, leader % 3 + 1, 1_200..1_260);
+        assert_used_keys_are_left(cluster, leader % 3 + 1);
     });
 }

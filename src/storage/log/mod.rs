@@ -315,6 +315,11 @@ impl Log {
         is_durable && self.has_written(commit)
     }
 
+    /// Whether more than `bytes` of a lane, or a new segment, must be written for `commit`.
+    pub fn has_unwritten(&self, commit: &CommitPoint, bytes: u32) -> bool {
+        commit.lanes(self).any(|(lane, position)| position > lane.written() + u64::from(bytes))
+    }
+
     fn has_written(&self, commit: &CommitPoint) -> bool {
         commit.lanes(self).all(|(lane, position)| lane.written() >= position)
     }

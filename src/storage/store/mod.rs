@@ -500,7 +500,7 @@ impl Store {
 
             sweep: SpillState::default(),
             eviction: EvictionState::default(),
-            unreported_reads: UnreportedReads::new(vnodes),
+            unreported_reads: UnreportedReads::default(),
             blocks: CacheAligned::default(),
             table_bytes: AtomicUsize::new(0),
             lazy_free: LazyFreeQueue::default(),

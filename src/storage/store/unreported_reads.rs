@@ -16,23 +16,17 @@ use super::Store;
 const READS_MAX: usize = 4_096;
 
 /// The reads of a store that wait for their report.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct UnreportedReads {
-    /// By vnode, whether its reads are listed.
-    is_wanted: Box<[AtomicBool]>,
+    is_wanted: AtomicBool,
     reads: Mutex<Vec<(VnodeId, u64)>>,
     /// Spares the readers of a busy node the lock.
     is_full: AtomicBool,
 }
 
 impl UnreportedReads {
-    pub(super) fn new(vnodes: u16) -> UnreportedReads {
-        let is_wanted = (0..vnodes).map(|_| AtomicBool::new(false)).collect();
-        UnreportedReads { is_wanted, reads: Mutex::default(), is_full: false.into() }
-    }
-
     pub(super) fn record(&self, vnode: VnodeId, hash: u64) {
-        if self.is_wanted[vnode.index()].load(Relaxed) && !self.is_full.load(Relaxed) {
+        if self.is_wanted.load(Relaxed) && !self.is_full.load(Relaxed) {
             let mut reads = self.reads.lock();
             reads.push((vnode, hash));
             self.is_full.store(reads.len() >= READS_MAX, Relaxed);
@@ -41,9 +35,9 @@ impl UnreportedReads {
 }
 
 impl Store {
-    /// Sets whether the reads of `vnode` are listed for a report.
-    pub fn set_reports_reads(&self, vnode: VnodeId, is_wanted: bool) {
-        self.unreported_reads.is_wanted[vnode.index()].store(is_wanted, Relaxed);
+    /// Sets whether reads are listed for a report.
+    pub fn set_reports_reads(&self, is_wanted: bool) {
+        self.unreported_reads.is_wanted.store(is_wanted, Relaxed);
     }
 
     /// Takes the vnode and the key hash of each listed read.
@@ -53,10 +47,10 @@ impl Store {
         std::mem::take(&mut reads)
     }
 
-    /// Records that another node has served reads of the keys with these hashes.
-    pub fn record_reported_reads(&self, hashes: impl Iterator<Item = u64>, now: UnixMs) {
+    /// Records that another node has served a read of the key with this hash.
+    pub fn record_reported_read(&self, hash: u64, now: UnixMs) {
         if self.sweep.has_budget() {
-            hashes.take(READS_MAX).for_each(|hash| _ = self.sweep.accesses.record(hash, now));
+            self.sweep.accesses.record(hash, now);
         }
     }
 }

@@ -10,6 +10,7 @@ use crate::causality::watermark::Watermark;
 use crate::coordinator::replica_set::Coordination;
 use crate::node::common::ColdKeys;
 use crate::node::common::batch::Batch;
+use crate::ring::database::flush_marker_scope;
 use crate::runtime::task::block_in_place;
 use crate::storage::log::prewrite::PrewrittenFrame;
 use crate::storage::store::merge::MergeOutcome;
@@ -140,14 +141,13 @@ impl ReplicaReceiver {
                     record.cache_digest(seed, seed.hash_key(key));
                 }
                 let before = peer_watermark.and_then(|_| self.orphan_check(vnode, key, &record));
-                let merged = self.merge(
-                    batch,
-                    vnode,
-                    key,
-                    &record,
-                    bytes,
-                    peer_watermark.unwrap_or(&Watermark::NONE),
-                );
+                let none = Watermark::NONE;
+                let mut merge = || {
+                    self.merge(batch, vnode, key, &record, bytes, peer_watermark.unwrap_or(&none))
+                };
+                // A flush may have to look at every key of the vnode.
+                let merged =
+                    if flush_marker_scope(key).is_some() { block_in_place(merge) } else { merge() };
                 let is_orphan =
                     merged == MergeOutcome::Changed && self.has_new_orphans(vnode, key, before);
                 return MergeResult { is_orphan, ..MergeResult::of(merged) };
