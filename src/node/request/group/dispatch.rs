@@ -272,6 +272,16 @@ impl Executor {
                     waiting.push_front(first);
                     break;
                 }
+                if batch.is_full() {
+                    // The leader can now hold the rest back. A queue that moves does not time out.
+                    let _ = self.commit_batch(batch).await;
+                    yield_now().await;
+                    self.begin(batch);
+                    let deadline = self.local.deadline(batch, 0);
+                    for next in &mut waiting {
+                        next.routing_deadline = next.routing_deadline.max(deadline);
+                    }
+                }
             }
             // On failure, the requests are answered at their deadlines.
             let _ = self.commit_batch(batch).await;
