@@ -53,6 +53,7 @@ fn answers_as_before(version: &str, dir: &str, nodes: usize, transcript: &str) {
     let addresses: Vec<SocketAddr> = (1..=nodes).map(|node| cluster.address(node)).collect();
     for start in 1..=2 {
         for node in 0..nodes {
+            await_leaders(&cluster, node + 1);
             if let Err(difference) = transcript.replay(&addresses, NodeChoice::Fixed(node)) {
                 panic!("{version}/{dir}, start {start}, node {}:\n{difference}", node + 1);
             }
@@ -62,6 +63,14 @@ fn answers_as_before(version: &str, dir: &str, nodes: usize, transcript: &str) {
         cluster.await_all();
         cluster.await_settled();
     }
+}
+
+/// A node is ready before its `linear` keyspaces have elected leaders. DBSIZE needs all of them.
+fn await_leaders(cluster: &Cluster, node: usize) {
+    until("every group has a leader", WITHIN, || {
+        let reply = cluster.client(node).run("DBSIZE").expect("an answer");
+        reply.error_code().map_or(Ok(()), |_| Err(format!("n{node}: {reply:?}")))
+    });
 }
 
 fn copy_all(from: &Path, to: &Path) {
