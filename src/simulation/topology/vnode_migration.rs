@@ -103,7 +103,8 @@ fn set(cluster: &Cluster, at: usize, from: usize, to: usize) {
         // One that learns of it from a peer that started with it is ineligible until it has it.
         let reply = until("the coordinator has changed", WITHIN, || {
             match client.call(&["SET", &format!("key:{key}"), &key.to_string()]) {
-                Ok(Value::Error(why)) if why.ends_with("nothing was done") => Err(why),
+                Ok(Value::Error(why)) if why.contains("coordinator is changing") => Err(why),
+                Ok(Value::Error(why)) if why.starts_with("NOQUORUM 1 of the 2") => Err(why),
                 reply => Ok(reply),
             }
         });
