@@ -157,6 +157,10 @@ fn request_join(
         reply => decode(&reply?, JoinSettings::decode)?.check(settings)?,
     }
     let topology = decode(&request(None)?, Topology::decode)?;
+    // An earlier release may reply so just after it has restarted.
+    if topology.member(own.node).is_none() {
+        return Err(io::Error::other(format!("TRYAGAIN its topology does not list {}", own.node)));
+    }
     JoinSettings::new(&topology, Vec::new()).check(settings)?;
     Ok(topology)
 }

@@ -357,6 +357,14 @@ fn startup_topology(
     // A later topology counts only once it is applied, which stores it.
     let initial = || agreed.clone().filter(|agreed| agreed.epoch() == first.epoch());
     if let Some(stored) = node_state.topology()?.or_else(initial).filter(replaces_flags) {
+        if stored.member(settings.node).is_none() {
+            let (node, dir) = (settings.node, node_state.dir().display());
+            let why = format!(
+                "the topology in {dir} does not list {node}: check --node-id, or join with an \
+                 empty data directory"
+            );
+            return Err(SetupError(why).into());
+        }
         tracing::info!(
             "using the stored topology of epoch {} for members and placement instead of --members",
             stored.epoch().0

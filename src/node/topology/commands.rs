@@ -428,6 +428,10 @@ impl Node {
             };
             match since {
                 Ok(since) => match node.wait_for_topology(since).await {
+                    // After a restart, the topology may be ahead of what is known to be committed.
+                    Some(topology) if topology.member(member.node).is_none() => {
+                        reply.error(format!("TRYAGAIN {} has just been removed", member.node));
+                    }
                     Some(topology) => {
                         let mut bytes = Vec::new();
                         topology.encode(&mut bytes);

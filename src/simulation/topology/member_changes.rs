@@ -52,6 +52,41 @@ fn node_joins_automatically_and_another_is_removed() {
     });
 }
 
+/// A restarted member routes by the newest topology. In about one attempt of six, it has not stored
+/// that this topology is committed.
+#[test]
+fn removed_node_rejoins_through_a_member_that_has_just_restarted() {
+    simulate(|| {
+        let mut refusals = (0..100).map(|_| rejoin_through_restarted_member());
+        assert!(refusals.any(|log| log.contains("n4 has just been removed")));
+    });
+}
+
+/// Returns what the node has logged while that member had no leader.
+fn rejoin_through_restarted_member() -> String {
+    let options = Options::new(3, 3, 1, 2).joiners(1).args("--vnodes 16 --rejoin yes");
+    let (cluster, mut round) = (&mut Cluster::with(options), 0);
+    let joiner = launch_joiner(cluster, 2);
+    cluster.await_all();
+    await_change(cluster, 1, &mut round);
+    commit(cluster, 1, "REMOVE n4");
+    await_change(cluster, 2, &mut round);
+    await_status(cluster, joiner, |line| line == "n4 is no member any more");
+    [joiner, 2].into_iter().for_each(|node| cluster.kill(node));
+    cluster.partition(&[2], &[1, 3]);
+    [2, joiner].into_iter().for_each(|node| cluster.launch(node));
+    let refusals = until("n2 refuses the node", WITHIN, || {
+        let log = cluster.log_text(joiner);
+        let since = log.split_once("joining again").unwrap_or_default().1;
+        if since.contains("TRYAGAIN") { Ok(since.to_owned()) } else { Err(log) }
+    });
+    cluster.heal();
+    cluster.await_all();
+    await_change(cluster, 1, &mut round);
+    check_keys(cluster, joiner, round);
+    refusals
+}
+
 /// As behind a published container port: peers connect to one address, and clients are redirected
 /// to another.
 #[test]
