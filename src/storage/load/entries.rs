@@ -64,9 +64,10 @@ impl Store {
                     }
                     keys.apply_frame(header.kind, position, &frame[HEADER_SIZE..])
                 })?;
+                // A short frame can load many chunks, and one sweep frees a limited amount.
+                self.spill_if_needed(UnixMs(0));
             }
         }
-        self.spill_if_needed(UnixMs(0));
         Ok(())
     }
 }

@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
+use crate::runtime::lock::Mutex;
 use crate::storage::log::frame::FrameKind;
 use crate::storage::log::position::LogPosition;
 use crate::value::entry::Entry;
@@ -44,6 +45,9 @@ const APPENDED_PER_LOCK: usize = 64 << 10;
 
 /// Limit on bytes appended per call, since they stay in memory until the next write(2).
 const APPENDED_MAX: usize = 1 << 20;
+
+/// The same for all calls until then. A pipeline makes one for each command.
+const UNWRITTEN_MAX: usize = 8 << 20;
 
 /// Chunks visited, and bytes paged out, per lock acquisition.
 const CHUNKS_PER_LOCK: usize = 1_024;
@@ -114,6 +118,8 @@ pub(in crate::storage) struct SpillState {
     /// The largest value that recently got a second chance. It must not be spilled and reloaded on
     /// every use.
     largest: AtomicUsize,
+    /// The last frame that a sweep has appended, and the bytes of those that may not be written yet.
+    unwritten: Mutex<Option<(VnodeId, LogPosition, usize)>>,
     pub(super) accesses: AccessTable,
     /// Buckets visited so far.
     #[cfg(test)]
@@ -141,6 +147,11 @@ impl SpillState {
             None => reserve.saturating_sub((allowed - resident) / RESERVE_FALL_DIVISOR),
         };
         self.cache_reserve.store(next.min(budget / RESERVE_MAX_DIVISOR), Ordering::Relaxed);
+    }
+
+    fn record_append(&self, vnode: VnodeId, position: LogPosition, bytes: usize) {
+        let mut unwritten = self.unwritten.lock();
+        *unwritten = Some((vnode, position, bytes + unwritten.map_or(0, |(.., earlier)| earlier)));
     }
 
     pub(super) fn has_budget(&self) -> bool {
@@ -288,6 +299,9 @@ impl Store {
         }
         let is_unwritable = self.log().is_none_or(|log| log.write_error().is_some());
         let appends = !is_unwritable && !self.is_replaying();
+        if appends && self.must_await_write() {
+            return;
+        }
         let (excess, each) = (used - target, self.spillable_per_bucket());
         let mut bucket_budget = (BUCKETS_MIN + OVERSCAN_FACTOR * excess / each).min(BUCKETS_MAX);
         let (vnodes, mut idle) = (self.vnodes.len(), 0);
@@ -327,6 +341,14 @@ impl Store {
         let backoff_until =
             if self.used() > target && found < step { self.used() + step } else { 0 };
         self.sweep.backoff_until.store(backoff_until, Ordering::Relaxed);
+    }
+
+    /// Whether sweeps have appended so much that more would take memory instead of freeing it.
+    fn must_await_write(&self) -> bool {
+        let mut unwritten = self.sweep.unwritten.lock();
+        unwritten
+            .take_if(|(vnode, at, _)| self.log().is_none_or(|log| log.is_written(*vnode, *at)));
+        unwritten.is_some_and(|(.., bytes)| bytes >= UNWRITTEN_MAX)
     }
 
     /// The memory level that a sweep aims for, and the excess over it that starts one.
@@ -494,7 +516,7 @@ impl VnodeWrite<'_> {
                 }
                 SpillDecision::Unwritten => {}
                 SpillDecision::Append => {
-                    append(block, journal);
+                    store.sweep.record_append(journal.vnode, append(block, journal), before.bytes);
                     appended += before.bytes;
                     found += before.bytes;
                 }
@@ -543,7 +565,7 @@ pub(super) fn can_expire_partly(block: &Block) -> bool {
 }
 
 /// Appends a State frame for a hot block, and stores its position in the block.
-fn append(block: &mut Block, journal: VnodeLog<'_>) {
+fn append(block: &mut Block, journal: VnodeLog<'_>) -> LogPosition {
     let position = journal.append_copy(FrameKind::State, |out| {
         record_of(block, out);
     });
@@ -553,6 +575,7 @@ fn append(block: &mut Block, journal: VnodeLog<'_>) {
         }
         _ => block.record_state_frame(position),
     }
+    position
 }
 
 /// The stub of a hot block whose State frame is at `position`.

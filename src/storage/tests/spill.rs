@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::BytesMut;
 
@@ -641,4 +642,30 @@ fn cache_spills_only_while_its_process_is_too_large() {
         store.memory_limit() >> 20
     };
     assert_eq!([310, 350, 300].map(limit_at), [272, 208, 272]);
+}
+
+/// Values from before the budget must be appended again, and the copies are in memory until a write.
+#[test]
+fn sweeps_append_a_limited_amount_between_two_writes() {
+    let dir = tempfile::tempdir().unwrap();
+    let layout = LogLayout { vnodes: VNODES, lanes: 1, cluster: 7 };
+    let options = Options { segment_size: 128 << 20, fsync: FsyncPolicy::No };
+    let tick = Duration::from_secs(3_600);
+    let log =
+        Log::open_with_tick(Arc::new(RealDisk), dir.path().into(), layout, options, tick).unwrap();
+    log.start(Hlc::ZERO).unwrap();
+    let store = Store::with_log(VNODES, SEED, log.clone());
+    fill(&store, 0..1_500, 20_000);
+    let before = log.appended(0);
+    store.set_budget(4 << 20);
+    sweep_until_idle(&store);
+    write_out(&store);
+    let appended = log.appended(0) - before;
+    assert!((4 << 20..10 << 20).contains(&appended), "{appended}");
+    for _ in 0..8 {
+        store.update_growth_reserve(NOW);
+        sweep_until_idle(&store);
+        write_out(&store);
+    }
+    assert!(store.used() <= 4 << 20, "{}", store.used());
 }
