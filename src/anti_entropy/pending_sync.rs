@@ -35,6 +35,7 @@ use super::recovery::{LossExtent, Recovery};
 use super::schedule::{ExchangeTrigger, UrgentExchanges};
 
 mod authors;
+mod partial_repair;
 mod regions;
 mod topology;
 
@@ -92,6 +93,8 @@ pub struct StartupState {
     /// Whether the node has peers but has met none since its data directory was created. The
     /// directory may have been wiped.
     pub has_met_no_peer: bool,
+    /// Whether the previous process ended [during a repair](PendingSync::is_partly_repaired).
+    pub is_partly_repaired: bool,
     /// The peers that an operator has given up.
     pub abandoned: BTreeSet<NodeId>,
 }
@@ -123,6 +126,10 @@ struct PeerSync {
     pending: BTreeMap<VnodeId, SyncSeq>,
     /// Those of them that requests wait for. The others are about another region's writes.
     unsettling: BTreeMap<VnodeId, SyncSeq>,
+    /// Whether a key was repaired while there were such vnodes, on the present link.
+    is_repair_begun: bool,
+    /// Those that were left when such a link ended: see [`partial_repair`].
+    unrepaired: BTreeMap<VnodeId, SyncSeq>,
     /// Vnodes for which the peer may know of removals that this node missed, so that others could
     /// still send it the removed values. Nothing waits for these until tombstones are to be
     /// garbage-collected.
@@ -158,6 +165,8 @@ impl PeerSync {
             gap: None,
             pending: BTreeMap::new(),
             unsettling: BTreeMap::new(),
+            is_repair_begun: false,
+            unrepaired: BTreeMap::new(),
             pending_removals: BTreeMap::new(),
             watermark_goals: BTreeMap::new(),
             unconfirmed: BTreeMap::new(),
@@ -174,8 +183,8 @@ impl PeerSync {
 
     /// Drops the pending work for vnodes that are no longer shared with the peer.
     fn retain_vnodes(&mut self, is_shared: impl Fn(VnodeId) -> bool) {
-        let PeerSync { pending, unsettling, pending_removals, unconfirmed, .. } = self;
-        for vnodes in [pending, unsettling, pending_removals, unconfirmed] {
+        let PeerSync { pending, unsettling, unrepaired, pending_removals, unconfirmed, .. } = self;
+        for vnodes in [pending, unsettling, unrepaired, pending_removals, unconfirmed] {
             vnodes.retain(|&vnode, _| is_shared(vnode));
         }
         self.watermark_goals.retain(|&vnode, _| is_shared(vnode));
@@ -265,10 +274,14 @@ impl PendingSync {
 
     /// The process has started; all peers are disconnected.
     pub fn on_start(&mut self, startup: &StartupState, now: MonotonicMs, out: &mut Vec<Effect>) {
-        for &peer in self.peers.keys() {
+        if startup.is_partly_repaired {
+            self.resume_partial_repair();
+        }
+        for (&peer, state) in &mut self.peers {
             self.recovery.on_unlinked(peer, now);
             if startup.abandoned.contains(&peer) {
                 self.recovery.abandon(peer);
+                state.unrepaired.clear();
             }
         }
         (self.is_returning, self.has_met_no_peer) =
@@ -375,6 +388,7 @@ impl PendingSync {
         self.recovery.on_unlinked(peer, now);
         self.set_stream(peer, StreamState::Disconnected);
         self.on_undelivered(peer);
+        self.peers.entry(peer).and_modify(PeerSync::interrupt_repair);
         // The entries that it was sent last may not have arrived.
         let unconfirmed =
             self.peers.get_mut(&peer).map(|state| std::mem::take(&mut state.unconfirmed));
@@ -502,6 +516,7 @@ impl PendingSync {
     /// An operator declares that the unreachable `peer` will never return.
     pub fn on_abandoned(&mut self, peer: NodeId, out: &mut Vec<Effect>) {
         self.recovery.abandon(peer);
+        self.peers.entry(peer).and_modify(|state| state.unrepaired.clear());
         self.check_eligibility(out);
     }
 
@@ -688,6 +703,7 @@ impl PendingSync {
             self.recovery.on_exchanged(vnode, peer, peer_was_eligible);
             self.record_copied(vnode, peer, started_at, peer_was_eligible);
         }
+        self.on_vnode_repaired(vnode, started_at);
         self.is_unchecked = self.is_unchecked();
         self.check_gap_repaired(peer, out);
         self.check_eligibility(out);

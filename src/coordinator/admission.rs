@@ -96,6 +96,8 @@ pub enum AdmissionError {
     CoordinatorChanging,
     /// The key's prefix is moving to another ring.
     PrefixMoving,
+    /// This node may have a part of a transaction on the keys, and no other replica to consult.
+    RepairInterrupted,
     /// This node is a fallback replica and has reached its limit for hints.
     HintsFull,
     /// The contract does not allow the requested R or W.
@@ -121,6 +123,10 @@ impl fmt::Display for AdmissionError {
             }
             AdmissionError::PrefixMoving => {
                 "TRYAGAIN the key's keyspace is being created or dropped, nothing was done"
+            }
+            AdmissionError::RepairInterrupted => {
+                "TRYAGAIN this node's repair was interrupted, so it reads several keys at once \
+                 only with another replica, nothing was done"
             }
             AdmissionError::HintsFull => {
                 "NOQUORUM the key's fallback replica has reached its limit for hints, nothing \

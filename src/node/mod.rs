@@ -242,6 +242,7 @@ impl Node {
             is_restart: losses.was_down,
             is_unchecked: losses.was_down && !self.engine.node_state.has_inherited_actor(),
             has_met_no_peer: self.repair.has_never_met_peer(),
+            is_partly_repaired: self.engine.node_state.is_partly_repaired(),
             abandoned: declared_dead,
         };
         self.repair.update_pending_sync(|pending, out| {
@@ -364,6 +365,7 @@ impl Node {
             self.repair.poll_config_check();
             self.repair.poll_absent_peers();
             self.repair.poll_recovery();
+            self.repair.poll_partial_repair();
             self.repair.poll_idle();
             let is_stats_tick = tick.is_multiple_of(STATS_EVERY_TICKS);
             let is_resting = self.engine.idle.is_resting();

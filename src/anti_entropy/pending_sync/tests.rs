@@ -516,3 +516,23 @@ fn gap_of_a_peer_without_shared_vnodes_ends_when_the_wal_is_writable_again() {
     let effects = node.apply(|sync, out| sync.on_wal_writable(true, out));
     assert_eq!(effects, [Effect::GapRepaired { peer: P, after: 7 }]);
 }
+
+#[test]
+fn only_a_begun_repair_leaves_vnodes_unrepaired_until_any_replica_is_compared() {
+    let mut node = Fixture::settled();
+    assert!(!node.sync.on_key_repaired());
+    node.sync.on_gap(P, 1);
+    node.declare_dead(P);
+    assert!(!node.sync.is_partly_repaired());
+
+    node.connect(P);
+    assert!(node.sync.on_key_repaired() && !node.sync.on_key_repaired());
+    assert!(node.sync.is_partly_repaired() && !node.sync.has_unrepaired());
+    node.declare_dead(P);
+    node.finish_exchange(BOTH, Q, SyncSeq::default(), false);
+    assert!(node.sync.is_unrepaired(BOTH));
+    node.finish_exchange(BOTH, Q, node.sync.seq(), false);
+    assert!(!node.sync.is_unrepaired(BOTH) && node.sync.is_unrepaired(FIRST));
+    node.apply(|sync, out| sync.on_abandoned(P, out));
+    assert!(!node.sync.is_partly_repaired());
+}

@@ -24,6 +24,8 @@ use crate::ring::keyspace_ring::first_vnode;
 use crate::ring::slot::vnode_capacity;
 use crate::ring::topology::{MigrationStage, Topology};
 use crate::runtime::lock::Mutex;
+use crate::runtime::task::block_in_place;
+use crate::storage::node_state::NodeState;
 
 use super::Cluster;
 use super::writer_changes::WriterChanges;
@@ -34,6 +36,7 @@ pub(in crate::node) struct UnsettledVnodes {
     pending: Mutex<PendingSync>,
     vnodes: Box<[AtomicBool]>,
     is_under_repair: AtomicBool,
+    has_unrepaired: AtomicBool,
     pub(in crate::node) writers: WriterChanges,
 }
 
@@ -126,6 +129,7 @@ impl UnsettledVnodes {
             vnodes: (0..capacity).map(is_unsettled).collect(),
             pending: Mutex::new(pending),
             is_under_repair: false.into(),
+            has_unrepaired: false.into(),
             writers: WriterChanges::new(capacity),
         }
     }
@@ -133,6 +137,19 @@ impl UnsettledVnodes {
     /// Whether `vnode` is waiting for a peer or needs an exchange.
     pub(in crate::node) fn contains(&self, vnode: VnodeId) -> bool {
         self.vnodes[vnode.index()].load(Ordering::Acquire)
+    }
+
+    /// Whether an interrupted repair has left any vnode [unrepaired](PendingSync::is_unrepaired).
+    pub(in crate::node) fn has_unrepaired(&self) -> bool {
+        self.has_unrepaired.load(Ordering::Acquire)
+    }
+
+    /// Call when an entry from outside the streams has changed a key, before that is committed.
+    pub(in crate::node) fn on_key_repaired(&self, state: &NodeState) {
+        if self.is_under_repair.load(Ordering::Acquire) && self.pending.lock().on_key_repaired() {
+            // A failure is retried on the next tick.
+            let _ = block_in_place(|| state.record_partial_repair(|| true));
+        }
     }
 
     /// Marks all vnodes as settled, for a store that anti-entropy does not repair.
@@ -162,6 +179,7 @@ impl Cluster {
             self.unsettled.vnodes[vnode.index()].store(is_unsettled, Ordering::Release);
         }
         self.unsettled.is_under_repair.store(pending.is_under_repair(), Ordering::Release);
+        self.unsettled.has_unrepaired.store(pending.has_unrepaired(), Ordering::Release);
         self.metrics.recovering_vnodes.set(pending.recovery().recovering().count() as u64);
         effects
     }

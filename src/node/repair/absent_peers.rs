@@ -241,10 +241,12 @@ impl RepairService {
         // The metadata group learns of an earlier KV.GIVEUP only at its next tick.
         let is_given_up = self.engine.node_state.absent_peers().declared_dead.contains(&gone);
         let is_meta_waiting = !is_given_up && self.cluster.meta_awaited.lock().contains(&gone);
-        let waits = is_recovery_waiting || is_meta_waiting;
+        let unrepaired = self.cluster.unsettled.read(|pending| pending.unrepaired_count(gone));
+        let waits = is_recovery_waiting || is_meta_waiting || unrepaired > 0;
         // A waiting metadata group counts as one more.
-        let waiting = if is_recovery_waiting { self.cluster.vnodes_recovering() } else { 0 }
-            + usize::from(is_meta_waiting);
+        let waiting =
+            if is_recovery_waiting { self.cluster.vnodes_recovering() } else { unrepaired }
+                + usize::from(is_meta_waiting);
         if waits {
             // This writes to disk, so move the runtime's other tasks to another thread.
             if let Err(why) = block_in_place(|| self.engine.node_state.record_declared_dead(gone)) {

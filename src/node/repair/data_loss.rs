@@ -14,9 +14,11 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use tracing::{error, info, warn};
+use tracing::{debug, error, info, warn};
 
+use crate::anti_entropy::pending_sync::PendingSync;
 use crate::base::id::VnodeId;
+use crate::node::engine::Engine;
 use crate::node::engine::data_loss::DataLoss;
 use crate::runtime::task::spawn_blocking;
 
@@ -81,6 +83,29 @@ impl RepairService {
                 warn!(%error, "cannot persist that recovery is complete");
             }
             repair.engine.is_clearing_loss.store(false, Ordering::Release);
+        });
+    }
+
+    /// Records in the data directory that a begun repair is over, once its entries are durable.
+    pub(in crate::node) fn poll_partial_repair(self: &Arc<RepairService>) {
+        let is_partial =
+            |repair: &RepairService| repair.cluster.unsettled.read(PendingSync::is_partly_repaired);
+        if self.engine.node_state.is_partly_repaired() == is_partial(self)
+            || self.engine.is_ignoring_changes()
+            || self.is_recording_repair.swap(true, Ordering::AcqRel)
+        {
+            return;
+        }
+        let repair = self.clone();
+        spawn_blocking(move || {
+            let Engine { log, node_state, .. } = &*repair.engine;
+            let durable = log.iter().try_for_each(|log| log.sync()).map_err(std::io::Error::other);
+            if let Err(error) =
+                durable.and_then(|()| node_state.record_partial_repair(|| is_partial(&repair)))
+            {
+                debug!(%error, "cannot persist the state of a repair; retrying");
+            }
+            repair.is_recording_repair.store(false, Ordering::Release);
         });
     }
 

@@ -54,6 +54,8 @@ pub struct RepairService {
     accept_damage: bool,
     /// Whether a WAL sync is running after which a member will be recorded as absent.
     is_recording_absence: AtomicBool,
+    /// The same for the end of a repair.
+    is_recording_repair: AtomicBool,
     readiness: Mutex<ReadinessLog>,
     /// Whether this process has ever been ready.
     was_ready: AtomicBool,
@@ -91,6 +93,7 @@ impl RepairService {
             hints_max: options.hints_max,
             accept_damage: options.accept_damage,
             is_recording_absence: AtomicBool::new(false),
+            is_recording_repair: AtomicBool::new(false),
             readiness: Mutex::default(),
             was_ready: AtomicBool::new(false),
         }

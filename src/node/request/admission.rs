@@ -66,6 +66,12 @@ impl QuorumCoordinator {
         let is_unsettled = |vnode| self.cluster.unsettled.contains(vnode);
         let may_be_stale = || self.engine.any_vnode(request, vnode, is_unsettled);
         let plan = admission.plan(vnode, &request.traits(), may_be_stale);
+        if self.cluster.unsettled.has_unrepaired()
+            && plan.as_ref().is_ok_and(|plan| plan.effective.r == 1)
+            && self.may_read_part(request, vnode)
+        {
+            return Err(Rejection::Routing(AdmissionError::RepairInterrupted));
+        }
         if request.quorum_override != QuorumOverride::default()
             && request.writes()
             && plan.as_ref().is_ok_and(|plan| plan.effective.w == 1 && plan.effective.n > 1)
@@ -73,6 +79,15 @@ impl QuorumCoordinator {
             self.record_sole_copies()?;
         }
         plan.map_err(Rejection::Routing)
+    }
+
+    /// Whether a request reads several keys, one of which an interrupted repair has not reached.
+    fn may_read_part(&self, request: &Request<'_>, vnode: VnodeId) -> bool {
+        let is_unrepaired = |vnode| self.cluster.unsettled.read(|it| it.is_unrepaired(vnode));
+        let mut keys = self.engine.keys_with_vnodes(request, vnode);
+        keys.next().is_some_and(|first| keys.any(|key| key != first))
+            && !(request.is_multi_key() && request.writes())
+            && self.engine.any_vnode(request, vnode, is_unrepaired)
     }
 
     /// Marks the data directory before it first acknowledges a write alone: see
@@ -154,6 +169,7 @@ impl QuorumCoordinator {
             }
             AdmissionError::CoordinatorReconnecting
             | AdmissionError::CoordinatorChanging
+            | AdmissionError::RepairInterrupted
             | AdmissionError::PrefixMoving => self.metrics.tryagain.bump(),
             AdmissionError::HintsFull | AdmissionError::NoQuorum(_) => self.metrics.noquorum.bump(),
             AdmissionError::Contract(_) => {}

@@ -10,6 +10,7 @@ use crate::platform::{Instant, thread};
 use crate::simulation::seeds::simulate;
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
+use crate::support::poll::until;
 
 use super::{
     EVENTUAL, QUORUM, WITHIN, await_equal, drop_backlogs, run, run_each, settle, start, try_run,
@@ -367,16 +368,58 @@ fn replica_shows_no_part_of_an_mset_from_a_dropped_backlog() {
         for (node, others) in [(3, [1, 2]), (2, [1, 3]), (1, [2, 3])] {
             let (cluster, value) = (&start(3, EVENTUAL, "--stream-backlog-size 1mb"), long_value());
             let mut reader = read_only_client(cluster, node);
-            run(cluster, 1, &on_keys("KV.QUORUM W 3 MSET", "old"));
-            cluster.partition(&[node], &others);
-            settle();
-            run(cluster, others[0], &on_keys("MSET", &value));
-            let mut rng = fastrand::Rng::with_seed(1);
-            let filler = String::from_iter((0..50_000).map(|_| rng.alphanumeric()));
-            run_each(cluster, others[0], 0..200, &format!("SET filler {filler}"));
-            cluster.throttle(node, SLOW_RATE);
-            cluster.heal();
+            begin_slow_repair(cluster, (node, others), &value);
             await_whole(&mut reader, &value);
+        }
+    });
+}
+
+/// Lets `node` miss an MSET of `value` that only exchanges can bring.
+fn begin_slow_repair(cluster: &Cluster, (node, others): (usize, [usize; 2]), value: &str) {
+    run(cluster, 1, &on_keys("KV.QUORUM W 3 MSET", "old"));
+    cluster.partition(&[node], &others);
+    settle();
+    run(cluster, others[0], &on_keys("MSET", value));
+    let mut rng = fastrand::Rng::with_seed(1);
+    let filler = String::from_iter((0..50_000).map(|_| rng.alphanumeric()));
+    run_each(cluster, others[0], 0..200, &format!("SET filler {filler}"));
+    cluster.throttle(node, SLOW_RATE);
+    cluster.heal();
+}
+
+#[test]
+fn replica_that_is_cut_off_during_its_repair_shows_no_part_of_an_mset() {
+    simulate(|| {
+        for restarts in [false, true] {
+            let (cluster, value) =
+                (&mut start(3, EVENTUAL, "--stream-backlog-size 1mb"), long_value());
+            let mut watcher = cluster.client(3);
+            begin_slow_repair(cluster, (3, [1, 2]), &value);
+            until("n3 has some entries", WITHIN, || {
+                let count = watcher.info("everything", "exchange_entries_received").expect("INFO");
+                if count.parse::<usize>().unwrap() > 4 { Ok(()) } else { Err(count) }
+            });
+            cluster.partition(&[3], &[1, 2]);
+            if restarts {
+                cluster.kill(3);
+                cluster.launch(3);
+            }
+            settle();
+            let values =
+                Vec::from_iter((0..KEYS).map(|it| run(cluster, 3, &format!("GET {it:0500}"))));
+            assert!(["old", &value].iter().all(|it| values.contains(&Value::bulk(*it))));
+            for mut reader in [cluster.client(3), read_only_client(cluster, 3)] {
+                assert_eq!(read_all(&mut reader).error_code(), Some("TRYAGAIN"));
+            }
+
+            // Any replica completes it, and then the node serves alone again.
+            cluster.kill(1);
+            cluster.heal();
+            await_whole(&mut cluster.client(3), &value);
+            settle();
+            [2, 3].into_iter().for_each(|node| cluster.kill(node));
+            cluster.launch(3);
+            assert_eq!(common_value(run(cluster, 3, &on_keys("MGET", ""))), Value::bulk(&value));
         }
     });
 }

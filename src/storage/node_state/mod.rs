@@ -178,6 +178,7 @@ impl NodeState {
             lineage,
             forked_at: before.as_ref().map_or(Hlc::ZERO, |old| old.forked_at),
             has_sole_copies: before.as_ref().is_some_and(|old| old.has_sole_copies),
+            is_partly_repaired: before.as_ref().is_some_and(|old| old.is_partly_repaired),
         };
         if let Err(error) = write(dir, &state) {
             if !is_disk_full(&error) {
@@ -260,6 +261,19 @@ impl NodeState {
         self.update(|state| state.has_sole_copies = true)?;
         self.has_sole_copies.store(true, Ordering::Release);
         Ok(())
+    }
+
+    /// Whether a repair has changed some keys of the directory, and is not over.
+    pub(crate) fn is_partly_repaired(&self) -> bool {
+        self.with_state(|state| state.is_partly_repaired)
+    }
+
+    /// Records whether that is so. `is_partial` is called under the lock that orders the records.
+    ///
+    /// # Errors
+    /// The directory cannot be written. Nothing was changed.
+    pub(crate) fn record_partial_repair(&self, is_partial: impl Fn() -> bool) -> io::Result<()> {
+        self.update(|state| state.is_partly_repaired = is_partial())
     }
 
     /// Whether the directory knows an incarnation that a peer remembers of this node.

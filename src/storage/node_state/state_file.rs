@@ -14,6 +14,7 @@
 //! apart 2               absent peers ([`super::absent_peers`]); only if there are any
 //! authors yes           all members support author watermarks; only once that is known
 //! sole yes              a client has asked this directory for W=1; only if so
+//! partial yes           a repair has changed some keys and is not over; only if so
 //! heir yes              the next start inherits the lasting actor; only after a clean shutdown
 //! marks 9fd3… 10b2…     nonces of the latest starts ([`crate::membership::incarnation`])
 //! stamp 1835021-17…     differs in a copy of the directory ([`super::dir_lock`])
@@ -80,6 +81,8 @@ pub struct NodeStateFile {
     pub forked_at: Hlc,
     /// Whether it has acknowledged a write alone, although the contract asks for more copies.
     pub has_sole_copies: bool,
+    /// Whether a repair has changed some keys and is not over.
+    pub is_partly_repaired: bool,
 }
 
 impl NodeStateFile {
@@ -109,6 +112,7 @@ pub(super) fn format(state: &NodeStateFile) -> String {
         lineage,
         forked_at,
         has_sole_copies,
+        is_partly_repaired,
         passes_actor_on,
     } = state;
     let yes = |flag: &bool| if *flag { "yes" } else { "no" };
@@ -129,6 +133,9 @@ pub(super) fn format(state: &NodeStateFile) -> String {
     }
     if *has_sole_copies {
         text += "sole yes\n";
+    }
+    if *is_partly_repaired {
+        text += "partial yes\n";
     }
     if *passes_actor_on {
         text += "heir yes\n";
@@ -177,6 +184,7 @@ pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
             lineage: Lineage::default(),
             forked_at: Hlc::ZERO,
             has_sole_copies: false,
+            is_partly_repaired: false,
             passes_actor_on: false,
         });
     }
@@ -226,6 +234,7 @@ pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
         lineage: value("lineage").map_or(Some(Lineage::default()), parse_lineage)?,
         forked_at: Hlc(u64::from_str_radix(value("forked").unwrap_or("0"), 16).ok()?),
         has_sole_copies: flag("sole") == Some(true),
+        is_partly_repaired: flag("partial") == Some(true),
         passes_actor_on: flag("heir") == Some(true),
     })
 }
@@ -262,6 +271,7 @@ mod tests {
             lineage: Lineage::default(),
             forked_at: Hlc::ZERO,
             has_sole_copies: false,
+            is_partly_repaired: false,
             passes_actor_on: false,
             boot: Boot(7),
             starts: StartHistory::with_nonces(11, [0x9FD3, 0xC0FF_EE00_C0FF_EE00]),

@@ -141,9 +141,12 @@ impl ReplicaReceiver {
                     record.cache_digest(seed, seed.hash_key(key));
                 }
                 let before = peer_watermark.and_then(|_| self.orphan_check(vnode, key, &record));
-                let none = Watermark::NONE;
-                let mut merge = || {
-                    self.merge(batch, vnode, key, &record, bytes, peer_watermark.unwrap_or(&none))
+                let mut merge = || match peer_watermark {
+                    Some(watermark) => self.merge(batch, vnode, key, &record, bytes, watermark),
+                    None => {
+                        let streamed = IncomingRecord { vnode, key, record: &record, bytes };
+                        self.merge_all(batch, &[streamed], &Watermark::NONE)
+                    }
                 };
                 // A flush may have to look at every key of the vnode.
                 let merged =
@@ -158,7 +161,7 @@ impl ReplicaReceiver {
         MergeResult::default()
     }
 
-    /// Merges `record`, encoded as `bytes`, into the local state of `key`.
+    /// Merges `record`, encoded as `bytes`, into the local state of `key`, outside a stream.
     pub(in crate::node) fn merge(
         &self,
         batch: &mut Batch,
@@ -168,7 +171,12 @@ impl ReplicaReceiver {
         bytes: &[u8],
         peer_watermark: &Watermark,
     ) -> MergeOutcome {
-        self.merge_all(batch, &[IncomingRecord { vnode, key, record, bytes }], peer_watermark)
+        let merged =
+            self.merge_all(batch, &[IncomingRecord { vnode, key, record, bytes }], peer_watermark);
+        if merged == MergeOutcome::Changed {
+            self.cluster.unsettled.on_key_repaired(&self.engine.node_state);
+        }
+        merged
     }
 
     /// Merges the records of a transaction.

@@ -86,6 +86,9 @@ impl Executor {
         let merged = merged
             .inspect_err(|why| error!(vnode = vnode.0, %why, "cannot store a peer's large entry"))
             .ok()?;
+        if merged == MergeOutcome::Changed {
+            self.cluster.unsettled.on_key_repaired(&self.engine.node_state);
+        }
         let mut batch = self.batch();
         self.begin(&mut batch);
         self.local.blocked.signal_changed_keys(&mut batch, [key]);
