@@ -17,7 +17,8 @@
 //! If no cluster exists yet, the node waits and may be asked to initialize one
 //! ([`super::pre_join`]).
 //!
-//! With `--rejoin`, a removed node starts again as a new one. It has handed over all its data.
+//! With `--rejoin`, a removed node starts again as a new one. It deletes only data that it has
+//! handed over.
 
 use std::io;
 use std::net::IpAddr;
@@ -67,10 +68,18 @@ pub(crate) fn join(
     let Some(hosts) = &settings.join else { return Ok(()) };
     let dir = &settings.data_dir;
     if settings.rejoin && has_left(settings)? {
-        tracing::warn!(
-            "this node was removed from its cluster; deleting its data and joining again"
-        );
-        decommission::wipe(dir)?;
+        let aside = decommission::path_aside(dir, settings.node)?;
+        match &aside {
+            Some(path) => tracing::warn!(
+                ?path,
+                "this node was removed before it had handed over its data; setting that aside and \
+                 joining again"
+            ),
+            None => tracing::warn!(
+                "this node was removed from its cluster; deleting its data and joining again"
+            ),
+        }
+        decommission::wipe(dir, aside.as_deref())?;
     }
     if node_state::read(dir)?.is_some() || node_state::has_topology(dir)? {
         return Ok(());

@@ -6,14 +6,16 @@
 //! as long as they say that the node has left, an interrupted wipe is resumed.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use crate::base::id::{NodeId, VnodeId};
+use crate::ring::topology::Topology;
 use crate::storage::log::disk::{if_exists, local_disk};
 
 use super::user_files::UserFile;
 use super::{
-    FILE, GROUP, GROUPS_DIR, TOGETHER, lock, peer_addresses, peer_incarnations, peer_keys,
-    read_file, read_text, topology_file,
+    FILE, GROUP, GROUPS_DIR, TOGETHER, create_dir_durably, lock, peer_addresses, peer_incarnations,
+    peer_keys, read_file, read_text, topology_file,
 };
 
 /// Reads the persisted state of the metadata Raft group; see
@@ -42,12 +44,36 @@ pub fn is_decommissioned(dir: &Path) -> io::Result<bool> {
     Ok(topology_file::read(dir)?.is_none_or(|last| last.epoch().0 < epoch))
 }
 
-/// Deletes the node's data and state, except for snapshots.
+/// Where the data of the removed `node` must be kept; `None` if it has handed that over. A node that
+/// was removed in its absence may have the only copy of some writes.
+///
+/// # Errors
+/// The directory cannot be read, or a file is corrupt.
+pub fn path_aside(dir: &Path, node: NodeId) -> io::Result<Option<PathBuf>> {
+    let topology = topology_file::read(dir)?;
+    let is_replica = |last: &Topology| {
+        let mut placements = (0..last.main_vnodes()).map(|vnode| last.placement(VnodeId(vnode)));
+        placements.any(|it| it.pending.is_empty() && it.replicas.contains(&node))
+    };
+    let has_data = topology.as_ref().map_or(local_disk().exists(&dir.join(FILE)), is_replica);
+    let epoch = topology.map_or(0, |last| last.epoch().0);
+    Ok(has_data.then(|| dir.join(format!("removed-{epoch}"))))
+}
+
+/// Deletes the node's data and state, except for snapshots, or moves them to the directory `aside`.
 ///
 /// # Errors
 /// The directory cannot be written or is in use by another process. It may be partly wiped.
-pub fn wipe(dir: &Path) -> io::Result<()> {
+pub fn wipe(dir: &Path, aside: Option<&Path>) -> io::Result<()> {
     let (_lock, disk) = (lock(dir)?, local_disk());
+    if let Some(aside) = aside {
+        create_dir_durably(aside)?;
+        // The last two decide on `aside`, so that an interrupted move goes on.
+        for name in ["log", GROUPS_DIR, peer_incarnations::FILE, FILE, topology_file::FILE] {
+            if_exists(disk.rename(&dir.join(name), &aside.join(name)))?;
+            disk.sync_dir(aside)?;
+        }
+    }
     for name in [
         FILE,
         topology_file::FILE,
@@ -74,11 +100,9 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::base::id::NodeId;
     use crate::ring::contract::Contract;
     use crate::ring::keyspaces::Keyspaces;
     use crate::ring::member::Member;
-    use crate::ring::topology::Topology;
 
     #[test]
     fn rejoined_node_is_not_decommissioned() {
@@ -103,15 +127,31 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("peer-keys");
         fs::write(&path, "kvorum-peer-keys 1\nown 6b6579\n2 00ff\n").unwrap();
-        wipe(dir.path()).unwrap();
+        wipe(dir.path(), None).unwrap();
         assert!(!path.exists());
+    }
+
+    #[test]
+    fn data_that_was_not_handed_over_is_set_aside() {
+        let dir = tempfile::tempdir().unwrap();
+        let members = vec![Member::new(NodeId(1), "h", 1)];
+        let last = Topology::from_members("t", members, 2, Contract::default()).unwrap();
+        topology_file::write(dir.path(), &last).unwrap();
+        fs::create_dir(dir.path().join("log")).unwrap();
+        fs::write(dir.path().join("log/segment"), "data").unwrap();
+        assert_eq!(path_aside(dir.path(), NodeId(2)).unwrap(), None);
+        let aside = path_aside(dir.path(), NodeId(1)).unwrap().unwrap();
+        wipe(dir.path(), Some(&aside)).unwrap();
+        assert_eq!(fs::read(aside.join("log/segment")).unwrap(), b"data");
+        assert_eq!(path_aside(dir.path(), NodeId(1)).unwrap(), None);
+        assert!(!dir.path().join("log").exists());
     }
 
     #[test]
     fn wipe_keeps_snapshots() {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
-        wipe(dir.path()).unwrap();
+        wipe(dir.path(), None).unwrap();
         for name in ["log/lane-00", "linear/0/log/lane-00", "snapshot"] {
             fs::create_dir_all(path(name)).unwrap();
         }
@@ -123,9 +163,9 @@ mod tests {
         assert_eq!(read_raft_state(dir.path()).unwrap().unwrap(), b"group");
         fs::write(path("left"), "7\n").unwrap();
         let held = lock(dir.path()).unwrap();
-        assert!(wipe(dir.path()).is_err() && path("life").exists());
+        assert!(wipe(dir.path(), None).is_err() && path("life").exists());
         drop(held);
-        wipe(dir.path()).unwrap();
+        wipe(dir.path(), None).unwrap();
         let left = fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name());
         let mut left: Vec<_> = left.collect();
         left.sort();
