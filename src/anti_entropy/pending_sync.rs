@@ -39,6 +39,8 @@ mod partial_repair;
 mod regions;
 mod topology;
 
+pub use partial_repair::RepairStatus;
+
 /// A sequence number that orders the events which make exchanges pending.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct SyncSeq(u64);
@@ -128,8 +130,9 @@ struct PeerSync {
     unsettling: BTreeMap<VnodeId, SyncSeq>,
     /// Whether a key was repaired while there were such vnodes, on the present link.
     is_repair_begun: bool,
-    /// Those that were left when such a link ended: see [`partial_repair`].
+    /// The [unrepaired](partial_repair) vnodes that have not been compared with it.
     unrepaired: BTreeMap<VnodeId, SyncSeq>,
+    repair_status: RepairStatus,
     /// Vnodes for which the peer may know of removals that this node missed, so that others could
     /// still send it the removed values. Nothing waits for these until tombstones are to be
     /// garbage-collected.
@@ -167,6 +170,7 @@ impl PeerSync {
             unsettling: BTreeMap::new(),
             is_repair_begun: false,
             unrepaired: BTreeMap::new(),
+            repair_status: RepairStatus::default(),
             pending_removals: BTreeMap::new(),
             watermark_goals: BTreeMap::new(),
             unconfirmed: BTreeMap::new(),
@@ -274,15 +278,14 @@ impl PendingSync {
 
     /// The process has started; all peers are disconnected.
     pub fn on_start(&mut self, startup: &StartupState, now: MonotonicMs, out: &mut Vec<Effect>) {
-        if startup.is_partly_repaired {
-            self.resume_partial_repair();
-        }
-        for (&peer, state) in &mut self.peers {
+        for &peer in self.peers.keys() {
             self.recovery.on_unlinked(peer, now);
             if startup.abandoned.contains(&peer) {
                 self.recovery.abandon(peer);
-                state.unrepaired.clear();
             }
+        }
+        if startup.is_partly_repaired {
+            self.resume_partial_repair();
         }
         (self.is_returning, self.has_met_no_peer) =
             (startup.is_restart || startup.has_met_no_peer, startup.has_met_no_peer);
@@ -388,7 +391,7 @@ impl PendingSync {
         self.recovery.on_unlinked(peer, now);
         self.set_stream(peer, StreamState::Disconnected);
         self.on_undelivered(peer);
-        self.peers.entry(peer).and_modify(PeerSync::interrupt_repair);
+        self.interrupt_repair(peer);
         // The entries that it was sent last may not have arrived.
         let unconfirmed =
             self.peers.get_mut(&peer).map(|state| std::mem::take(&mut state.unconfirmed));
@@ -703,7 +706,7 @@ impl PendingSync {
             self.recovery.on_exchanged(vnode, peer, peer_was_eligible);
             self.record_copied(vnode, peer, started_at, peer_was_eligible);
         }
-        self.on_vnode_repaired(vnode, started_at);
+        self.on_vnode_repaired(vnode, peer, started_at);
         self.is_unchecked = self.is_unchecked();
         self.check_gap_repaired(peer, out);
         self.check_eligibility(out);

@@ -247,6 +247,17 @@ impl Recovery {
         }
     }
 
+    /// The vnodes that may still lack any of their data, not only the last writes.
+    pub fn refilling(&self) -> impl Iterator<Item = VnodeId> + '_ {
+        let all = self.vnodes.iter().filter(|(_, state)| state.lost == LossExtent::Anything);
+        all.map(|(vnode, _)| *vnode)
+    }
+
+    /// Whether an operator has given up the absent `peer`.
+    pub fn is_abandoned(&self, peer: NodeId) -> bool {
+        self.absent.get(&peer).is_some_and(|absent| absent.is_abandoned)
+    }
+
     /// This node does not serve `vnode`, so its eligibility need not wait for the missing data.
     pub fn set_non_serving(&mut self, vnode: VnodeId) {
         if let Some(vnode_state) = self.vnodes.get_mut(&vnode) {

@@ -125,8 +125,8 @@ impl fmt::Display for AdmissionError {
                 "TRYAGAIN the key's keyspace is being created or dropped, nothing was done"
             }
             AdmissionError::RepairInterrupted => {
-                "TRYAGAIN this node's repair was interrupted, so it reads several keys at once \
-                 only with another replica, nothing was done"
+                "TRYAGAIN the coordinator's repair was interrupted, so it reads one key at a time \
+                 until another replica completes it, nothing was done"
             }
             AdmissionError::HintsFull => {
                 "NOQUORUM the key's fallback replica has reached its limit for hints, nothing \

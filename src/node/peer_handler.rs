@@ -662,8 +662,9 @@ impl Node {
         self.cluster.routes.set_hints_full(peer, status.is_full);
         self.cluster.set_log_failing(peer, status.is_log_failing);
         let node = self.cluster.routes.node(peer);
-        self.repair.update_pending_sync_for(0..0, |pending, _| {
-            pending.on_status(node, status.is_eligible)
+        self.repair.update_pending_sync_for(0..0, |pending, out| {
+            pending.on_status(node, status.is_eligible);
+            pending.on_repair_status(node, status.repair, out);
         });
         if status.step_back {
             self.cluster.on_step_back_request(peer);

@@ -53,6 +53,17 @@ impl ActiveContracts {
     }
 }
 
+/// Whether one of a request's commands may touch keys that it does not name. Scripts are not read.
+pub(in crate::node) fn has_unnamed_keys(request: &Request<'_>) -> bool {
+    let is_wide = |arg: &&[u8]| {
+        ["sort", "sort_ro", "flushall", "flushdb"].iter().any(|name| is_keyword(arg, name))
+    };
+    match request.spec.run {
+        ExecKind::Atomic(_) => request.args.iter().any(is_wide),
+        _ => has_key_patterns(request.spec, request.args),
+    }
+}
+
 impl Cluster {
     /// The quorum of the default keyspace, capped by the number of nodes. During a contract change
     /// it satisfies both contracts.
@@ -150,15 +161,7 @@ impl Cluster {
     }
 
     fn combined_quorum(&self, request: &Request<'_>) -> Quorum {
-        // These commands may touch keys that they do not name.
-        let is_wide = |arg: &&[u8]| {
-            ["sort", "sort_ro", "flushall", "flushdb"].iter().any(|name| is_keyword(arg, name))
-        };
-        let may_touch_any_key = match request.spec.run {
-            ExecKind::Atomic(_) => request.args.iter().any(is_wide),
-            _ => has_key_patterns(request.spec, request.args),
-        };
-        if may_touch_any_key {
+        if has_unnamed_keys(request) {
             let home = keys_of(request).next().map_or(VnodeId(0), |key| self.vnode_of(key));
             return self.strictest_at(home);
         }

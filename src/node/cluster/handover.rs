@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tracing::warn;
 
+use crate::anti_entropy::pending_sync::{PendingSync, RepairStatus};
 use crate::base::id::{MemberIndex, NodeId};
 use crate::base::time::MonotonicMs;
 use crate::base::wire::Cursor;
@@ -25,6 +26,8 @@ const STEP_BACK: u8 = 1;
 const STEPPED_BACK: u8 = 2;
 /// This node's WAL is not writable. Earlier releases ignore the bit.
 const LOG_FAILING: u8 = 4;
+const UNREPAIRED: u8 = 8;
+const INCOMPLETE: u8 = 16;
 
 /// A gap of this many milliseconds between gossip ticks means that the process was paused. Peers
 /// declare a node dead only after more than twice that.
@@ -48,6 +51,7 @@ pub(in crate::node) struct StatusMessage {
     pub(in crate::node) is_full: bool,
     /// The sender's WAL is not writable.
     pub(in crate::node) is_log_failing: bool,
+    pub(in crate::node) repair: RepairStatus,
     pub(in crate::node) step_back: bool,
     pub(in crate::node) stepped_back: bool,
     /// The sender's view of a third member.
@@ -64,7 +68,9 @@ impl StatusMessage {
     pub(in crate::node) fn encode(self) -> [u8; STATUS_SIZE] {
         let handover = (u8::from(self.step_back) * STEP_BACK)
             | (u8::from(self.stepped_back) * STEPPED_BACK)
-            | (u8::from(self.is_log_failing) * LOG_FAILING);
+            | (u8::from(self.is_log_failing) * LOG_FAILING)
+            | (u8::from(self.repair.is_unrepaired) * UNREPAIRED)
+            | (u8::from(self.repair.is_incomplete) * INCOMPLETE);
         let (lost, belief) = match self.lost_member {
             None => (NodeId(0), 0),
             Some((lost, DeathVote::Dead)) => (lost, 1),
@@ -102,6 +108,10 @@ impl StatusMessage {
             is_eligible: body.first() == Some(&0),
             is_full: body.get(1) == Some(&1),
             is_log_failing: handover & LOG_FAILING != 0,
+            repair: RepairStatus {
+                is_unrepaired: handover & UNREPAIRED != 0,
+                is_incomplete: handover & INCOMPLETE != 0,
+            },
             step_back: handover & STEP_BACK != 0,
             stepped_back: handover & STEPPED_BACK != 0,
             lost_member: body
@@ -346,6 +356,7 @@ impl Cluster {
             is_eligible: self.is_quorum_eligible(engine) || is_silent,
             is_full: self.routes.is_hints_full(self.routes.me()),
             is_log_failing: engine.is_ignoring_changes(),
+            repair: self.unsettled.read(PendingSync::repair_status),
             step_back: self.handover.own.lock().is_waiting_for(peer),
             stepped_back: false,
             lost_member: None,
@@ -361,7 +372,7 @@ mod tests {
 
     #[test]
     fn status_round_trips_and_decodes_older_formats() {
-        for bits in 0..32u8 {
+        for bits in 0..128u8 {
             let [is_eligible, is_full, step_back, stepped_back, is_log_failing] =
                 [1, 2, 4, 8, 16].map(|bit| bits & bit != 0);
             for belief in [DeathVote::Dead, DeathVote::DeadAck, DeathVote::Alive] {
@@ -371,6 +382,10 @@ mod tests {
                     is_eligible,
                     is_full,
                     is_log_failing,
+                    repair: RepairStatus {
+                        is_unrepaired: bits & 32 != 0,
+                        is_incomplete: bits & 64 != 0,
+                    },
                     step_back,
                     stepped_back,
                     lost_member,
@@ -383,6 +398,7 @@ mod tests {
                 assert_eq!(StatusMessage::decode(&status.encode()[..6]), earlier);
                 let before = StatusMessage {
                     is_log_failing: false,
+                    repair: RepairStatus::default(),
                     step_back: false,
                     stepped_back: false,
                     lost_member: None,

@@ -86,8 +86,17 @@ impl RepairService {
         });
     }
 
+    /// Sends this node's repair status to the peers, if it has changed.
+    pub(super) fn announce_repair_status(&self) {
+        let status = self.cluster.unsettled.read(PendingSync::repair_status);
+        if std::mem::replace(&mut *self.announced_status.lock(), status) != status {
+            self.replication.broadcast_status(&self.engine);
+        }
+    }
+
     /// Records in the data directory that a begun repair is over, once its entries are durable.
     pub(in crate::node) fn poll_partial_repair(self: &Arc<RepairService>) {
+        self.announce_repair_status();
         let is_partial =
             |repair: &RepairService| repair.cluster.unsettled.read(PendingSync::is_partly_repaired);
         if self.engine.node_state.is_partly_repaired() == is_partial(self)

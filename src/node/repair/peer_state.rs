@@ -81,6 +81,7 @@ impl RepairService {
         self.update_pending_sync(|pending, _| {
             pending.on_link_lost(self.cluster.routes.node(peer), now)
         });
+        self.announce_repair_status();
     }
 
     /// Handles a `peer` that is declared dead and has no link any more.

@@ -12,12 +12,14 @@ use crate::command::spec::{ExecKind, Spec};
 use crate::coordinator::admission::AdmissionError;
 use crate::coordinator::quorum::QuorumOverride;
 use crate::coordinator::sloppy_quorum::QuorumPlan;
+use crate::node::cluster::active_contracts::has_unnamed_keys;
 use crate::node::common::{Request, RequestOutcome, reply_error};
 use crate::node::engine::WriteError;
 use crate::resp::reply::Reply;
 use crate::runtime::task::block_in_place;
 
 use super::quorum::QuorumCoordinator;
+use super::txn::busy_script::is_script;
 
 /// Why the coordinator does not run a request. Nothing was changed.
 #[derive(Debug)]
@@ -81,9 +83,12 @@ impl QuorumCoordinator {
         plan.map_err(Rejection::Routing)
     }
 
-    /// Whether a request reads several keys, one of which an interrupted repair has not reached.
+    /// Whether a request may read several keys, one of which an interrupted repair has not reached.
     fn may_read_part(&self, request: &Request<'_>, vnode: VnodeId) -> bool {
         let is_unrepaired = |vnode| self.cluster.unsettled.read(|it| it.is_unrepaired(vnode));
+        if is_script(request) || has_unnamed_keys(request) {
+            return self.cluster.is_together_at(vnode) || is_unrepaired(vnode);
+        }
         let mut keys = self.engine.keys_with_vnodes(request, vnode);
         keys.next().is_some_and(|first| keys.any(|key| key != first))
             && !(request.is_multi_key() && request.writes())

@@ -387,19 +387,50 @@ fn begin_slow_repair(cluster: &Cluster, (node, others): (usize, [usize; 2]), val
     cluster.heal();
 }
 
+/// Cuts n3 off when it has a part of that MSET.
+fn interrupt_repair(cluster: &Cluster, value: &str) {
+    let mut watcher = cluster.client(3);
+    begin_slow_repair(cluster, (3, [1, 2]), value);
+    until("n3 has some entries", WITHIN, || {
+        let count = watcher.info("everything", "exchange_entries_received").expect("INFO");
+        if count.parse::<usize>().unwrap() > 4 { Ok(()) } else { Err(count) }
+    });
+    cluster.partition(&[3], &[1, 2]);
+}
+
+#[test]
+fn empty_peer_does_not_complete_an_interrupted_repair() {
+    simulate(|| {
+        for (wiped, intact, returns) in [(1, 2, true), (2, 1, true), (2, 1, false)] {
+            let cluster = &mut start(3, EVENTUAL, "--stream-backlog-size 1mb");
+            let (value, mget) = (long_value(), on_keys("MGET", ""));
+            interrupt_repair(cluster, &value);
+            cluster.kill(intact);
+            cluster.kill_and_wipe(wiped);
+            cluster.heal();
+            cluster.launch(wiped);
+            for node in [wiped, 3] {
+                settle();
+                assert_eq!(try_run(cluster, node, &mget).error_code(), Some("TRYAGAIN"));
+            }
+            if returns {
+                cluster.launch(intact);
+                await_whole(&mut cluster.client(3), &value);
+            } else {
+                run(cluster, 3, &format!("KV.GIVEUP n{intact}"));
+                run(cluster, 3, &mget);
+            }
+        }
+    });
+}
+
 #[test]
 fn replica_that_is_cut_off_during_its_repair_shows_no_part_of_an_mset() {
     simulate(|| {
         for restarts in [false, true] {
             let (cluster, value) =
                 (&mut start(3, EVENTUAL, "--stream-backlog-size 1mb"), long_value());
-            let mut watcher = cluster.client(3);
-            begin_slow_repair(cluster, (3, [1, 2]), &value);
-            until("n3 has some entries", WITHIN, || {
-                let count = watcher.info("everything", "exchange_entries_received").expect("INFO");
-                if count.parse::<usize>().unwrap() > 4 { Ok(()) } else { Err(count) }
-            });
-            cluster.partition(&[3], &[1, 2]);
+            interrupt_repair(cluster, &value);
             if restarts {
                 cluster.kill(3);
                 cluster.launch(3);
@@ -410,6 +441,12 @@ fn replica_that_is_cut_off_during_its_repair_shows_no_part_of_an_mset() {
             assert!(["old", &value].iter().all(|it| values.contains(&Value::bulk(*it))));
             for mut reader in [cluster.client(3), read_only_client(cluster, 3)] {
                 assert_eq!(read_all(&mut reader).error_code(), Some("TRYAGAIN"));
+            }
+            let mut alone = cluster.client(3);
+            assert_eq!(alone.run("KV.QUORUM W 1").expect("a reply"), Value::ok());
+            for words in ["EVAL_RO return 0", "SORT_RO list GET *"] {
+                let reply = alone.run(words).expect("a reply");
+                assert_eq!(reply.error_code(), Some("TRYAGAIN"), "{words}");
             }
 
             // Any replica completes it, and then the node serves alone again.
