@@ -382,6 +382,7 @@ impl PendingSync {
     pub fn on_link_up(&mut self, peer: NodeId) {
         self.is_directory_verified = true;
         self.recovery.on_linked(peer);
+        self.renew_unrepaired();
         self.peers.entry(peer).and_modify(|state| state.was_eligible = None);
         self.set_stream(peer, StreamState::CatchingUp);
     }

@@ -96,7 +96,7 @@ pub enum AdmissionError {
     CoordinatorChanging,
     /// The key's prefix is moving to another ring.
     PrefixMoving,
-    /// This node may have a part of a transaction on the keys, and no other replica to consult.
+    /// This node may have a part of a transaction on the keys.
     RepairInterrupted,
     /// This node is a fallback replica and has reached its limit for hints.
     HintsFull,

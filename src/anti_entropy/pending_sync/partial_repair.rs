@@ -47,6 +47,12 @@ impl PendingSync {
         }
     }
 
+    /// A peer that was given up may have returned, and counts again.
+    pub(super) fn renew_unrepaired(&mut self) {
+        let vnodes = self.other_replicas.keys().copied().filter(|&it| self.is_unrepaired(it));
+        Vec::from_iter(vnodes).into_iter().for_each(|vnode| self.mark_unrepaired(vnode, false));
+    }
+
     /// Makes `vnode` wait for its pending exchanges; with `is_new`, for one with each replica.
     fn mark_unrepaired(&mut self, vnode: VnodeId, is_new: bool) {
         let peers = self.local_replicas(vnode).filter(|&peer| !self.recovery.is_abandoned(peer));

@@ -536,3 +536,17 @@ fn only_a_begun_repair_leaves_vnodes_unrepaired_until_any_replica_is_compared() 
     node.apply(|sync, out| sync.on_abandoned(P, out));
     assert!(!node.sync.is_partly_repaired());
 }
+
+#[test]
+fn unrepaired_vnode_waits_again_for_a_peer_that_returns_after_it_was_given_up() {
+    let mut node = Fixture::settled();
+    node.sync.on_gap(P, 1);
+    assert!(node.sync.on_key_repaired());
+    node.declare_dead(P);
+    node.apply(|sync, out| sync.on_abandoned(P, out));
+    node.connect(P);
+    let status = RepairStatus { is_unrepaired: true, is_incomplete: true };
+    node.apply(|sync, out| sync.on_repair_status(Q, status, out));
+    node.finish_exchange(BOTH, Q, node.sync.seq(), false);
+    assert_eq!([P, Q].map(|peer| node.sync.unrepaired_count(peer)), [1, 0]);
+}

@@ -68,8 +68,9 @@ impl QuorumCoordinator {
         let is_unsettled = |vnode| self.cluster.unsettled.contains(vnode);
         let may_be_stale = || self.engine.any_vnode(request, vnode, is_unsettled);
         let plan = admission.plan(vnode, &request.traits(), may_be_stale);
+        // Below level `quorum`, the replica that a read consults may lack the same writes.
         if self.cluster.unsettled.has_unrepaired()
-            && plan.as_ref().is_ok_and(|plan| plan.effective.r == 1)
+            && plan.as_ref().is_ok_and(|plan| plan.effective.r == 1 || !plan.effective.strict)
             && self.may_read_part(request, vnode)
         {
             return Err(Rejection::Routing(AdmissionError::RepairInterrupted));

@@ -414,6 +414,7 @@ fn empty_peer_does_not_complete_an_interrupted_repair() {
                 assert_eq!(try_run(cluster, node, &mget).error_code(), Some("TRYAGAIN"));
             }
             if returns {
+                cluster.throttle(intact, SLOW_RATE);
                 cluster.launch(intact);
                 await_whole(&mut cluster.client(3), &value);
             } else {
