@@ -35,11 +35,11 @@ use super::recovery::{LossExtent, Recovery};
 use super::schedule::{ExchangeTrigger, UrgentExchanges};
 
 mod authors;
-mod partial_repair;
+pub mod partial_repair;
 mod regions;
 mod topology;
 
-pub use partial_repair::RepairStatus;
+use partial_repair::RepairStatus;
 
 /// A sequence number that orders the events which make exchanges pending.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]

@@ -126,7 +126,7 @@ impl fmt::Display for AdmissionError {
             }
             AdmissionError::RepairInterrupted => {
                 "TRYAGAIN the coordinator's repair was interrupted, so it reads one key at a time \
-                 until another replica completes it, nothing was done"
+                 until another replica completes it (or see kvorum give-up), nothing was done"
             }
             AdmissionError::HintsFull => {
                 "NOQUORUM the key's fallback replica has reached its limit for hints, nothing \

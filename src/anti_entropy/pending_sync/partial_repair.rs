@@ -23,10 +23,19 @@ impl PendingSync {
     /// with that.
     pub fn on_key_repaired(&mut self) -> bool {
         let mut has_begun = false;
-        for state in self.peers.values_mut().filter(|it| !it.unsettling.is_empty()) {
+        // No request waits for another region.
+        let local =
+            self.peers.iter_mut().filter(|(peer, _)| !self.quorums.remote.peers.contains_key(peer));
+        for (_, state) in local.filter(|(_, state)| !state.unsettling.is_empty()) {
             has_begun |= state.is_linked() && !std::mem::replace(&mut state.is_repair_begun, true);
         }
         has_begun
+    }
+
+    /// The same for a write in the stream of `peer`. After a gap, it may carry one key of a
+    /// transaction that was left out.
+    pub fn on_streamed_write(&mut self, peer: NodeId) -> bool {
+        self.peers.get(&peer).is_some_and(|state| state.gap.is_some()) && self.on_key_repaired()
     }
 
     /// The previous process ended during a repair, at an unknown point.

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use tracing::warn;
 
-use crate::anti_entropy::pending_sync::{PendingSync, RepairStatus};
+use crate::anti_entropy::pending_sync::PendingSync;
+use crate::anti_entropy::pending_sync::partial_repair::RepairStatus;
 use crate::base::id::{MemberIndex, NodeId};
 use crate::base::time::MonotonicMs;
 use crate::base::wire::Cursor;

@@ -144,9 +144,14 @@ impl UnsettledVnodes {
         self.has_unrepaired.load(Ordering::Acquire)
     }
 
-    /// Call when an entry from outside the streams has changed a key, before that is committed.
-    pub(in crate::node) fn on_key_repaired(&self, state: &NodeState) {
-        if self.is_under_repair.load(Ordering::Acquire) && self.pending.lock().on_key_repaired() {
+    /// Feeds the state machine a change that `begins` a repair or not, and records that before the
+    /// change is committed.
+    pub(in crate::node) fn on_change(
+        &self,
+        state: &NodeState,
+        begins: impl FnOnce(&mut PendingSync) -> bool,
+    ) {
+        if self.is_under_repair.load(Ordering::Acquire) && begins(&mut self.pending.lock()) {
             // A failure is retried on the next tick.
             let _ = block_in_place(|| state.record_partial_repair(|| true));
         }

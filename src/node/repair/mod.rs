@@ -20,7 +20,7 @@ mod txn_resend;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use crate::anti_entropy::pending_sync::RepairStatus;
+use crate::anti_entropy::pending_sync::partial_repair::RepairStatus;
 use crate::metrics::counters::Metrics;
 use crate::node::common::options::Options;
 use crate::runtime::lock::Mutex;

@@ -398,6 +398,32 @@ fn interrupt_repair(cluster: &Cluster, value: &str) {
     cluster.partition(&[3], &[1, 2]);
 }
 
+/// The later write carries the whole state of its key, and overtakes the resent transactions.
+#[test]
+fn write_after_a_gap_shows_no_part_of_an_earlier_transaction() {
+    simulate(|| {
+        let args = "--stream-backlog-size 1mb --exchange-rate 1mb";
+        let (cluster, value) = (&start(3, EVENTUAL, args), long_value());
+        run(cluster, 1, "KV.QUORUM W 3 MSET a old b old");
+        cluster.partition(&[3], &[1, 2]);
+        settle();
+        (0..20).for_each(|nth| drop(run(cluster, 1, &on_keys("MSET", &format!("{value}{nth}")))));
+        run(cluster, 1, "MSET a new b new");
+        cluster.heal();
+        until("the resend has begun", WITHIN, || {
+            let count = cluster.client(3).info("everything", "hot_keys").expect("INFO");
+            if count.parse::<usize>().unwrap() > KEYS { Ok(()) } else { Err(count) }
+        });
+        run(cluster, 1, "APPEND b +");
+        thread::sleep(Duration::from_millis(300));
+        cluster.partition(&[3], &[1, 2]);
+        settle();
+        let values = ["GET a", "GET b"].map(|get| run(cluster, 3, get));
+        assert_eq!(values, ["old", "new+"].map(Value::bulk));
+        assert_eq!(try_run(cluster, 3, "MGET a b").error_code(), Some("TRYAGAIN"));
+    });
+}
+
 #[test]
 fn empty_peer_does_not_complete_an_interrupted_repair() {
     simulate(|| {

@@ -4,6 +4,7 @@ use std::io;
 
 use tracing::error;
 
+use crate::anti_entropy::pending_sync::PendingSync;
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::time::MonotonicMs;
 use crate::causality::watermark::Watermark;
@@ -75,6 +76,9 @@ impl ReplicaReceiver {
         bytes: &[u8],
         waiting: &SharedWaitingRecords,
     ) {
+        self.cluster.unsettled.on_change(&self.engine.node_state, |pending| {
+            pending.on_streamed_write(self.cluster.routes.node(peer))
+        });
         let merged = self.merge_encoded(batch, vnode, bytes, None);
         if merged.lacks_base {
             let position = self.replication.begin_large_record(peer, number);
@@ -174,7 +178,7 @@ impl ReplicaReceiver {
         let merged =
             self.merge_all(batch, &[IncomingRecord { vnode, key, record, bytes }], peer_watermark);
         if merged == MergeOutcome::Changed {
-            self.cluster.unsettled.on_key_repaired(&self.engine.node_state);
+            self.cluster.unsettled.on_change(&self.engine.node_state, PendingSync::on_key_repaired);
         }
         merged
     }

@@ -8,6 +8,7 @@
 
 use tracing::error;
 
+use crate::anti_entropy::pending_sync::PendingSync;
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::wire::WireError;
 use crate::causality::watermark::Watermark;
@@ -87,7 +88,7 @@ impl Executor {
             .inspect_err(|why| error!(vnode = vnode.0, %why, "cannot store a peer's large entry"))
             .ok()?;
         if merged == MergeOutcome::Changed {
-            self.cluster.unsettled.on_key_repaired(&self.engine.node_state);
+            self.cluster.unsettled.on_change(&self.engine.node_state, PendingSync::on_key_repaired);
         }
         let mut batch = self.batch();
         self.begin(&mut batch);
