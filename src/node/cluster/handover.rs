@@ -142,6 +142,8 @@ pub(in crate::node) struct HandoverState {
     supports_handover: [AtomicBool; MEMBERS_MAX],
     /// Peers that are waiting for this node to step back.
     awaits_step_back: [AtomicBool; MEMBERS_MAX],
+    /// What the last status message for each peer has said.
+    sent_repair_status: Mutex<[RepairStatus; MEMBERS_MAX]>,
 }
 
 impl HandoverState {
@@ -155,6 +157,7 @@ impl HandoverState {
             shutdown_phase: AtomicU8::new(RUNNING),
             supports_handover: none(),
             awaits_step_back: none(),
+            sent_repair_status: Mutex::new([RepairStatus::default(); MEMBERS_MAX]),
         }
     }
 
@@ -350,14 +353,21 @@ impl Cluster {
             && self.handover.awaits_step_back[usize::from(peer)].swap(false, Ordering::AcqRel)
     }
 
+    /// The repair status in the last status message for `peer`.
+    pub(in crate::node) fn sent_repair_status(&self, peer: MemberIndex) -> RepairStatus {
+        self.handover.sent_repair_status.lock()[usize::from(peer)]
+    }
+
     /// Builds this node's status message for `peer`.
     pub(in crate::node) fn status_for(&self, peer: MemberIndex, engine: &Engine) -> StatusMessage {
         let is_silent = self.handover.shutdown_phase.load(Ordering::Acquire) == DRAINING;
+        let repair = self.unsettled.read(PendingSync::repair_status);
+        self.handover.sent_repair_status.lock()[usize::from(peer)] = repair;
         StatusMessage {
             is_eligible: self.is_quorum_eligible(engine) || is_silent,
             is_full: self.routes.is_hints_full(self.routes.me()),
             is_log_failing: engine.is_ignoring_changes(),
-            repair: self.unsettled.read(PendingSync::repair_status),
+            repair,
             step_back: self.handover.own.lock().is_waiting_for(peer),
             stepped_back: false,
             lost_member: None,

@@ -86,11 +86,12 @@ impl RepairService {
         });
     }
 
-    /// Sends this node's repair status to the peers, if it has changed.
+    /// Sends this node's repair status to the peers that were last sent another.
     pub(super) fn announce_repair_status(&self) {
         let status = self.cluster.unsettled.read(PendingSync::repair_status);
-        if std::mem::replace(&mut *self.announced_status.lock(), status) != status {
-            self.replication.broadcast_status(&self.engine);
+        for peer in self.cluster.peers().filter(|&it| self.cluster.sent_repair_status(it) != status)
+        {
+            self.replication.send_status(peer, &self.engine);
         }
     }
 

@@ -20,7 +20,6 @@ mod txn_resend;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use crate::anti_entropy::pending_sync::partial_repair::RepairStatus;
 use crate::metrics::counters::Metrics;
 use crate::node::common::options::Options;
 use crate::runtime::lock::Mutex;
@@ -57,7 +56,6 @@ pub struct RepairService {
     is_recording_absence: AtomicBool,
     /// The same for the end of a repair.
     is_recording_repair: AtomicBool,
-    announced_status: Mutex<RepairStatus>,
     readiness: Mutex<ReadinessLog>,
     /// Whether this process has ever been ready.
     was_ready: AtomicBool,
@@ -96,7 +94,6 @@ impl RepairService {
             accept_damage: options.accept_damage,
             is_recording_absence: AtomicBool::new(false),
             is_recording_repair: AtomicBool::new(false),
-            announced_status: Mutex::default(),
             readiness: Mutex::default(),
             was_ready: AtomicBool::new(false),
         }
