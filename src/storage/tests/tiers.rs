@@ -182,6 +182,10 @@ fn frames(log: &Log) -> Vec<Frame> {
         }
         let mut reader = FrameReader::new(log, 0, number, SEGMENT_HEADER_SIZE);
         while let Some((header, position, payload)) = reader.next_frame(u32::MAX) {
+            // A Mark follows each sync, and belongs to no vnode.
+            if header.kind == FrameKind::Mark {
+                continue;
+            }
             assert_eq!(header.vnode, VNODE);
             frames.push(Frame { place: position, kind: header.kind, payload: payload.to_vec() });
         }
