@@ -5,8 +5,10 @@ use std::io;
 use std::ops::{Add, AddAssign, Sub};
 use std::pin::{Pin, pin};
 use std::sync::OnceLock;
-use std::task::Poll;
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use tokio::time::Sleep;
 
 #[cfg(test)]
 use super::simulator;
@@ -157,12 +159,15 @@ pub struct Ticker {
     due: Instant,
     /// Kept between calls, so that a `select!` in a loop does not register it again and again.
     timer: Pin<Box<dyn Future<Output = ()> + Send>>,
+    /// A timer for the tick after that. Tokio interrupts its own poller when a new timer is the
+    /// earliest, which would double the wake-ups of an idle thread.
+    ahead: Option<Pin<Box<Sleep>>>,
 }
 
 impl Ticker {
     pub fn new(period: Duration) -> Ticker {
         let due = Instant::now();
-        Ticker { period, due, timer: Box::pin(sleep_until(due)) }
+        Ticker { period, due, timer: Box::pin(sleep_until(due)), ahead: None }
     }
 
     /// Changes the period after the next tick.
@@ -176,5 +181,12 @@ impl Ticker {
         let (now, next) = (Instant::now(), self.due + self.period);
         self.due = align(if next > now { next } else { now + self.period }, self.period);
         self.timer = Box::pin(sleep_until(self.due));
+        self.register_ahead();
+    }
+
+    fn register_ahead(&mut self) {
+        if_simulated!(());
+        let timer = Box::pin(tokio::time::sleep_until((self.due + self.period).0.into()));
+        let _ = self.ahead.insert(timer).as_mut().poll(&mut Context::from_waker(Waker::noop()));
     }
 }
