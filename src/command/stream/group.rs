@@ -167,11 +167,17 @@ pub fn delete_consumer(call: &mut CommandContext<'_, '_>) {
         let (key, group, consumer) = (key_with_group(call)?, call.args[3], call.args[4]);
         let (mut edits, mut count) = (StreamEdits::new(key.stream()), 0usize);
         let owned = PendingQuery::starting_at(StreamId::MIN, Some(consumer));
-        key.stream().scan_pending(group, &owned, |id, _| {
-            edits.remove_pending(group, id);
+        key.stream().scan_pending(group, &owned, |_, _| {
             count += 1;
             true
         });
+        match count == key.stream().pending_count(group) {
+            true => edits.remove_all_pending(group),
+            false => key.stream().scan_pending(group, &owned, |id, _| {
+                edits.remove_pending(group, id);
+                true
+            }),
+        }
         if key.stream().consumer(group, consumer).is_some() {
             edits.remove_consumer(group, consumer);
         }

@@ -140,6 +140,11 @@ impl<'v> StreamEdits<'v> {
         for section in [name::PROGRESS, name::CONSUMER] {
             self.remove_all_with(&name::of_group(section, group));
         }
+        self.remove_all_pending(group);
+    }
+
+    /// Removes a group's pending deliveries, as one range.
+    pub fn remove_all_pending(&mut self, group: &[u8]) {
         self.removed = self.stream.indexes_of(name::PENDING, group);
     }
 
