@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::base::id::{NodeId, VnodeId};
-use crate::ring::topology::Topology;
+use crate::ring::topology::{MigrationStage, Topology};
 use crate::storage::log::disk::{if_exists, local_disk};
 
 use super::user_files::UserFile;
@@ -52,8 +52,11 @@ pub fn is_decommissioned(dir: &Path) -> io::Result<bool> {
 pub fn path_aside(dir: &Path, node: NodeId) -> io::Result<Option<PathBuf>> {
     let topology = topology_file::read(dir)?;
     let is_replica = |last: &Topology| {
-        let mut placements = (0..last.main_vnodes()).map(|vnode| last.placement(VnodeId(vnode)));
-        placements.any(|it| it.pending.is_empty() && it.replicas.contains(&node))
+        (0..last.vnodes()).map(|vnode| last.placement(VnodeId(vnode))).any(|it| {
+            // Reads move to the new replicas once those have their copies.
+            it.pending.contains(&node)
+                || it.replicas.contains(&node) && it.stage != MigrationStage::BothReadNew
+        })
     };
     let has_data = topology.as_ref().map_or(local_disk().exists(&dir.join(FILE)), is_replica);
     let epoch = topology.map_or(0, |last| last.epoch().0);
