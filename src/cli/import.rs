@@ -23,6 +23,7 @@ use super::EXIT_USAGE;
 use super::client::node_args;
 use super::client_tls::connector_from_flags;
 use super::progress::{ConsoleProgress, discover_cluster};
+use super::stop_signals::{after_last_part, complete_key_on_signal, exit_on_signal};
 
 const CLIENT_NAME: &str = "kvorum-import";
 
@@ -146,6 +147,8 @@ fn import_once(
         }
         cluster => Some(cluster?),
     };
+    exit_on_signal()?;
+    cluster.iter().for_each(complete_key_on_signal);
     cluster.iter_mut().for_each(TargetCluster::begin_import);
     let destination = match &cluster {
         Some(cluster) if !is_dry_run => Destination::Cluster(cluster),
@@ -171,6 +174,7 @@ fn follow_and_verify(
     if flags.get_flag("follow") {
         let spool: &PathBuf = flags.get_one("spool").expect("it has a default");
         cluster.begin_import();
+        complete_key_on_signal(&cluster);
         follow(source, &mut cluster, spool, &*cut_over_on_signal()?, report)?;
         cluster.end_import(report);
         print_result(&report.summary("imported"));
@@ -191,20 +195,27 @@ fn cut_over_on_signal() -> io::Result<Arc<CutOver>> {
     let cut_over = Arc::<CutOver>::default();
     let shared = cut_over.clone();
     thread::spawn(move || {
-        loop {
+        let mut next_signal = || {
             runtime.block_on(async {
                 tokio::select! {
                     _ = interrupt.recv() => {}
                     _ = terminate.recv() => {}
                 }
-            });
-            if !shared.request() {
-                let text = "interrupted; if the move is not complete, the same command resumes it";
-                let _ = writeln!(io::stderr(), "\nkvorum: {text}");
-                process::exit(1);
-            }
+            })
+        };
+        let exit: fn() = || {
+            let text = "interrupted; if the move is not complete, the same command resumes it";
+            let _ = writeln!(io::stderr(), "\nkvorum: {text}");
+            process::exit(1);
+        };
+        next_signal();
+        while shared.request() {
             let _ = writeln!(io::stderr(), "\ncutting over; a second Ctrl-C interrupts that");
+            next_signal();
         }
+        after_last_part(exit);
+        next_signal();
+        exit();
     });
     Ok(cut_over)
 }

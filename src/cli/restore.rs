@@ -16,7 +16,9 @@ use crate::transfer::backup::restore::{Restore, RestoreScope, check};
 use crate::transfer::report::TransferReport;
 
 use super::client::node_args;
+use super::confirmation::{warn_and_confirm, yes_arg};
 use super::progress::{ConsoleProgress, discover_cluster};
+use super::stop_signals::{complete_key_on_signal, exit_on_signal};
 
 const AFTER_HELP: &str = "Without --prefix the cluster must be empty, and gets the backup's keys, functions, users, keyspaces, and its layout unless the nodes have --layout. It may have any size. A file is verified before anything is written, and a pipe as it is read. After an interruption, run the same command again.
 
@@ -25,6 +27,9 @@ Examples:
   kvorum restore shop.backup
   kvorum restore shop.backup --prefix cart:
   rclone cat s3:bucket/shop.backup | kvorum restore - --check";
+
+const ABSENT_NODE_WARNING: &str = "a node is down, and may have keys that no FLUSHALL has seen. \
+    To keep them out, start it and flush again first, or empty its data directory before it returns";
 
 /// The command-line definition of `kvorum restore`.
 pub(super) fn restore_command() -> Command {
@@ -46,6 +51,7 @@ pub(super) fn restore_command() -> Command {
             "skip-unsupported",
             "Leave out what the cluster cannot hold, such as databases and regions",
         ))
+        .arg(yes_arg())
         .args(node_args("The host of any node"))
 }
 
@@ -107,6 +113,11 @@ fn restore(flags: &ArgMatches, report: &mut TransferReport) -> io::Result<&'stat
         return check((&file, size), &scope, report).map(|()| "verified");
     }
     let mut cluster = discover_cluster(flags, "kvorum-restore")?;
+    if scope.prefixes.is_empty() && cluster.has_failed_member().unwrap_or(false) {
+        warn_and_confirm(flags, &[ABSENT_NODE_WARNING.into()])?;
+    }
+    exit_on_signal()?;
+    complete_key_on_signal(&cluster);
     cluster.begin_import();
     let source =
         if size.is_some() && path != Path::new("-") { path::absolute(path)? } else { "-".into() };

@@ -1,15 +1,20 @@
 //! Ends a tool on Ctrl-C or SIGTERM where the signal's default action does not do: process 1 of a
-//! container has none, and a partial file must be removed first.
+//! container has none, a partial file must be removed first, and a partial key completed.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::{fs, process, thread};
 
 use tokio::signal::unix::{SignalKind, signal};
 
+use crate::transfer::target::TargetCluster;
+
 /// The files to remove on a signal; `None` before the handlers are installed.
 static REMOVABLE: Mutex<Option<Vec<PathBuf>>> = Mutex::new(None);
+
+/// See [`complete_key_on_signal`].
+static PARTS_LOCK: OnceLock<Arc<Mutex<()>>> = OnceLock::new();
 
 fn removable() -> MutexGuard<'static, Option<Vec<PathBuf>>> {
     REMOVABLE.lock().unwrap_or_else(PoisonError::into_inner)
@@ -27,20 +32,47 @@ pub(super) fn exit_on_signal() -> io::Result<()> {
         (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?)
     };
     thread::Builder::new().name("signals".into()).spawn(move || {
-        let kind = runtime.block_on(async {
-            tokio::select! {
-                _ = interrupt.recv() => SignalKind::interrupt(),
-                _ = terminate.recv() => SignalKind::terminate(),
-            }
-        });
-        // It stays locked, so that no other file is created.
-        let files = removable();
-        files.iter().flatten().for_each(|file| _ = fs::remove_file(file));
-        let _ = writeln!(io::stderr(), "\nkvorum: stopped by a signal before it was done");
-        process::exit(128 + kind.as_raw_value());
+        let mut next_signal = || {
+            runtime.block_on(async {
+                tokio::select! {
+                    _ = interrupt.recv() => SignalKind::interrupt(),
+                    _ = terminate.recv() => SignalKind::terminate(),
+                }
+            })
+        };
+        let kind = next_signal();
+        after_last_part(move || exit(kind));
+        exit(next_signal());
     })?;
     *files = Some(Vec::new());
     Ok(())
+}
+
+fn exit(kind: SignalKind) {
+    // It stays locked, so that no other file is created.
+    let files = removable();
+    files.iter().flatten().for_each(|file| _ = fs::remove_file(file));
+    let _ = writeln!(io::stderr(), "\nkvorum: stopped by a signal before it was done");
+    process::exit(128 + kind.as_raw_value());
+}
+
+/// Makes [`after_last_part`] wait for the keys that are written to `cluster`.
+pub(super) fn complete_key_on_signal(cluster: &TargetCluster) {
+    let _ = PARTS_LOCK.set(cluster.parts_lock.clone());
+}
+
+/// Runs `stop` on another thread, as soon as no key is partly written.
+pub(super) fn after_last_part(stop: impl FnOnce() + Send + 'static) {
+    thread::spawn(|| {
+        let _no_parts = PARTS_LOCK.get().map(|lock| {
+            lock.try_lock().or_else(|_| {
+                let text = "completing a large key first; another Ctrl-C leaves it incomplete";
+                let _ = writeln!(io::stderr(), "\nkvorum: {text}");
+                lock.lock()
+            })
+        });
+        stop();
+    });
 }
 
 /// Runs `create`, and from then on removes the file at `path` on a signal.

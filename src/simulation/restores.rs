@@ -136,7 +136,7 @@ fn discover(cluster: &Cluster, node: usize) -> TargetCluster {
         TargetCluster::discover(address.clone(), Credentials::default(), "test".into())
             .map_err(|why| why.to_string())
     });
-    target.whole_size_max = WHOLE_SIZE_MAX;
+    (target.whole_size_max, target.replacement_size_max) = (WHOLE_SIZE_MAX, WHOLE_SIZE_MAX);
     target
 }
 
@@ -247,7 +247,8 @@ impl RestoreBench {
                 .run((input, None), &mut new_report())
         };
         set_client_round_trip(ROUND_TRIP);
-        let (target, is_cut) = (discover(cluster, asked), fastrand::bool());
+        let (mut target, is_cut) = (discover(cluster, asked), fastrand::bool());
+        target.replacement_size_max = fastrand::choice([WHOLE_SIZE_MAX, usize::MAX]).unwrap();
         // The fault is timed from the first write, which a restore's checks precede.
         let has_begun = |cluster: &Cluster| match transfer {
             Transfer::Import => true,
@@ -404,5 +405,25 @@ fn import_fails_and_leaves_its_marker_if_another_begins_the_same_key() {
         await_key_in_parts(&cluster);
         import(discover(&cluster, 2), rdb).unwrap();
         await_state(&cluster, 1, &saved, "the keys are the file's, and the marker is gone");
+    });
+}
+
+#[test]
+fn reader_sees_no_part_of_a_large_key_that_is_replaced() {
+    simulate(|| {
+        let RestoreBench { cluster, rdb, saved, .. } = RestoreBench::new(SETUPS[0].1());
+        let (mut target, rdb) = (discover(&cluster, 2), &rdb);
+        target.replacement_size_max = usize::MAX;
+        run(&cluster, 1, "RPUSH k:list:long newer");
+        set_client_round_trip(ROUND_TRIP);
+        thread::scope(|scope| {
+            let tool = scope.spawn(move || import(target, rdb));
+            while !tool.is_finished() {
+                let length = run(&cluster, 1, "LLEN k:list:long");
+                assert!(matches!(length, Value::Integer(200 | 201)), "{length:?}");
+            }
+            tool.join().unwrap().unwrap();
+        });
+        await_state(&cluster, 1, &saved, "the keys are the file's");
     });
 }

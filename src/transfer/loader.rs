@@ -256,7 +256,9 @@ impl<'a> KeyLoader<'a> {
             }
             Some(target) => {
                 value.parts.push(last);
-                self.write_split(target, &key, &value.parts, type_name)
+                let can_join =
+                    value.total_size <= target.replacement_size_max && !value.parts.has_siblings();
+                self.write_split(target, &key, &value.parts, type_name, can_join)
             }
         }
     }
@@ -297,21 +299,24 @@ impl<'a> KeyLoader<'a> {
         if is_pipelined { Ok(()) } else { self.drain() }
     }
 
+    /// `can_join`: whether the cluster also takes the parts as one write.
     fn write_split(
         &mut self,
         target: &TargetCluster,
         key: &KeyHeader,
         value: &SplitValue,
         type_name: &'static str,
+        can_join: bool,
     ) -> io::Result<()> {
         self.drain()?;
         // Its first part, arriving late, would replace the whole key.
         if self.may_follow_run {
             target.wait_out_earlier_run();
         }
-        let exists =
-            || successful(target.ask_until_answered(key.database, &[b"EXISTS", &key.name])?);
-        if self.mode != WriteMode::Replace && exists()? != RespValue::Integer(0) {
+        let found = target.ask_until_answered(key.database, &[b"EXISTS", &key.name])?;
+        let may_exist = found != RespValue::Integer(0);
+        if self.mode != WriteMode::Replace && may_exist {
+            successful(found)?;
             let differs =
                 self.mode == WriteMode::IfAbsentOrEqual && !value.resembles(target, key)?;
             self.report.count_key(type_name);
@@ -320,8 +325,22 @@ impl<'a> KeyLoader<'a> {
         }
         let of_import =
             if self.marker.is_none() { RestoreMarker::of_import(target, key)? } else { None };
-        self.marker.or(of_import.as_ref()).map_or(Ok(()), |marker| marker.set(Some(key)))?;
+        if may_exist && can_join {
+            self.write_whole(KeyWrite::new(key.clone(), value.visible()?, self.mode))?;
+            self.drain()?;
+            let earlier = of_import.filter(RestoreMarker::has_earlier_attempt);
+            return earlier.map_or(Ok(()), |marker| marker.remove());
+        }
         let name = describe_key(key.database, &key.name);
+        if may_exist && !value.has_siblings() {
+            let limit = format_bytes(target.replacement_size_max as u64);
+            self.report.notice(&format!(
+                "warning: {name} is larger than the {limit} that one write can replace, so clients \
+                 see a part of it until it is done"
+            ));
+        }
+        let _unfinished = target.parts_lock.lock();
+        self.marker.or(of_import.as_ref()).map_or(Ok(()), |marker| marker.set(Some(key)))?;
         self.write_parts(target, key, value, type_name)
             .and_then(|()| of_import.as_ref().map_or(Ok(()), RestoreMarker::check_present))
             .map_err(|why| about(format!("{name} may be incomplete"), why))?;

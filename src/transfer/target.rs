@@ -3,9 +3,10 @@
 use std::cell::Cell;
 use std::io::{self, ErrorKind};
 use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::base::limits::KEY_SIZE_MAX;
+use crate::base::limits::{KEY_SIZE_MAX, VALUE_SIZE_MAX};
 use crate::resp::value::RespValue;
 use crate::ring::database::HEADER_SIZE;
 use crate::runtime::thread;
@@ -80,6 +81,10 @@ pub struct TargetCluster {
     pub(super) needs_plain_writes: Cell<bool>,
     /// A larger collection is written in parts.
     pub(crate) whole_size_max: usize,
+    /// The same for one that replaces a key, which is worth more of the nodes' memory.
+    pub(crate) replacement_size_max: usize,
+    /// Held while a key is written in parts, so that a signal can wait for its last one.
+    pub(crate) parts_lock: Arc<Mutex<()>>,
 }
 
 impl TargetCluster {
@@ -102,6 +107,8 @@ impl TargetCluster {
             clock: DeadlineClock::new(now_ms()),
             needs_plain_writes: Cell::new(false),
             whole_size_max: WHOLE_SIZE_MAX,
+            replacement_size_max: VALUE_SIZE_MAX / 2,
+            parts_lock: Arc::default(),
         };
         target.learn_members().map_err(|why| about(&target.address, why))?;
         Ok(target)
@@ -146,6 +153,7 @@ impl TargetCluster {
             if let Some(limit @ 1..) = number_at(&reply, 1) {
                 let size_max = ((limit / divisor) as usize).max(WHOLE_SIZE_MIN);
                 self.whole_size_max = self.whole_size_max.min(size_max);
+                self.replacement_size_max = self.replacement_size_max.min(size_max);
             }
         }
         Ok(())
@@ -310,7 +318,7 @@ impl TargetCluster {
     }
 
     /// Whether the node that answers misses another member.
-    pub(super) fn has_failed_member(&self) -> io::Result<bool> {
+    pub(crate) fn has_failed_member(&self) -> io::Result<bool> {
         let nodes = cluster_nodes(&mut self.connect()?, &self.address)?;
         Ok(nodes.iter().any(|node| node.is_failed))
     }

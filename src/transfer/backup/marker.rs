@@ -74,7 +74,7 @@ impl<'a> RestoreMarker<'a> {
         RestoreMarker::find(target, xxh3_64_with_seed(&key.name, key.database), &command).map(Some)
     }
 
-    pub(super) fn has_earlier_attempt(&self) -> bool {
+    pub(in crate::transfer) fn has_earlier_attempt(&self) -> bool {
         self.earlier.is_some()
     }
 

@@ -232,12 +232,6 @@ impl<'a> Restore<'a> {
             ));
         }
         filter.warn_of_unmatched(report);
-        if self.scope.is_whole() && self.target.has_failed_member().unwrap_or(false) {
-            report.remark(
-                "warning: a node is down, and may have keys that no FLUSHALL has seen; to keep them \
-                 out, empty its data directory before it returns",
-            );
-        }
         if marker.is_kept {
             report.remark("warning: the earlier restore with --overwrite is still unfinished");
             return Ok(());

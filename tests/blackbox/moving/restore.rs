@@ -1,8 +1,10 @@
 //! `kvorum restore` after interruptions, and into clusters that differ from the backup's.
 
 use std::fs;
-use std::io::Write;
+use std::io::{BufRead, BufReader, Write};
 use std::process::Stdio;
+
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::backup::{place, restore_piped, run, single, words_of, write_long_list};
 use super::{fail, run_all, succeed};
@@ -93,6 +95,42 @@ fn flush_during_a_restore_fails_it_and_the_same_command_continues() {
     assert!(!output.status.success() && said.contains("removed meanwhile"), "{said}");
     succeed(&cluster, &["restore", &file]);
     assert_eq!(ask(&mut client, "DBSIZE"), "600");
+}
+
+#[test]
+fn signal_ends_an_import_only_after_the_last_part_of_a_key() {
+    let (cluster, (_dir, file)) = (single(), place());
+    let mut client = cluster.client(1);
+    write_long_list(&mut client, "a:long");
+    succeed(&cluster, &["export", &file]);
+    run_all(&mut client, "FLUSHALL\nCONFIG SET proto-max-bulk-len 2mb\nCLIENT PAUSE 60000 WRITE");
+    let mut command = program();
+    command.args(["import", &file, "--port", &cluster.address(1).port().to_string()]);
+    let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    until("the first write waits", WITHIN, || match ask(&mut client, "CLIENT LIST") {
+        list if list.contains("flags=b") => Ok(()),
+        list => Err(list),
+    });
+    kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
+    let mut said = BufReader::new(child.stderr.take().unwrap()).lines();
+    assert!(said.any(|line| line.unwrap().contains("completing a large key first")));
+    run_all(&mut client, "CLIENT UNPAUSE");
+    child.wait().unwrap();
+    assert_eq!(["LLEN a:long", UNFINISHED].map(|it| ask(&mut client, it)), ["64", ""]);
+}
+
+#[test]
+fn restore_warns_of_an_absent_node_before_it_writes() {
+    let (mut cluster, (_dir, file)) = (Cluster::with(Options::new(3, 3, 1, 2)), place());
+    run_all(&mut cluster.client(1), "SET a 1");
+    succeed(&cluster, &["backup", &file]);
+    cluster.terminate(3);
+    until("the restore warns", WITHIN, || {
+        match fail(&cluster, &["restore", &file], &["has data"]) {
+            said if said.contains("warning: a node is down") => Ok(()),
+            said => Err(said),
+        }
+    });
 }
 
 #[test]
