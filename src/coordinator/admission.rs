@@ -98,6 +98,8 @@ pub enum AdmissionError {
     PrefixMoving,
     /// This node may have a part of a transaction on the keys.
     RepairInterrupted,
+    /// The same while exchanges bring the writes that it has missed in a partition.
+    RepairRunning,
     /// This node is a fallback replica and has reached its limit for hints.
     HintsFull,
     /// The contract does not allow the requested R or W.
@@ -127,6 +129,9 @@ impl fmt::Display for AdmissionError {
             AdmissionError::RepairInterrupted => {
                 "TRYAGAIN the coordinator's repair was interrupted, so it reads one key at a time \
                  until another replica completes it (or see kvorum give-up), nothing was done"
+            }
+            AdmissionError::RepairRunning => {
+                "TRYAGAIN this node is catching up after a partition, nothing was done"
             }
             AdmissionError::HintsFull => {
                 "NOQUORUM the key's fallback replica has reached its limit for hints, nothing \

@@ -5,7 +5,7 @@
 //!  │ hints are nearly full u8 │ tombstones s │ certificate days + 1 v │ log error s
 //!  │ v × (prefix s │ cause u8 │ rejects reads u8 │ vnodes u16)
 //!  │ v × (group u64 │ state u8 │ voters: v × u16) │ v × restore s
-//!  │ v × (database v │ incomplete key s) │ is following u8
+//!  │ v × (database v │ incomplete key s) │ is following u8 │ awaited for repair: v × u16
 //! ```
 //!
 //! `v` is a varint, and `s` a string with its length, which is 0 for none. Further bytes are
@@ -48,6 +48,8 @@ pub(crate) struct HealthReport {
     pub(crate) incomplete_keys: Vec<(u64, Vec<u8>)>,
     /// Whether it coordinates the marker of an import that has not cut over.
     pub(crate) is_following: bool,
+    /// The unreachable members that may have the rest of its interrupted repair.
+    pub(crate) awaited_for_repair: BTreeSet<NodeId>,
 }
 
 /// Vnodes of a keyspace for which the member, as their coordinator or leader, rejects writes.
@@ -120,6 +122,7 @@ impl HealthReport {
             out.put_bytes(name);
         }
         out.put_u8(self.is_following.into());
+        put_nodes(&self.awaited_for_repair, &mut out);
         out
     }
 
@@ -143,6 +146,7 @@ impl HealthReport {
             restores: decode_list(at, |at| Ok(decode_text(at)?.unwrap_or_default()))?,
             incomplete_keys: decode_list(at, |at| Ok((at.varint()?, at.bytes()?.to_vec())))?,
             is_following: at.u8()? != 0,
+            awaited_for_repair: decode_nodes(at)?,
         })
     }
 }
@@ -222,6 +226,7 @@ mod tests {
             restores: vec!["kvorum restore -".to_owned()],
             incomplete_keys: vec![(3, b"queue".to_vec())],
             is_following: true,
+            awaited_for_repair: BTreeSet::from([NodeId(3)]),
         };
         let bytes = report.to_bytes();
         assert_eq!(HealthReport::decode(&[&bytes[..], b"later"].concat()), Ok(report));

@@ -30,6 +30,7 @@ pub(super) fn problems(facts: &ClusterFacts) -> Vec<Problem> {
         } else if member.presence != Presence::Unreachable {
             problems
                 .extend(node.disk_failing().or_else(|| node.log_damaged()).or(node.not_ready()));
+            problems.extend(node.repair_interrupted());
             problems.extend(node.memory_full());
             problems.extend(node.warnings());
             problems.extend(
@@ -146,6 +147,21 @@ impl NodeHealth<'_> {
         };
         let problem = Problem::new(ProblemKind::NotReady, Severity::Info, summary);
         Some(self.without_its_replicas(problem).advice("If this lasts, see its log."))
+    }
+
+    fn repair_interrupted(&self) -> Option<Problem> {
+        let awaited = &self.report.awaited_for_repair;
+        (!awaited.is_empty()).then(|| {
+            let (node, cause) = (self.member.node(), subject(awaited, "is", "are"));
+            let summary = format!("The repair of {node} was interrupted: {cause} unreachable.");
+            Problem::new(ProblemKind::AwaitedMember, Severity::Critical, summary)
+                .effect(format!("{node} answers scripts and reads of several keys with -TRYAGAIN."))
+                .advice("Bring back a replica that has its data, if you can.")
+                .step(
+                    "Otherwise stop waiting. Clients may then see a part of a transaction:",
+                    awaited.iter().map(|node| format!("kvorum give-up {node}")),
+                )
+        })
     }
 
     fn memory_full(&self) -> Option<Problem> {

@@ -5,18 +5,15 @@ use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use bytes::BytesMut;
 use smallvec::SmallVec;
 use tracing::{debug, error};
 
 use crate::anti_entropy::pending_sync::PendingSync;
-use crate::base::hash::Digest;
 use crate::base::id::{Boot, MemberIndex, NodeId, VnodeId};
 use crate::base::limits::WHOLE_COLLECTION_SIZE_MAX;
 use crate::base::wire::Cursor;
 use crate::causality::watermark::Watermark;
 use crate::command::spec::handler::AdminCommand;
-use crate::coordinator::context_check;
 use crate::coordinator::handover::DeathVote;
 use crate::membership::incarnation::{Incarnation, IncarnationTable};
 use crate::node::access::script_denial::ScriptDenial;
@@ -24,9 +21,7 @@ use crate::node::pubsub::monitor::SCRIPT_DENIAL;
 use crate::peer::frame;
 use crate::peer::identity::RemoteIdentity;
 use crate::peer::inbox::{GossipHelloOutcome, LinkRejection, PeerHandler, PersistFuture};
-use crate::peer::message::{
-    CHECK_FULL_RECORD, CheckResponse, Message, PUT_FROM_EXCHANGE, PUT_NO_ACK,
-};
+use crate::peer::message::{Message, PUT_FROM_EXCHANGE, PUT_NO_ACK};
 use crate::peer::outbox::Outbox;
 use crate::peer::state::DownReason;
 use crate::peer::stream_receiver::PendingSeqs;
@@ -35,8 +30,7 @@ use crate::resp::scanner::RequestScanner;
 use crate::ring::topology::{Epoch, MEMBERS_MAX};
 use crate::runtime::lock::Mutex;
 use crate::runtime::task::block_in_place;
-use crate::value::entry::Entry;
-use crate::value::record::{self, encode_full_state};
+use crate::value::record;
 use crate::value::state_part::{PartAssembly, StatePart};
 
 use super::Node;
@@ -45,6 +39,7 @@ use super::cluster::handover::StatusMessage;
 use super::cluster::handshake::HandshakeInfo;
 use super::common::batch::{Batch, REUSED_SIZE_MAX};
 use super::read_reports::record_report;
+use super::repair::check_reply::IncomingCheck;
 use super::replication::pending_rpc::PendingRpc;
 use super::request::forward::{IncomingForward, peek_key};
 use super::request::replica::dependent_record::SharedWaitingRecords;
@@ -484,7 +479,7 @@ impl Node {
                 self.executor.router.on_forward_end(batch, peer, id, reason)
             }
             Message::Check { id, vnode, flags, digest, key } => {
-                self.answer_check(batch, peer, id, vnode, flags, digest, key);
+                IncomingCheck { peer, id, vnode, flags, digest, key }.answer(&self.repair, batch);
             }
             Message::CheckReply { id, verdict } => {
                 self.executor.coordinator.on_check_reply(batch, peer, id, verdict)
@@ -795,85 +790,5 @@ impl Node {
                 self.cluster.routes.reachability(self.cluster.routes.me()).is_quorum_eligible();
             batch.to(peer).send(&Message::PutAck { id, ok: merged.is_stored && is_eligible });
         }
-    }
-
-    #[expect(clippy::too_many_arguments, reason = "a message and where it came from")]
-    fn answer_check(
-        &self,
-        batch: &mut Batch,
-        peer: MemberIndex,
-        id: u64,
-        vnode: VnodeId,
-        flags: u8,
-        digest: Digest,
-        key: &[u8],
-    ) {
-        let is_eligible =
-            self.cluster.routes.reachability(self.cluster.routes.me()).is_quorum_eligible();
-        if !is_eligible || vnode.0 >= self.cluster.routes.vnodes() {
-            let verdict = CheckResponse::NotQuorumEligible;
-            return batch.to(peer).send(&Message::CheckReply { id, verdict });
-        }
-        let mut payload = BytesMut::new();
-        let seen = self.engine.store.read(vnode, batch.now, |keys| {
-            // The coordinator evicts, and a peer of an earlier release does not report its reads.
-            keys.record_remote_read(key, || self.executor.coordinator.evicts_from(vnode));
-            keys.read_summary(key)
-        });
-        let has_purged =
-            seen.digest != digest && self.repair.watermark_for(peer, vnode).has_authors();
-        let all = flags & CHECK_FULL_RECORD != 0;
-        // A write between the two reads only makes the result newer than required.
-        let verdict = match context_check::answer_check(seen, digest, all, has_purged) {
-            context_check::CheckReply::Same => CheckResponse::Same,
-            context_check::CheckReply::Summary(known) => {
-                self.metrics.checks_known.bump();
-                known.encode(&mut payload);
-                CheckResponse::Summary(&payload)
-            }
-            context_check::CheckReply::FullEntry => {
-                match self.encode_differing_entry(batch, peer, vnode, key, &mut payload) {
-                    Ok(()) => CheckResponse::Differs(&payload),
-                    Err(_) => CheckResponse::NotQuorumEligible,
-                }
-            }
-        };
-        // After the read: what it saw must be in the WAL before the reply is sent.
-        self.engine.require_commit(batch, vnode);
-        batch.to(peer).send(&Message::CheckReply { id, verdict });
-    }
-
-    /// Encodes the entry for the reply to a check. If `peer` may have missed removals that are
-    /// purged here, it is first sent the entry with the watermark, as in an exchange.
-    fn encode_differing_entry(
-        &self,
-        batch: &mut Batch,
-        peer: MemberIndex,
-        vnode: VnodeId,
-        key: &[u8],
-        out: &mut BytesMut,
-    ) -> std::io::Result<()> {
-        // An older watermark may not cover a purged tombstone, and a newer one may cover a write
-        // that the entry lacks.
-        let (is_stored, watermark) = loop {
-            let watermark = self.repair.watermark_for(peer, vnode);
-            let is_stored = self.engine.encode_record(batch, vnode, key, out)?;
-            let after = self.repair.watermark_for(peer, vnode);
-            if !after.has_authors() || after == watermark {
-                break (is_stored, after);
-            }
-            out.clear();
-        };
-        // A replica that has missed the flush still stores the cleared value.
-        if !is_stored && let Some(seen) = self.engine.store.flushed_context(vnode, key) {
-            encode_full_state(out, key, &Entry::from_context(seen));
-        }
-        if watermark.has_authors() {
-            let (mut absent, gc_watermark) = (Vec::new(), &watermark.encode()[..]);
-            encode_full_state(&mut absent, key, &Entry::new());
-            let (id, record) = (PUT_NO_ACK, if is_stored { &out[..] } else { &absent[..] });
-            batch.to(peer).send(&Message::PutWithWatermark { id, vnode, gc_watermark, record });
-        }
-        Ok(())
     }
 }

@@ -36,6 +36,10 @@ pub const PUBLISH_TO_ALL: u8 = 128;
 /// Flag of [`Message::Check`]: on a mismatch, return the full record however large it is.
 pub const CHECK_FULL_RECORD: u8 = 1;
 
+/// Flag of [`Message::Check`]: a returned record must not overtake the transactions that are on
+/// their way to the sender. Earlier releases ignore it.
+pub const CHECK_BEHIND_STREAMS: u8 = 2;
+
 /// Flag in the id of a [`Message::Check`], for the sender's own use: it belongs to a digest read.
 pub const CHECK_DIGEST_READ: u64 = 1 << 63;
 
@@ -297,7 +301,7 @@ pub enum Message<'a> {
         id: u64,
         /// The key's vnode.
         vnode: VnodeId,
-        /// [`CHECK_FULL_RECORD`].
+        /// [`CHECK_FULL_RECORD`] and [`CHECK_BEHIND_STREAMS`].
         flags: u8,
         /// The digest of the sender's state.
         digest: Digest,

@@ -2,20 +2,36 @@
 //!
 //! Exchanges go key by key, so the store may hold a part of a transaction until they are done. While
 //! they run, reads consult another replica. If the link or the process ends first, the vnodes that
-//! were left are *unrepaired* until they are compared with a complete replica, or with all. A node
-//! that is refilled from an unrepaired one is unrepaired too.
+//! were left are *unrepaired* until they are compared with a complete replica, or with enough
+//! replicas to overlap every write quorum. A node that is refilled from an unrepaired one is
+//! unrepaired too.
+//!
+//! The overlap suffices because W replicas got an acknowledged transaction whole, and an
+//! unacknowledged one is resent whole before any entry. So an absent minority stops no transaction.
+
+use std::collections::BTreeSet;
 
 use crate::base::id::{NodeId, VnodeId};
 
-use super::{Effect, PeerSync, PendingSync, SyncSeq, schedule_exchange};
+use super::{Effect, PeerSync, PendingSync, SyncSeq, schedule_exchange, schedule_sync};
 
 /// What a node tells its peers about its worth as a source of repair.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RepairStatus {
     /// It has unrepaired vnodes.
     pub is_unrepaired: bool,
-    /// It is partly repaired, or has lost data and may not have all of it again.
-    pub is_incomplete: bool,
+    /// It has those, or a repair has begun to change its keys.
+    pub is_partly_repaired: bool,
+    /// It has lost data, and may not have all of it again.
+    pub is_refilling: bool,
+    /// It has acknowledged writes alone, whatever their contract's W.
+    pub has_sole_copies: bool,
+}
+
+impl RepairStatus {
+    const fn is_complete(self) -> bool {
+        !self.is_partly_repaired && !self.is_refilling
+    }
 }
 
 impl PendingSync {
@@ -67,7 +83,7 @@ impl PendingSync {
         let peers = self.local_replicas(vnode).filter(|&peer| !self.recovery.is_abandoned(peer));
         for peer in Vec::from_iter(peers) {
             if is_new {
-                schedule_exchange(&mut self.peers, vnode, peer, &mut self.seq, true);
+                schedule_sync(&mut self.peers, vnode, peer, &mut self.seq);
             }
             if let Some(state) = self.peers.get_mut(&peer) {
                 state.unrepaired.extend(state.pending.get_key_value(&vnode));
@@ -78,8 +94,9 @@ impl PendingSync {
     /// An exchange of `vnode` with `peer` that began at `started_at` has finished.
     pub(super) fn on_vnode_repaired(&mut self, vnode: VnodeId, peer: NodeId, started_at: SyncSeq) {
         let source = self.peers.get(&peer).map(|state| state.repair_status).unwrap_or_default();
+        let is_whole = source.is_complete() || self.overlaps_write_quorums(vnode, peer);
         for (&other, state) in &mut self.peers {
-            if (other == peer || !source.is_incomplete)
+            if (other == peer || is_whole)
                 && state.unrepaired.get(&vnode).is_some_and(|since| *since <= started_at)
             {
                 state.unrepaired.remove(&vnode);
@@ -91,17 +108,39 @@ impl PendingSync {
         }
     }
 
+    /// Whether fewer than W replicas of `vnode` are left that have lost data or were not compared,
+    /// after an exchange with `source`.
+    fn overlaps_write_quorums(&self, vnode: VnodeId, source: NodeId) -> bool {
+        let mut w = usize::from(self.quorums.for_vnode(vnode).w);
+        let mut left = usize::from(self.recovery.refilling().any(|other| other == vnode));
+        for (peer, state) in
+            self.local_replicas(vnode).filter_map(|it| self.peers.get_key_value(&it))
+        {
+            let is_compared = *peer == source
+                || !state.unrepaired.contains_key(&vnode) && !self.recovery.is_abandoned(*peer);
+            if !is_compared || state.repair_status.is_refilling {
+                left += 1;
+                w = if state.repair_status.has_sole_copies { 1 } else { w };
+            }
+        }
+        left < w
+    }
+
     /// This node's status.
-    pub fn repair_status(&self) -> RepairStatus {
-        let is_incomplete = self.is_partly_repaired() || self.recovery.refilling().next().is_some();
-        RepairStatus { is_unrepaired: self.has_unrepaired(), is_incomplete }
+    pub fn repair_status(&self, has_sole_copies: bool) -> RepairStatus {
+        RepairStatus {
+            is_unrepaired: self.has_unrepaired(),
+            is_partly_repaired: self.is_partly_repaired(),
+            is_refilling: self.recovery.refilling().next().is_some(),
+            has_sole_copies,
+        }
     }
 
     /// `peer` has sent its status. If it has become whole, it can complete this node's repair.
     pub fn on_repair_status(&mut self, peer: NodeId, status: RepairStatus, out: &mut Vec<Effect>) {
         let Some(state) = self.peers.get_mut(&peer) else { return };
         let has_changed = std::mem::replace(&mut state.repair_status, status) != status;
-        if has_changed && status == RepairStatus::default() && self.has_unrepaired() {
+        if has_changed && status.is_complete() && self.has_unrepaired() {
             for (&vnode, others) in &self.other_replicas {
                 if others.contains(&peer) && self.is_unrepaired(vnode) {
                     schedule_exchange(&mut self.peers, vnode, peer, &mut self.seq, false);
@@ -126,7 +165,27 @@ impl PendingSync {
         self.peers.values().any(|state| !state.unrepaired.is_empty())
     }
 
-    /// Whether any would be if the process ended now.
+    /// The peers without a link that unrepaired vnodes wait for, once the others have been compared.
+    pub fn awaited_for_repair(&self) -> BTreeSet<NodeId> {
+        let awaited = self.peers.iter().filter(|(_, state)| !state.unrepaired.is_empty());
+        let absent = awaited.map(|(&peer, state)| (!state.is_linked()).then_some(peer));
+        absent.collect::<Option<_>>().unwrap_or_default()
+    }
+
+    /// Whether exchanges are bringing what a peer in this region has coordinated during a partition
+    /// and dropped from its stream.
+    pub fn is_far_behind(&self) -> bool {
+        self.peers.iter().any(|(peer, state)| {
+            // The stream of a new process resumes with a gap too, but at its start.
+            state.gap.is_some_and(|after| after > 0)
+                && state.is_linked()
+                && state.was_eligible == Some(true)
+                && !state.unsettling.is_empty()
+                && !self.quorums.remote.peers.contains_key(peer)
+        })
+    }
+
+    /// Whether any vnode would be unrepaired if the process ended now.
     pub fn is_partly_repaired(&self) -> bool {
         let is_running = |state: &PeerSync| state.is_repair_begun && !state.unsettling.is_empty();
         self.has_unrepaired() || self.peers.values().any(is_running)

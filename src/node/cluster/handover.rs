@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use tracing::warn;
 
-use crate::anti_entropy::pending_sync::PendingSync;
 use crate::anti_entropy::pending_sync::partial_repair::RepairStatus;
 use crate::base::id::{MemberIndex, NodeId};
 use crate::base::time::MonotonicMs;
@@ -28,7 +27,9 @@ const STEPPED_BACK: u8 = 2;
 /// This node's WAL is not writable. Earlier releases ignore the bit.
 const LOG_FAILING: u8 = 4;
 const UNREPAIRED: u8 = 8;
-const INCOMPLETE: u8 = 16;
+const PARTLY_REPAIRED: u8 = 16;
+const REFILLING: u8 = 32;
+const SOLE_COPIES: u8 = 64;
 
 /// A gap of this many milliseconds between gossip ticks means that the process was paused. Peers
 /// declare a node dead only after more than twice that.
@@ -71,7 +72,9 @@ impl StatusMessage {
             | (u8::from(self.stepped_back) * STEPPED_BACK)
             | (u8::from(self.is_log_failing) * LOG_FAILING)
             | (u8::from(self.repair.is_unrepaired) * UNREPAIRED)
-            | (u8::from(self.repair.is_incomplete) * INCOMPLETE);
+            | (u8::from(self.repair.is_partly_repaired) * PARTLY_REPAIRED)
+            | (u8::from(self.repair.is_refilling) * REFILLING)
+            | (u8::from(self.repair.has_sole_copies) * SOLE_COPIES);
         let (lost, belief) = match self.lost_member {
             None => (NodeId(0), 0),
             Some((lost, DeathVote::Dead)) => (lost, 1),
@@ -111,7 +114,9 @@ impl StatusMessage {
             is_log_failing: handover & LOG_FAILING != 0,
             repair: RepairStatus {
                 is_unrepaired: handover & UNREPAIRED != 0,
-                is_incomplete: handover & INCOMPLETE != 0,
+                is_partly_repaired: handover & PARTLY_REPAIRED != 0,
+                is_refilling: handover & REFILLING != 0,
+                has_sole_copies: handover & SOLE_COPIES != 0,
             },
             step_back: handover & STEP_BACK != 0,
             stepped_back: handover & STEPPED_BACK != 0,
@@ -361,7 +366,7 @@ impl Cluster {
     /// Builds this node's status message for `peer`.
     pub(in crate::node) fn status_for(&self, peer: MemberIndex, engine: &Engine) -> StatusMessage {
         let is_silent = self.handover.shutdown_phase.load(Ordering::Acquire) == DRAINING;
-        let repair = self.unsettled.read(PendingSync::repair_status);
+        let repair = self.unsettled.repair_status(&engine.node_state);
         self.handover.sent_repair_status.lock()[usize::from(peer)] = repair;
         StatusMessage {
             is_eligible: self.is_quorum_eligible(engine) || is_silent,
@@ -383,11 +388,11 @@ mod tests {
 
     #[test]
     fn status_round_trips_and_decodes_older_formats() {
-        for bits in 0..128u8 {
+        for bits in 0..512u16 {
             let [is_eligible, is_full, step_back, stepped_back, is_log_failing] =
                 [1, 2, 4, 8, 16].map(|bit| bits & bit != 0);
             for belief in [DeathVote::Dead, DeathVote::DeadAck, DeathVote::Alive] {
-                let lost_member = (bits != 0).then_some((NodeId(0x0100 | u16::from(bits)), belief));
+                let lost_member = (bits != 0).then_some((NodeId(0x0100 | bits), belief));
                 let (applied_epoch, fenced) = (Epoch(u64::MAX - 1), Epoch(u64::from(bits)));
                 let status = StatusMessage {
                     is_eligible,
@@ -395,7 +400,9 @@ mod tests {
                     is_log_failing,
                     repair: RepairStatus {
                         is_unrepaired: bits & 32 != 0,
-                        is_incomplete: bits & 64 != 0,
+                        is_partly_repaired: bits & 64 != 0,
+                        is_refilling: bits & 128 != 0,
+                        has_sole_copies: bits & 256 != 0,
                     },
                     step_back,
                     stepped_back,

@@ -12,6 +12,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::anti_entropy::ownership::{Ownership, RemoteReplicas, VnodeQuorums};
+use crate::anti_entropy::pending_sync::partial_repair::RepairStatus;
 use crate::anti_entropy::pending_sync::{Effect, PendingSync};
 use crate::anti_entropy::recovery::{ABSENCE_TIMEOUT_MS, Recovery};
 use crate::base::id::{MemberIndex, NodeId, VnodeId};
@@ -20,6 +21,7 @@ use crate::coordinator::contract_table::ContractTable;
 use crate::coordinator::replica_set::Coordination;
 use crate::coordinator::routing_table::RoutingTable;
 use crate::node::common::Request;
+use crate::peer::message::CHECK_BEHIND_STREAMS;
 use crate::ring::keyspace_ring::first_vnode;
 use crate::ring::slot::vnode_capacity;
 use crate::ring::topology::{MigrationStage, Topology};
@@ -37,6 +39,7 @@ pub(in crate::node) struct UnsettledVnodes {
     vnodes: Box<[AtomicBool]>,
     is_under_repair: AtomicBool,
     has_unrepaired: AtomicBool,
+    is_far_behind: AtomicBool,
     pub(in crate::node) writers: WriterChanges,
 }
 
@@ -130,6 +133,7 @@ impl UnsettledVnodes {
             pending: Mutex::new(pending),
             is_under_repair: false.into(),
             has_unrepaired: false.into(),
+            is_far_behind: false.into(),
             writers: WriterChanges::new(capacity),
         }
     }
@@ -144,6 +148,16 @@ impl UnsettledVnodes {
         self.has_unrepaired.load(Ordering::Acquire)
     }
 
+    /// See [`PendingSync::is_far_behind`].
+    pub(in crate::node) fn is_far_behind(&self) -> bool {
+        self.is_far_behind.load(Ordering::Acquire)
+    }
+
+    /// Whether either holds, so that each request's keys decide on its admission.
+    pub(in crate::node) fn may_have_parts(&self) -> bool {
+        self.has_unrepaired() || self.is_far_behind()
+    }
+
     /// Feeds the state machine a change that `begins` a repair or not, and records that before the
     /// change is committed.
     pub(in crate::node) fn on_change(
@@ -155,6 +169,10 @@ impl UnsettledVnodes {
             // A failure is retried on the next tick.
             let _ = block_in_place(|| state.record_partial_repair(|| true));
         }
+    }
+
+    pub(in crate::node) fn repair_status(&self, state: &NodeState) -> RepairStatus {
+        self.pending.lock().repair_status(state.has_sole_copies())
     }
 
     /// Marks all vnodes as settled, for a store that anti-entropy does not repair.
@@ -185,6 +203,7 @@ impl Cluster {
         }
         self.unsettled.is_under_repair.store(pending.is_under_repair(), Ordering::Release);
         self.unsettled.has_unrepaired.store(pending.has_unrepaired(), Ordering::Release);
+        self.unsettled.is_far_behind.store(pending.is_far_behind(), Ordering::Release);
         self.metrics.recovering_vnodes.set(pending.recovery().recovering().count() as u64);
         effects
     }
@@ -203,16 +222,28 @@ impl Cluster {
 
     /// Whether a read at this replica could see a part of a transaction.
     fn may_see_part(&self, request: &Request<'_>) -> bool {
+        let second = request.key_indexes().nth(1);
+        second.is_some_and(|second| self.may_lack_txns(self.vnode_of(request.args[second])))
+    }
+
+    /// Whether another replica of `vnode` may have transactions that no stream brings here in order.
+    fn may_lack_txns(&self, vnode: VnodeId) -> bool {
         let (unsettled, routes) = (&self.unsettled, &self.routes);
-        request.key_indexes().nth(1).is_some_and(|second| {
-            let vnode = self.vnode_of(request.args[second]);
-            // It may still coordinate for the others, whose exchanges then bring its writes.
-            let is_unlinked = |member| !routes.reachability(member).is_linked();
-            unsettled.is_under_repair.load(Ordering::Acquire)
-                || unsettled.writers.is_out_of_order()
-                || unsettled.contains(vnode)
-                || routes.keepers(vnode).any(is_unlinked)
-        })
+        // It may still coordinate for the others, whose exchanges then bring its writes.
+        let is_unlinked = |member| !routes.reachability(member).is_linked();
+        unsettled.is_under_repair.load(Ordering::Acquire)
+            || unsettled.writers.is_out_of_order()
+            || unsettled.contains(vnode)
+            || routes.keepers(vnode).any(is_unlinked)
+    }
+
+    /// The flags of a quorum round's checks in `vnode`. Only a coordinator runs transactions, and no
+    /// stream helps one that is far behind.
+    pub(in crate::node) fn check_flags(&self, vnode: VnodeId) -> u8 {
+        let must_order = self.routes.route(vnode).coordinator == Some(self.routes.me())
+            && self.may_lack_txns(vnode)
+            && !self.unsettled.is_far_behind();
+        u8::from(must_order) * CHECK_BEHIND_STREAMS
     }
 
     /// Records that a write of `peer` to `vnode` is about to be merged.

@@ -2,6 +2,7 @@
 
 pub mod absent_peers;
 mod author_progress;
+pub(super) mod check_reply;
 pub(super) mod commands;
 pub mod data_loss;
 pub(super) mod exchange;
@@ -45,6 +46,7 @@ pub struct RepairService {
     metrics: Arc<Metrics>,
     pub(super) exchanges: ExchangeState,
     barriers: StreamBarriers,
+    check_replies: check_reply::HeldCheckReplies,
     resends: SharedResendState,
     hints: HandoffState,
     gc: GcDriverState,
@@ -87,6 +89,7 @@ impl RepairService {
             metrics: executor.metrics.clone(),
             exchanges: ExchangeState::new(cluster.id(), interval_ms, rate),
             barriers: StreamBarriers::default(),
+            check_replies: Default::default(),
             resends: SharedResendState::default(),
             hints: HandoffState::default(),
             gc: GcDriverState::new(cluster),

@@ -9,8 +9,8 @@ use crate::base::time::UnixMs;
 use crate::command::spec::error::EXEC_ABORT_PREFIX;
 use crate::command::spec::handler::AtomicCommand;
 use crate::command::spec::{ExecKind, Spec};
-use crate::coordinator::admission::AdmissionError;
-use crate::coordinator::quorum::QuorumOverride;
+use crate::coordinator::admission::{AdmissionError, RequestTraits};
+use crate::coordinator::quorum::{EffectiveQuorum, QuorumOverride};
 use crate::coordinator::sloppy_quorum::QuorumPlan;
 use crate::node::cluster::active_contracts::has_unnamed_keys;
 use crate::node::common::{Request, RequestOutcome, reply_error};
@@ -20,6 +20,7 @@ use crate::runtime::task::block_in_place;
 
 use super::quorum::QuorumCoordinator;
 use super::txn::busy_script::is_script;
+use super::txn::is_read_only_txn;
 
 /// Why the coordinator does not run a request. Nothing was changed.
 #[derive(Debug)]
@@ -41,6 +42,34 @@ impl QuorumCoordinator {
         vnode: VnodeId,
         now: UnixMs,
     ) -> Result<QuorumPlan, Rejection> {
+        self.admit_as(request, request.writes(), vnode, now)
+    }
+
+    /// Reconsiders a `rejection`. All transactions count as writes, but one that only reads needs no
+    /// write quorum. Its plan must not serve for a permit.
+    #[cold]
+    pub(super) fn admit_read_only(
+        &self,
+        request: &Request<'_>,
+        vnode: VnodeId,
+        now: UnixMs,
+        rejection: Rejection,
+    ) -> Result<QuorumPlan, Rejection> {
+        let lacks_quorum = matches!(rejection, Rejection::Routing(AdmissionError::NoQuorum(_)));
+        if !lacks_quorum || !is_read_only_txn(request) {
+            return Err(rejection);
+        }
+        let plan = self.admit_as(request, false, vnode, now)?;
+        if plan.needs_quorum_round(true) { Err(rejection) } else { Ok(plan) }
+    }
+
+    fn admit_as(
+        &self,
+        request: &Request<'_>,
+        writes: bool,
+        vnode: VnodeId,
+        now: UnixMs,
+    ) -> Result<QuorumPlan, Rejection> {
         if self.cluster.has_moving_key(request) {
             return Err(Rejection::Routing(AdmissionError::PrefixMoving));
         }
@@ -57,7 +86,7 @@ impl QuorumCoordinator {
             return Err(Rejection::DataLoss(last));
         }
         let admission = self.cluster.admission_for(request);
-        if request.writes() {
+        if writes {
             if !admission.can_store(vnode) {
                 return Err(Rejection::Routing(AdmissionError::HintsFull));
             }
@@ -67,33 +96,62 @@ impl QuorumCoordinator {
         }
         let is_unsettled = |vnode| self.cluster.unsettled.contains(vnode);
         let may_be_stale = || self.engine.any_vnode(request, vnode, is_unsettled);
-        let plan = admission.plan(vnode, &request.traits(), may_be_stale);
-        // Below level `quorum`, the replica that a read consults may lack the same writes.
-        if self.cluster.unsettled.has_unrepaired()
-            && plan.as_ref().is_ok_and(|plan| plan.effective.r == 1 || !plan.effective.strict)
-            && self.may_read_part(request, vnode)
+        let plan =
+            admission.plan(vnode, &RequestTraits { writes, ..request.traits() }, may_be_stale);
+        let plan = plan.map_err(Rejection::Routing)?;
+        if self.cluster.unsettled.may_have_parts()
+            && let Some(error) = self.partial_read_error(request, vnode, plan.effective)
         {
-            return Err(Rejection::Routing(AdmissionError::RepairInterrupted));
+            return Err(Rejection::Routing(error));
         }
         if request.quorum_override != QuorumOverride::default()
-            && request.writes()
-            && plan.as_ref().is_ok_and(|plan| plan.effective.w == 1 && plan.effective.n > 1)
+            && writes
+            && plan.effective.w == 1
+            && plan.effective.n > 1
         {
             self.record_sole_copies()?;
         }
-        plan.map_err(Rejection::Routing)
+        Ok(plan)
     }
 
-    /// Whether a request may read several keys, one of which an interrupted repair has not reached.
-    fn may_read_part(&self, request: &Request<'_>, vnode: VnodeId) -> bool {
-        let is_unrepaired = |vnode| self.cluster.unsettled.read(|it| it.is_unrepaired(vnode));
-        if is_script(request) || has_unnamed_keys(request) {
-            return self.cluster.is_together_at(vnode) || is_unrepaired(vnode);
-        }
+    /// Why a request could see a part of a transaction, if it could.
+    #[cold]
+    fn partial_read_error(
+        &self,
+        request: &Request<'_>,
+        vnode: VnodeId,
+        quorum: EffectiveQuorum,
+    ) -> Option<AdmissionError> {
+        let (unsettled, is_together) =
+            (&self.cluster.unsettled, self.cluster.is_together_at(vnode));
+        let may_read_any = is_script(request) || has_unnamed_keys(request);
         let mut keys = self.engine.keys_with_vnodes(request, vnode);
-        keys.next().is_some_and(|first| keys.any(|key| key != first))
-            && !(request.is_multi_key() && request.writes())
-            && self.engine.any_vnode(request, vnode, is_unrepaired)
+        let reads_several = keys.next().is_some_and(|first| keys.any(|key| key != first))
+            && !(request.is_multi_key() && request.writes());
+        // A strict quorum round completes the keys that a request names.
+        if !may_read_any && (!reads_several || quorum.strict && quorum.r > 1) {
+            return None;
+        }
+        let is_unrepaired = |vnode| unsettled.read(|it| it.is_unrepaired(vnode));
+        if unsettled.has_unrepaired()
+            && (may_read_any && is_together || self.engine.any_vnode(request, vnode, is_unrepaired))
+        {
+            return Some(AdmissionError::RepairInterrupted);
+        }
+        // Where both sides of a partition can write, both may be behind, and neither would serve.
+        let is_other_side_whole = quorum.strict || {
+            let w = self.cluster.quorum_for(request).w;
+            2 * w > quorum.n && self.cluster.routes.fallbacks(vnode).is_empty()
+        };
+        let consults_replica = !may_read_any && !request.writes() && quorum.r > 1;
+        let reads_unsettled =
+            || may_read_any || self.engine.any_vnode(request, vnode, |it| unsettled.contains(it));
+        (unsettled.is_far_behind()
+            && is_together
+            && is_other_side_whole
+            && !consults_replica
+            && reads_unsettled())
+        .then_some(AdmissionError::RepairRunning)
     }
 
     /// Marks the data directory before it first acknowledges a write alone: see
@@ -176,6 +234,7 @@ impl QuorumCoordinator {
             AdmissionError::CoordinatorReconnecting
             | AdmissionError::CoordinatorChanging
             | AdmissionError::RepairInterrupted
+            | AdmissionError::RepairRunning
             | AdmissionError::PrefixMoving => self.metrics.tryagain.bump(),
             AdmissionError::HintsFull | AdmissionError::NoQuorum(_) => self.metrics.noquorum.bump(),
             AdmissionError::Contract(_) => {}

@@ -75,7 +75,7 @@ impl Permit {
         let runs_here = routes.route(vnode).coordinator == Some(routes.me())
             && routes.is_serving(vnode, routes.me())
             && !routes.is_moving()
-            && !cluster.unsettled.has_unrepaired()
+            && !cluster.unsettled.may_have_parts()
             && router.local.parked.is_idle()
             && (writes || cluster.quorum_for(request).r == 1);
         if !runs_here {

@@ -391,11 +391,15 @@ fn begin_slow_repair(cluster: &Cluster, (node, others): (usize, [usize; 2]), val
 fn interrupt_repair(cluster: &Cluster, value: &str) {
     let mut watcher = cluster.client(3);
     begin_slow_repair(cluster, (3, [1, 2]), value);
-    until("n3 has some entries", WITHIN, || {
-        let count = watcher.info("everything", "exchange_entries_received").expect("INFO");
+    await_entries(&mut watcher);
+    cluster.partition(&[3], &[1, 2]);
+}
+
+fn await_entries(node: &mut Client) {
+    until("the node has some entries", WITHIN, || {
+        let count = node.info("everything", "exchange_entries_received").expect("INFO");
         if count.parse::<usize>().unwrap() > 4 { Ok(()) } else { Err(count) }
     });
-    cluster.partition(&[3], &[1, 2]);
 }
 
 /// The later write carries the whole state of its key, and overtakes the resent transactions.
@@ -421,6 +425,75 @@ fn write_after_a_gap_shows_no_part_of_an_earlier_transaction() {
         let values = ["GET a", "GET b"].map(|get| run(cluster, 3, get));
         assert_eq!(values, ["old", "new+"].map(Value::bulk));
         assert_eq!(try_run(cluster, 3, "MGET a b").error_code(), Some("TRYAGAIN"));
+    });
+}
+
+/// n1 has writes that reached no other node, so its return changes keys on both.
+#[test]
+fn transactions_go_on_when_a_node_fails_again_during_its_repair() {
+    simulate(|| {
+        let (cluster, value) = (&mut start(3, EVENTUAL, ""), long_value());
+        cluster.stall(&[1], &[2, 3]);
+        let mut writer = cluster.client(1);
+        (0..KEYS)
+            .for_each(|it| writer.send(&["SET", &it.to_string(), &value]).expect("it is sent"));
+        thread::sleep(Duration::from_millis(100));
+        cluster.partition(&[1], &[2, 3]);
+        cluster.kill(1);
+        cluster.heal();
+        settle();
+        cluster.throttle(1, SLOW_RATE / 4);
+        cluster.launch(1);
+        [2, 3].into_iter().for_each(|node| await_entries(&mut cluster.client(node)));
+        cluster.kill(1);
+        settle();
+        assert_eq!(try_run(cluster, 2, "MSETNX a 1 b 1"), Value::Integer(1));
+    });
+}
+
+/// A script that reads `a` and `b` without naming them.
+fn read_by_script(reader: &mut Client, [a, b]: [&str; 2]) -> Value {
+    let script = "return redis.call('MGET', ARGV[1], ARGV[2])";
+    reader.call(&["EVAL_RO", script, "0", a, b]).expect("a reply")
+}
+
+/// n1 lags in the stream of n2, which has replaced it, and its GET consults n3.
+#[test]
+fn read_of_one_key_shows_a_returning_coordinator_no_part_of_an_mset() {
+    simulate(|| {
+        let cluster = &start(3, QUORUM, "");
+        run(cluster, 1, "KV.QUORUM W 3 MSET a old b old");
+        cluster.partition(&[1], &[2, 3]);
+        settle();
+        run(cluster, 2, &on_keys("MSET", &long_value()));
+        run(cluster, 2, "MSET a new b new");
+        cluster.heal();
+        cluster.partition(&[1], &[2]);
+        let mut reader = cluster.client(1);
+        until("n1 has the MSET", WITHIN, || {
+            reader.run("GET a").expect("a reply");
+            match read_by_script(&mut reader, ["a", "b"]) {
+                Value::Array(both) if both[0] != both[1] => panic!("{both:?}"),
+                Value::Array(both) if both[0] == Value::bulk("new") => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        });
+    });
+}
+
+#[test]
+fn script_at_a_returning_coordinator_sees_no_part_of_a_dropped_backlog() {
+    simulate(|| {
+        for level in [EVENTUAL, QUORUM] {
+            let (cluster, value) = (&start(3, level, "--stream-backlog-size 1mb"), long_value());
+            let script = "local all = {} for nth = 1, ARGV[1] do all[nth] = redis.call('GETRANGE', \
+                          (('0'):rep(500) .. nth - 1):sub(-500), 0, 2) end return all";
+            let (mut reader, count) = (cluster.client(1), KEYS.to_string());
+            begin_slow_repair(cluster, (1, [2, 3]), &value);
+            await_value(&value[..3], || {
+                reader.call(&["EVAL", script, "0", &count]).expect("a reply")
+            });
+        }
     });
 }
 
@@ -475,6 +548,9 @@ fn replica_that_is_cut_off_during_its_repair_shows_no_part_of_an_mset() {
                 let reply = alone.run(words).expect("a reply");
                 assert_eq!(reply.error_code(), Some("TRYAGAIN"), "{words}");
             }
+
+            let problems = run(cluster, 3, "KV.DIAGNOSE").lines().concat();
+            assert!(problems.contains("kvorum give-up n2"), "{problems}");
 
             // Any replica completes it, and then the node serves alone again.
             cluster.kill(1);
@@ -598,7 +674,7 @@ fn successor_reads_all_of_an_mset_that_it_has_missed() {
 }
 
 #[test]
-fn mget_needs_no_write_quorum() {
+fn reads_of_several_keys_need_no_write_quorum() {
     simulate(|| {
         let cluster = &mut start(3, EVENTUAL, "");
         run(cluster, 1, &on_keys("MSET", "old"));
@@ -606,6 +682,15 @@ fn mget_needs_no_write_quorum() {
         settle();
         assert_eq!(try_run(cluster, 1, &on_keys("MSET", "new")).error_code(), Some("NOQUORUM"));
         assert_eq!(common_value(try_run(cluster, 1, &on_keys("MGET", ""))), Value::bulk("old"));
+        assert_eq!(try_run(cluster, 1, "SUNION a b"), Value::Array(Vec::new()));
+        let client = &mut cluster.client(1);
+        await_whole_in_txn(client, "old");
+        assert_eq!(read_by_script(client, ["a", "b"]).error_code(), None);
+        for write in ["SET a 1", "EVAL return 0", "FLUSHALL"] {
+            let txns = ["MULTI", "GET a", "EXEC", "MULTI", "GET a", write, "EXEC"];
+            let replies = client.pipeline(txns.map(|it| Vec::from_iter(it.split(' ')))).unwrap();
+            assert_eq!([2, 6].map(|it| replies[it].error_code()), [None, Some("NOQUORUM")]);
+        }
     });
 }
 

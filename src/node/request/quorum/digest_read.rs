@@ -131,7 +131,8 @@ impl QuorumCoordinator {
         };
         self.metrics.quorum_reads.bump();
         let id = slab_key.number() | CHECK_DIGEST_READ;
-        batch.to(peer).send(&Message::Check { id, vnode, flags: 0, digest, key });
+        let flags = self.cluster.check_flags(vnode);
+        batch.to(peer).send(&Message::Check { id, vnode, flags, digest, key });
         batch.operations.started.push(slab_key);
         Ok(Ok(RequestOutcome::Pending))
     }

@@ -94,7 +94,8 @@ impl Router {
                 // Earlier writes, and the WAL commit that they wait for, must go first.
                 self.engine.require_commit(batch, vnode);
                 let digest = seen.digest;
-                batch.to(peer).send(&Message::Check { id, vnode, flags: 0, digest, key });
+                let flags = self.cluster.check_flags(vnode);
+                batch.to(peer).send(&Message::Check { id, vnode, flags, digest, key });
             }
         }
         batch.operations.started.push(slab_key);

@@ -27,7 +27,8 @@ impl QuorumCoordinator {
         reply_to: TakeReplyTo<'_>,
     ) -> Result<RequestOutcome, ColdKeys> {
         let VnodeRequest { request, vnode } = task;
-        let plan = match self.admit(request, vnode, batch.now) {
+        let reconsider = |rejection| self.admit_read_only(request, vnode, batch.now, rejection);
+        let plan = match self.admit(request, vnode, batch.now).or_else(reconsider) {
             Ok(plan) => plan,
             Err(rejection) => return Ok(self.reply_rejection(request, rejection, out)),
         };

@@ -107,6 +107,7 @@ impl QuorumCoordinator {
         // Earlier writes, and the WAL commit that they wait for, must go first.
         self.engine.require_commit(batch, vnode);
         let digest = operation.machine.digest(rpc.key_index);
+        let flags = flags | self.cluster.check_flags(vnode);
         batch.to(peer).send(&Message::Check { id, vnode, flags, digest, key });
     }
 

@@ -480,14 +480,27 @@ pub(super) fn loads_on_demand(request: &Request<'_>) -> bool {
 
 /// Whether a request is a transaction of one command that only reads.
 pub(super) fn is_single_read(request: &Request<'_>) -> bool {
-    let is_read = |step: &TxnStep<'_>| match step {
-        TxnStep::Command(args) => {
-            lookup_internal(args).is_ok_and(|spec| !spec.flags.has(Flag::Write))
-        }
+    matches!(request.spec.run, ExecKind::Atomic(AtomicCommand::One)) && is_read_only_txn(request)
+}
+
+/// Whether a request is a transaction or a script that cannot write.
+pub(super) fn is_read_only_txn(request: &Request<'_>) -> bool {
+    let is_read = |spec: &Spec| {
+        matches!(spec.run, ExecKind::Atomic(AtomicCommand::EvalRo | AtomicCommand::FCallRo))
+            || !spec.flags.has(Flag::Write)
+    };
+    let is_read_step = |step: &TxnStep<'_>| match step {
+        TxnStep::Command(args) => lookup_internal(args).is_ok_and(is_read),
         TxnStep::Replied(_) => true,
     };
-    matches!(request.spec.run, ExecKind::Atomic(AtomicCommand::One))
-        && txn::TxnRequest::decode(request.args).is_some_and(|txn| txn.steps.iter().all(is_read))
+    match request.spec.run {
+        ExecKind::Atomic(AtomicCommand::One | AtomicCommand::Exec) => {
+            txn::TxnRequest::decode(request.args)
+                .is_some_and(|it| it.steps.iter().all(is_read_step))
+        }
+        ExecKind::Atomic(_) => is_read(request.spec),
+        _ => false,
+    }
 }
 
 /// Sorts and deduplicates vnodes into lock order.
