@@ -16,6 +16,7 @@ pub(crate) const FOLLOW_MARKER: &str = "kvorum:import";
 
 /// How the command of an import begins. Its source is left out, since a URL may have a password.
 pub(crate) const IMPORT_COMMAND: &str = "kvorum import SOURCE";
+pub(crate) const FOLLOW_COMMAND: &str = "kvorum import SOURCE --follow";
 
 /// The command in a value of the hash, safe to print.
 pub(crate) fn finishing_command(value: &[u8]) -> String {

@@ -14,7 +14,7 @@ use crate::transfer::target::TargetCluster;
 static REMOVABLE: Mutex<Option<Vec<PathBuf>>> = Mutex::new(None);
 
 /// See [`complete_key_on_signal`].
-static PARTS_LOCK: OnceLock<Arc<Mutex<()>>> = OnceLock::new();
+static PARTS_LOCK: OnceLock<Arc<Mutex<Option<String>>>> = OnceLock::new();
 
 fn removable() -> MutexGuard<'static, Option<Vec<PathBuf>>> {
     REMOVABLE.lock().unwrap_or_else(PoisonError::into_inner)
@@ -64,13 +64,18 @@ pub(super) fn complete_key_on_signal(cluster: &TargetCluster) {
 /// Runs `stop` on another thread, as soon as no key is partly written.
 pub(super) fn after_last_part(stop: impl FnOnce() + Send + 'static) {
     thread::spawn(|| {
-        let _no_parts = PARTS_LOCK.get().map(|lock| {
+        let incomplete = PARTS_LOCK.get().map(|lock| {
             lock.try_lock().or_else(|_| {
                 let text = "completing a large key first; another Ctrl-C leaves it incomplete";
                 let _ = writeln!(io::stderr(), "\nkvorum: {text}");
                 lock.lock()
             })
         });
+        if let Some(Ok(incomplete)) = &incomplete
+            && let Some(key) = &**incomplete
+        {
+            let _ = writeln!(io::stderr(), "kvorum: {key} may be incomplete; see `kvorum status`");
+        }
         stop();
     });
 }

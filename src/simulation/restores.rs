@@ -427,3 +427,25 @@ fn reader_sees_no_part_of_a_large_key_that_is_replaced() {
         await_state(&cluster, 1, &saved, "the keys are the file's");
     });
 }
+
+#[test]
+fn key_that_clients_change_between_its_parts_stays_marked_until_an_import_writes_it_whole() {
+    simulate(|| {
+        let RestoreBench { cluster, rdb, saved, .. } = RestoreBench::new(SETUPS[0].1());
+        let (target, rdb) = (discover(&cluster, 2), &rdb);
+        set_client_round_trip(ROUND_TRIP);
+        let why = thread::scope(|scope| {
+            let tool = scope.spawn(move || import(target, rdb));
+            while !tool.is_finished() {
+                run(&cluster, 1, "RPUSH k:list:long client");
+            }
+            tool.join().unwrap().unwrap_err().to_string()
+        });
+        assert!(why.contains("may be incomplete: clients change it"), "{why}");
+        await_key_in_parts(&cluster);
+        let mut target = discover(&cluster, 2);
+        target.whole_size_max = 1 << 20;
+        import(target, rdb).unwrap();
+        await_state(&cluster, 1, &saved, "the keys are the file's, and the marker is gone");
+    });
+}

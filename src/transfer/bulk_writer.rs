@@ -143,6 +143,8 @@ impl WriteChannel {
         connection.send_encoded(&requests);
         if connection.flush().is_err() {
             self.connection = None;
+        } else if let Some(deadline) = self.deadline {
+            target.clock.on_sent(deadline);
         }
         Ok(())
     }

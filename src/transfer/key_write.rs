@@ -4,6 +4,7 @@
 //! the user may not run those, it is a *plain* SET, RESTORE or KV.SET, which has no deadline and
 //! does not remove the copies of an earlier attempt.
 
+use std::cell::LazyCell;
 use std::io;
 
 use smallvec::SmallVec;
@@ -195,7 +196,8 @@ impl<'t> SerialWriter<'t> {
 
     /// Sends `write`, again while it is postponed and the time is not up.
     pub(super) fn attempt(&mut self, write: &KeyWrite) -> io::Result<WriteOutcome> {
-        let timer = self.target.retry_timer();
+        // The time that a slow link takes for the first attempt is no outage.
+        let timer = LazyCell::new(|| self.target.retry_timer());
         loop {
             let outcome = self.send(write)?;
             if matches!(outcome, WriteOutcome::Postponed(_) | WriteOutcome::Uncertain(_)) {

@@ -6,6 +6,7 @@
 //! name it all.
 
 use std::io::{self, BufRead};
+use std::sync::PoisonError;
 
 use crate::base::limits::{COLLECTION_SIZE_MAX, VALUE_SIZE_MAX};
 use crate::base::size::format_bytes;
@@ -251,9 +252,7 @@ impl<'a> KeyLoader<'a> {
                 self.report.count_key(type_name);
                 Ok(())
             }
-            Some(_) if value.parts.is_empty() => {
-                self.write_whole(KeyWrite::new(key, last, self.mode))
-            }
+            Some(target) if value.parts.is_empty() => self.write_in_one(target, key, last),
             Some(target) => {
                 value.parts.push(last);
                 let can_join =
@@ -299,6 +298,25 @@ impl<'a> KeyLoader<'a> {
         if is_pipelined { Ok(()) } else { self.drain() }
     }
 
+    /// Writes a key whole, and clears the mark of an import that has left it incomplete.
+    fn write_in_one(
+        &mut self,
+        target: &TargetCluster,
+        key: KeyHeader,
+        value: RdbValue<'_>,
+    ) -> io::Result<()> {
+        let is_key =
+            |(database, name): &(u64, Vec<u8>)| *database == key.database && *name == key.name;
+        if self.mode != WriteMode::Replace || !target.incomplete_before.iter().any(is_key) {
+            return self.write_whole(KeyWrite::new(key, value, self.mode));
+        }
+        target.wait_out_earlier_run();
+        let marker = RestoreMarker::of_import(target, &key, false)?;
+        self.write_whole(KeyWrite::new(key, value, self.mode))?;
+        self.drain()?;
+        marker.map_or(Ok(()), |marker| marker.remove())
+    }
+
     /// `can_join`: whether the cluster also takes the parts as one write.
     fn write_split(
         &mut self,
@@ -323,14 +341,13 @@ impl<'a> KeyLoader<'a> {
             self.keep(key, type_name, differs);
             return Ok(());
         }
-        let of_import =
-            if self.marker.is_none() { RestoreMarker::of_import(target, key)? } else { None };
         if may_exist && can_join {
-            self.write_whole(KeyWrite::new(key.clone(), value.visible()?, self.mode))?;
-            self.drain()?;
-            let earlier = of_import.filter(RestoreMarker::has_earlier_attempt);
-            return earlier.map_or(Ok(()), |marker| marker.remove());
+            return self.write_in_one(target, key.clone(), value.visible()?);
         }
+        let of_import = match self.marker {
+            Some(_) => None,
+            None => RestoreMarker::of_import(target, key, self.held.is_some())?,
+        };
         let name = describe_key(key.database, &key.name);
         if may_exist && !value.has_siblings() {
             let limit = format_bytes(target.replacement_size_max as u64);
@@ -339,11 +356,13 @@ impl<'a> KeyLoader<'a> {
                  see a part of it until it is done"
             ));
         }
-        let _unfinished = target.parts_lock.lock();
+        let mut incomplete = target.parts_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        *incomplete = Some(name.clone());
         self.marker.or(of_import.as_ref()).map_or(Ok(()), |marker| marker.set(Some(key)))?;
         self.write_parts(target, key, value, type_name)
             .and_then(|()| of_import.as_ref().map_or(Ok(()), RestoreMarker::check_present))
             .map_err(|why| about(format!("{name} may be incomplete"), why))?;
+        *incomplete = None;
         of_import.map_or(Ok(()), |marker| marker.remove())?;
         self.marker.map_or(Ok(()), |marker| marker.set(None))
     }
@@ -360,10 +379,16 @@ impl<'a> KeyLoader<'a> {
             SplitOutcome::Written => self.report.count_key(type_name),
             SplitOutcome::Expired => self.report.expired += 1,
             SplitOutcome::Unstable => {
+                let found = target.ask_until_answered(key.database, &[b"EXISTS", &key.name])?;
+                if found != RespValue::Integer(0) {
+                    return Err(io::Error::other(
+                        "clients change it between its parts; stop them first",
+                    ));
+                }
                 delete_key(target, key.database, &key.name)?;
                 self.add_unsupported(
                     key,
-                    "it is evicted or changed whenever its parts are written",
+                    "it is evicted or deleted whenever its parts are written",
                 );
             }
             SplitOutcome::NeedsOneWrite(_)

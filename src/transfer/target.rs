@@ -12,6 +12,7 @@ use crate::ring::database::HEADER_SIZE;
 use crate::runtime::thread;
 use crate::runtime::time::Instant;
 
+use super::backup::marker::incomplete_imports;
 use super::connection::{
     Credentials, HANDSHAKE_TIMEOUT, Requester, ServerAddress, TLS_REQUIRED, is_temporary,
     is_uncertain, successful, tls_required,
@@ -20,7 +21,7 @@ use super::key_scan::call_patiently;
 use super::report::{TransferReport, counted};
 use super::source::cluster_nodes;
 use super::write_deadline::{DeadlineClock, WriteDeadline};
-use super::{about, now_ms, parse_number};
+use super::{about, describe_key, now_ms, parse_number};
 use crate::net::resp_connection::{LIBRARY_NAME, RespConnection};
 
 /// How long a transfer waits for an unavailable cluster, unless it is told otherwise.
@@ -83,8 +84,11 @@ pub struct TargetCluster {
     pub(crate) whole_size_max: usize,
     /// The same for one that replaces a key, which is worth more of the nodes' memory.
     pub(crate) replacement_size_max: usize,
-    /// Held while a key is written in parts, so that a signal can wait for its last one.
-    pub(crate) parts_lock: Arc<Mutex<()>>,
+    /// Held while a key is written in parts, so that a signal can wait for its last one. It
+    /// describes that key until it is complete.
+    pub(crate) parts_lock: Arc<Mutex<Option<String>>>,
+    /// The keys that earlier imports had left incomplete when this one began.
+    pub(super) incomplete_before: Vec<(u64, Vec<u8>)>,
 }
 
 impl TargetCluster {
@@ -109,6 +113,7 @@ impl TargetCluster {
             whole_size_max: WHOLE_SIZE_MAX,
             replacement_size_max: VALUE_SIZE_MAX / 2,
             parts_lock: Arc::default(),
+            incomplete_before: Vec::new(),
         };
         target.learn_members().map_err(|why| about(&target.address, why))?;
         Ok(target)
@@ -292,9 +297,10 @@ impl TargetCluster {
         self.members.iter().map(of).collect()
     }
 
-    /// Records the eviction counts before an import.
+    /// Records the eviction counts and the incomplete keys before an import.
     pub fn begin_import(&mut self) {
         self.evictions_before = self.evictions();
+        self.incomplete_before = incomplete_imports(self);
     }
 
     /// Warns if keys were evicted since then. That is no error: the operator has chosen the policy.
@@ -306,6 +312,19 @@ impl TargetCluster {
                  if an earlier attempt has failed, empty that node's data directory before it \
                  returns, or lists and streams may get elements twice",
             );
+        } else if self.needs_plain_writes.get() {
+            report.remark(
+                "warning: KV.RESTORE is missing (before 0.3.0) or not allowed; if an earlier \
+                 attempt has ended in a failover, lists and streams may have elements twice",
+            );
+        }
+        // A restore may have changed this user's password.
+        let incomplete = (!self.incomplete_before.is_empty()).then(|| incomplete_imports(self));
+        for (database, name) in incomplete.unwrap_or_default() {
+            report.remark(format!(
+                "warning: an earlier import has left {} incomplete; see `kvorum status`",
+                describe_key(database, &name)
+            ));
         }
         let counts = self.evictions().into_iter().zip(&self.evictions_before);
         let evicted: u64 = counts.filter_map(|(now, before)| now?.checked_sub((*before)?)).sum();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::id::{NodeId, VnodeId};
-use crate::base::restore_marker::{RESTORE_MARKER, finishing_command};
+use crate::base::restore_marker::finishing_command;
 use crate::base::time::UnixMs;
 use crate::base::wire::Cursor;
 use crate::coordinator::reachability::Reachability;
@@ -137,8 +137,8 @@ impl BackupRun {
             Some(_) if allows_stale => _ = self.warnings.insert(UNFINISHED.into()),
             Some(restore) => {
                 return Err(format!(
-                    "ERR {UNFINISHED}. Finish it with `{}`, or give it up with `DEL \
-                     {RESTORE_MARKER}`; --allow-stale takes what there is",
+                    "ERR {UNFINISHED}. Finish it with `{}`, or give it up as `kvorum status` \
+                     says; --allow-stale takes what there is",
                     finishing_command(restore)
                 ));
             }

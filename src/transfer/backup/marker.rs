@@ -10,7 +10,7 @@ use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::base::restore_marker::{
-    IMPORT_COMMAND, RESTORE_MARKER, finishing_command, incomplete_key,
+    FOLLOW_COMMAND, IMPORT_COMMAND, RESTORE_MARKER, finishing_command, incomplete_key,
 };
 use crate::rdb::file::KeyHeader;
 use crate::rdb::value::{HashField, RdbValue};
@@ -43,6 +43,15 @@ pub(in crate::transfer) fn is_restore_marker(key: &KeyHeader) -> bool {
     key.database == 0 && key.name == NAME
 }
 
+/// The database and the name of each key that an import has left incomplete.
+pub(in crate::transfer) fn incomplete_imports(target: &TargetCluster) -> Vec<(u64, Vec<u8>)> {
+    let all = target.ask_until_answered(0, &[b"HVALS", NAME]).unwrap_or(RespValue::Null);
+    let values = all.as_items().unwrap_or_default().iter().filter_map(RespValue::as_bytes);
+    let keys =
+        values.filter(|it| it.starts_with(IMPORT_COMMAND.as_bytes())).filter_map(incomplete_key);
+    keys.map(|(database, name)| (database, name.to_vec())).collect()
+}
+
 impl<'a> RestoreMarker<'a> {
     /// Looks for the field of the restore `id`, which `command` finishes.
     pub(super) fn find(
@@ -66,15 +75,17 @@ impl<'a> RestoreMarker<'a> {
     pub(in crate::transfer) fn of_import(
         target: &'a TargetCluster,
         key: &KeyHeader,
+        is_following: bool,
     ) -> io::Result<Option<RestoreMarker<'a>>> {
         if let RespValue::Error(_) = target.ask_until_answered(0, &[b"HGET", NAME, b""])? {
             return Ok(None);
         }
-        let command = format!("{IMPORT_COMMAND} # {:08x}", fastrand::u32(..));
+        let command = if is_following { FOLLOW_COMMAND } else { IMPORT_COMMAND };
+        let command = format!("{command} # {:08x}", fastrand::u32(..));
         RestoreMarker::find(target, xxh3_64_with_seed(&key.name, key.database), &command).map(Some)
     }
 
-    pub(in crate::transfer) fn has_earlier_attempt(&self) -> bool {
+    pub(super) fn has_earlier_attempt(&self) -> bool {
         self.earlier.is_some()
     }
 

@@ -62,7 +62,7 @@ fn second_attempt_keeps_and_names_a_newer_write_and_rewrites_an_incomplete_key()
     run_all(&mut client, "SET page:7 newer\nDEL list\nRPUSH list a");
     let field = ask(&mut client, "HKEYS kvorum:restore:unfinished");
     client.call(&["HSET", "kvorum:restore:unfinished", &field, "again\n0 list"]).unwrap();
-    assert!(succeed(&cluster, &["status"]).contains("-n 0 DEL list"));
+    assert!(succeed(&cluster, &["status"]).contains(r#"--quoted-input KV.RESTORE '"list"' 0"#));
     let output = succeed(&cluster, &["restore", &file, "--prefix", "list"]);
     assert!(output.contains("may be incomplete until `again` ends"), "{output}");
     let output = succeed(&cluster, &["restore", &file]);
