@@ -67,6 +67,8 @@ pub enum Effect {
     },
     /// This node's quorum eligibility has changed ([`PendingSync::is_quorum_eligible`]).
     EligibilityChanged,
+    /// [`PendingSync::is_far_behind`] has changed.
+    FarBehindChanged,
 }
 
 /// A finished exchange of one vnode.
@@ -222,6 +224,7 @@ pub struct PendingSync {
     recovery: Recovery,
     /// Whether the node was offline and has not yet synced with the reachable peers.
     is_returning: bool,
+    is_far_behind: bool,
     has_met_no_peer: bool,
     /// Whether a peer has checked, since the start, that the data directory is not an older copy.
     is_directory_verified: bool,
@@ -263,6 +266,7 @@ impl PendingSync {
             quorums,
             recovery,
             is_returning: false,
+            is_far_behind: false,
             has_met_no_peer: false,
             is_directory_verified: false,
             is_unchecked: false,
@@ -762,6 +766,7 @@ impl PendingSync {
     }
 
     fn check_eligibility(&mut self, out: &mut Vec<Effect>) {
+        self.check_far_behind(out);
         if self.is_returning
             && self.handshakes_done
             && !self.has_met_no_peer

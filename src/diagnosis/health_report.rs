@@ -6,6 +6,7 @@
 //!  │ v × (prefix s │ cause u8 │ rejects reads u8 │ vnodes u16)
 //!  │ v × (group u64 │ state u8 │ voters: v × u16) │ v × restore s
 //!  │ v × (database v │ incomplete key s) │ is following u8 │ awaited for repair: v × u16
+//!  │ may have parts u8
 //! ```
 //!
 //! `v` is a varint, and `s` a string with its length, which is 0 for none. Further bytes are
@@ -50,6 +51,8 @@ pub(crate) struct HealthReport {
     pub(crate) is_following: bool,
     /// The unreachable members that may have the rest of its interrupted repair.
     pub(crate) awaited_for_repair: BTreeSet<NodeId>,
+    /// Whether it may have a part of a transaction until its repair is done.
+    pub(crate) may_have_parts: bool,
 }
 
 /// Vnodes of a keyspace for which the member, as their coordinator or leader, rejects writes.
@@ -123,6 +126,7 @@ impl HealthReport {
         }
         out.put_u8(self.is_following.into());
         put_nodes(&self.awaited_for_repair, &mut out);
+        out.put_u8(self.may_have_parts.into());
         out
     }
 
@@ -147,6 +151,7 @@ impl HealthReport {
             incomplete_keys: decode_list(at, |at| Ok((at.varint()?, at.bytes()?.to_vec())))?,
             is_following: at.u8()? != 0,
             awaited_for_repair: decode_nodes(at)?,
+            may_have_parts: at.u8()? != 0,
         })
     }
 }
@@ -226,6 +231,7 @@ mod tests {
             restores: vec!["kvorum restore -".to_owned()],
             incomplete_keys: vec![(3, b"queue".to_vec())],
             is_following: true,
+            may_have_parts: true,
             awaited_for_repair: BTreeSet::from([NodeId(3)]),
         };
         let bytes = report.to_bytes();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::restore_marker::{IMPORT_COMMAND, RESTORE_MARKER};
+use crate::base::restore_marker::{FOLLOW_COMMAND, IMPORT_COMMAND, RESTORE_MARKER};
 use crate::base::size::format_bytes;
 use crate::membership::usage::{ResourceUsage, fullest};
 
@@ -30,7 +30,7 @@ pub(super) fn problems(facts: &ClusterFacts) -> Vec<Problem> {
         } else if member.presence != Presence::Unreachable {
             problems
                 .extend(node.disk_failing().or_else(|| node.log_damaged()).or(node.not_ready()));
-            problems.extend(node.repair_interrupted());
+            problems.extend(node.repair_interrupted().or_else(|| node.under_repair()));
             problems.extend(node.memory_full());
             problems.extend(node.warnings());
             problems.extend(
@@ -164,6 +164,17 @@ impl NodeHealth<'_> {
         })
     }
 
+    fn under_repair(&self) -> Option<Problem> {
+        (self.report.may_have_parts && self.member.presence == Presence::Serving).then(|| {
+            let summary = format!("{} is catching up by repair.", self.member.node());
+            Problem::new(ProblemKind::NotReady, Severity::Info, summary)
+                .effect(
+                    "Where it coordinates, scripts and reads of several keys may answer -TRYAGAIN.",
+                )
+                .advice("This ends by itself; `exchange-rate` limits its speed.")
+        })
+    }
+
     fn memory_full(&self) -> Option<Problem> {
         let outages = reported(self.facts, [self.report], RejectionCause::Maxmemory);
         let limit = |report: &HealthReport| report.maxmemory;
@@ -255,6 +266,7 @@ impl NodeHealth<'_> {
     fn restore(&self, command: &str, incomplete_keys: &[(u64, Vec<u8>)]) -> Problem {
         let is_restore = command.starts_with("kvorum restore ") && is_one_command(command);
         let (what, source, command) = match command.starts_with(IMPORT_COMMAND) {
+            true if command.starts_with(FOLLOW_COMMAND) => ("An import", "source", FOLLOW_COMMAND),
             true => ("An import", "source", IMPORT_COMMAND),
             false => {
                 ("A restore", "backup", if is_restore { command } else { "kvorum restore FILE" })
@@ -262,9 +274,12 @@ impl NodeHealth<'_> {
         };
         let summary = format!("{what} is running, or has broken off.");
         let delete = |(database, name): &(u64, Vec<u8>)| {
-            self.redis_cli(&format!("-n {database} DEL {}", shell_word(name)))
+            // No shell passes a zero byte. Unlike DEL, an expired value also removes the parts
+            // that only an absent node has.
+            let name = shell_word(format!("\"{}\"", name.escape_ascii()).as_bytes());
+            self.redis_cli(&format!("-n {database} --quoted-input KV.RESTORE {name} 0 RAW PXAT 1"))
         };
-        let deletes = incomplete_keys.iter().map(delete).filter(|line| is_one_command(line));
+        let deletes = incomplete_keys.iter().map(delete);
         Problem::new(ProblemKind::Restore, Severity::Critical, summary)
             .effect("Keys may be missing, and backups fail.")
             .step(

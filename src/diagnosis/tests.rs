@@ -218,9 +218,10 @@ fn restore_marker_cannot_make_the_operator_run_another_command() {
 fn giving_a_restore_up_deletes_its_incomplete_key_first() {
     let mut facts = three();
     report(&mut facts, 1).restores = vec!["kvorum restore -".to_owned()];
-    report(&mut facts, 1).incomplete_keys = vec![(2, b"a; b".to_vec())];
+    report(&mut facts, 1).incomplete_keys = vec![(2, b"a;\0b".to_vec())];
     let all = commands(&facts);
-    assert!(all[1].ends_with(" -n 2 DEL 'a; b'") && all[2].ends_with(":unfinished"), "{all:?}");
+    let deletion = r#" -n 2 --quoted-input KV.RESTORE '"a;\x00b"' 0 RAW PXAT 1"#;
+    assert!(all[1].ends_with(deletion) && all[2].ends_with(":unfinished"), "{all:?}");
 }
 
 #[test]

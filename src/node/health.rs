@@ -67,6 +67,7 @@ impl<'a> HealthProbe<'a> {
             unready: repair.unready_reason(),
             awaited: &awaited - &repair.given_up(),
             awaited_for_repair: cluster.unsettled.read(PendingSync::awaited_for_repair),
+            may_have_parts: cluster.unsettled.may_have_parts(),
             damaged_vnodes: engine.vnodes_damaged() as u64,
             in_doubt: groups.iter().map(|group| group.requests.in_doubt as u64).sum(),
             maxmemory: limits.memory,

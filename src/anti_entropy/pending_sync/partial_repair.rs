@@ -8,6 +8,9 @@
 //!
 //! The overlap suffices because W replicas got an acknowledged transaction whole, and an
 //! unacknowledged one is resent whole before any entry. So an absent minority stops no transaction.
+//!
+//! A node that has missed a dropped backlog is *far behind* until it is settled and repaired. It
+//! stays in the quorums, but coordinates only what no other replica can.
 
 use std::collections::BTreeSet;
 
@@ -26,11 +29,20 @@ pub struct RepairStatus {
     pub is_refilling: bool,
     /// It has acknowledged writes alone, whatever their contract's W.
     pub has_sole_copies: bool,
+    /// It is [far behind](self).
+    pub is_far_behind: bool,
 }
 
 impl RepairStatus {
     const fn is_complete(self) -> bool {
         !self.is_partly_repaired && !self.is_refilling
+    }
+}
+
+impl PeerSync {
+    /// The stream of a new process resumes with a gap too, but at its start.
+    fn has_dropped_writes(&self) -> bool {
+        self.is_linked() && self.gap.is_some_and(|after| after > 0)
     }
 }
 
@@ -52,6 +64,11 @@ impl PendingSync {
     /// transaction that was left out.
     pub fn on_streamed_write(&mut self, peer: NodeId) -> bool {
         self.peers.get(&peer).is_some_and(|state| state.gap.is_some()) && self.on_key_repaired()
+    }
+
+    /// The same for a resent transaction, which may follow more than its sender can resend.
+    pub fn on_resent_txn(&mut self) -> bool {
+        self.peers.values().any(PeerSync::has_dropped_writes) && self.on_key_repaired()
     }
 
     /// The previous process ended during a repair, at an unknown point.
@@ -133,6 +150,7 @@ impl PendingSync {
             is_partly_repaired: self.is_partly_repaired(),
             is_refilling: self.recovery.refilling().next().is_some(),
             has_sole_copies,
+            is_far_behind: self.is_far_behind,
         }
     }
 
@@ -148,6 +166,7 @@ impl PendingSync {
             }
             out.push(Effect::StartExchange(peer));
         }
+        self.check_far_behind(out);
     }
 
     /// Whether `vnode` may lack the rest of a transaction, since its repair was interrupted.
@@ -172,17 +191,24 @@ impl PendingSync {
         absent.collect::<Option<_>>().unwrap_or_default()
     }
 
-    /// Whether exchanges are bringing what a peer in this region has coordinated during a partition
-    /// and dropped from its stream.
+    /// Whether this node is [far behind](self).
     pub fn is_far_behind(&self) -> bool {
-        self.peers.iter().any(|(peer, state)| {
-            // The stream of a new process resumes with a gap too, but at its start.
-            state.gap.is_some_and(|after| after > 0)
-                && state.is_linked()
+        self.is_far_behind
+    }
+
+    /// Only a peer that has served meanwhile puts a node behind, so a sole coordinator never yields.
+    pub(super) fn check_far_behind(&mut self, out: &mut Vec<Effect>) {
+        let is_ahead = |(peer, state): (&NodeId, &PeerSync)| {
+            state.has_dropped_writes()
                 && state.was_eligible == Some(true)
-                && !state.unsettling.is_empty()
+                && state.unsettling.keys().any(|vnode| !self.non_serving.contains(vnode))
                 && !self.quorums.remote.peers.contains_key(peer)
-        })
+        };
+        let is_far_behind = self.peers.iter().any(is_ahead)
+            || self.is_far_behind && (self.has_unrepaired() || !self.is_settled());
+        if std::mem::replace(&mut self.is_far_behind, is_far_behind) != is_far_behind {
+            out.push(Effect::FarBehindChanged);
+        }
     }
 
     /// Whether any vnode would be unrepaired if the process ended now.

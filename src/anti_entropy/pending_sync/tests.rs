@@ -545,12 +545,8 @@ fn unrepaired_vnode_waits_again_for_a_peer_that_returns_after_it_was_given_up() 
     node.declare_dead(P);
     node.apply(|sync, out| sync.on_abandoned(P, out));
     node.connect(P);
-    let status = RepairStatus {
-        is_unrepaired: true,
-        is_partly_repaired: true,
-        has_sole_copies: true,
-        is_refilling: true,
-    };
+    let status =
+        RepairStatus { is_unrepaired: true, is_refilling: true, ..RepairStatus::default() };
     node.apply(|sync, out| sync.on_repair_status(Q, status, out));
     node.finish_exchange(BOTH, Q, node.sync.seq(), false);
     assert_eq!([P, Q].map(|peer| node.sync.unrepaired_count(peer)), [1, 0]);

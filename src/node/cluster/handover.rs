@@ -30,6 +30,7 @@ const UNREPAIRED: u8 = 8;
 const PARTLY_REPAIRED: u8 = 16;
 const REFILLING: u8 = 32;
 const SOLE_COPIES: u8 = 64;
+const FAR_BEHIND: u8 = 128;
 
 /// A gap of this many milliseconds between gossip ticks means that the process was paused. Peers
 /// declare a node dead only after more than twice that.
@@ -74,7 +75,8 @@ impl StatusMessage {
             | (u8::from(self.repair.is_unrepaired) * UNREPAIRED)
             | (u8::from(self.repair.is_partly_repaired) * PARTLY_REPAIRED)
             | (u8::from(self.repair.is_refilling) * REFILLING)
-            | (u8::from(self.repair.has_sole_copies) * SOLE_COPIES);
+            | (u8::from(self.repair.has_sole_copies) * SOLE_COPIES)
+            | (u8::from(self.repair.is_far_behind) * FAR_BEHIND);
         let (lost, belief) = match self.lost_member {
             None => (NodeId(0), 0),
             Some((lost, DeathVote::Dead)) => (lost, 1),
@@ -117,6 +119,7 @@ impl StatusMessage {
                 is_partly_repaired: handover & PARTLY_REPAIRED != 0,
                 is_refilling: handover & REFILLING != 0,
                 has_sole_copies: handover & SOLE_COPIES != 0,
+                is_far_behind: handover & FAR_BEHIND != 0,
             },
             step_back: handover & STEP_BACK != 0,
             stepped_back: handover & STEPPED_BACK != 0,
@@ -358,6 +361,13 @@ impl Cluster {
             && self.handover.awaits_step_back[usize::from(peer)].swap(false, Ordering::AcqRel)
     }
 
+    /// This node's repair status. It counts as far behind until its handover has begun.
+    pub(in crate::node) fn repair_status(&self, engine: &Engine) -> RepairStatus {
+        let status =
+            self.unsettled.read(|it| it.repair_status(engine.node_state.has_sole_copies()));
+        RepairStatus { is_far_behind: self.is_far_behind(self.routes.me()), ..status }
+    }
+
     /// The repair status in the last status message for `peer`.
     pub(in crate::node) fn sent_repair_status(&self, peer: MemberIndex) -> RepairStatus {
         self.handover.sent_repair_status.lock()[usize::from(peer)]
@@ -366,7 +376,7 @@ impl Cluster {
     /// Builds this node's status message for `peer`.
     pub(in crate::node) fn status_for(&self, peer: MemberIndex, engine: &Engine) -> StatusMessage {
         let is_silent = self.handover.shutdown_phase.load(Ordering::Acquire) == DRAINING;
-        let repair = self.unsettled.repair_status(&engine.node_state);
+        let repair = self.repair_status(engine);
         self.handover.sent_repair_status.lock()[usize::from(peer)] = repair;
         StatusMessage {
             is_eligible: self.is_quorum_eligible(engine) || is_silent,
@@ -388,7 +398,7 @@ mod tests {
 
     #[test]
     fn status_round_trips_and_decodes_older_formats() {
-        for bits in 0..512u16 {
+        for bits in 0..1_024u16 {
             let [is_eligible, is_full, step_back, stepped_back, is_log_failing] =
                 [1, 2, 4, 8, 16].map(|bit| bits & bit != 0);
             for belief in [DeathVote::Dead, DeathVote::DeadAck, DeathVote::Alive] {
@@ -403,6 +413,7 @@ mod tests {
                         is_partly_repaired: bits & 64 != 0,
                         is_refilling: bits & 128 != 0,
                         has_sole_copies: bits & 256 != 0,
+                        is_far_behind: bits & 512 != 0,
                     },
                     step_back,
                     stepped_back,

@@ -48,6 +48,7 @@ const STARTUP_CONTACT_WAIT: Duration = Duration::from_secs(1);
 struct MemberEntry {
     state: PeerStateMachine,
     is_clock_skewed: bool,
+    is_far_behind: bool,
     /// What must happen before others take over, once this node has declared the member dead.
     succession: Failover,
 }
@@ -68,7 +69,7 @@ pub(in crate::node) struct MemberTable {
     /// The origin of this node's monotonic time.
     started_at: Instant,
     gossip: Mutex<Gossip>,
-    /// Indexed by member index. This node's own entry records only clock skew.
+    /// Indexed by member index. This node's own entry records only why it yields.
     entries: [Mutex<MemberEntry>; MEMBERS_MAX],
     load: Mutex<LoadSample>,
     /// Peers that a starting node need not wait for: they have responded to this process, or will
@@ -94,7 +95,7 @@ impl MemberEntry {
     fn new() -> MemberEntry {
         let (state, succession) =
             (PeerStateMachine::new(RECONNECT_TIMEOUT_MS), Failover::default());
-        MemberEntry { state, is_clock_skewed: false, succession }
+        MemberEntry { state, is_clock_skewed: false, is_far_behind: false, succession }
     }
 
     fn reachability(&self) -> Reachability {
@@ -102,7 +103,7 @@ impl MemberEntry {
         Reachability::of_peer(
             status,
             is_linked,
-            self.is_clock_skewed,
+            self.is_clock_skewed || self.is_far_behind,
             self.succession.can_take_over(),
         )
     }
@@ -179,6 +180,16 @@ impl Cluster {
     /// Records whether `peer` reports that its WAL is not writable.
     pub(in crate::node) fn set_log_failing(&self, peer: MemberIndex, is_failing: bool) {
         self.members.log_failing[usize::from(peer)].store(is_failing, Ordering::Release);
+    }
+
+    /// Records what `peer` has said. The next update of its state publishes that.
+    pub(in crate::node) fn set_far_behind(&self, peer: MemberIndex, is_far_behind: bool) {
+        self.members.entries[usize::from(peer)].lock().is_far_behind = is_far_behind;
+    }
+
+    /// Whether a member, which may be this node, yields until its repair is done.
+    pub(in crate::node) fn is_far_behind(&self, member: MemberIndex) -> bool {
+        self.members.entries[usize::from(member)].lock().is_far_behind
     }
 
     /// Whether the WAL of a member, which may be this node, is known not to be writable.
@@ -364,18 +375,24 @@ impl Cluster {
     /// Recomputes this node's own reachability in the routing table.
     pub(in crate::node) fn update_local_state(&self, engine: &Engine) {
         let me = self.routes.me();
-        let entry = self.members.entries[usize::from(me)].lock();
+        let mut entry = self.members.entries[usize::from(me)].lock();
+        let was_far_behind =
+            std::mem::replace(&mut entry.is_far_behind, self.unsettled.is_far_behind());
         let is_current = self.unsettled.read(PendingSync::is_quorum_eligible)
             && self.config_check.is_compatible()
             && !self.disk.status().has_stepped_down()
             && !self.is_stopping()
             && !self.is_behind()
             && !self.is_possibly_removed();
-        if is_current != self.routes.reachability(me).is_quorum_eligible() {
+        if is_current != self.routes.reachability(me).is_quorum_eligible()
+            || was_far_behind && !entry.is_far_behind
+        {
             self.begin_handover(is_current);
         }
-        let must_yield =
-            entry.is_clock_skewed || engine.is_ignoring_changes() || self.is_awaiting_step_backs();
+        let must_yield = entry.is_clock_skewed
+            || entry.is_far_behind
+            || engine.is_ignoring_changes()
+            || self.is_awaiting_step_backs();
         let reachability = Reachability::of_self(is_current, must_yield);
         self.routes.set_reachability(me, reachability);
     }

@@ -12,7 +12,6 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::anti_entropy::ownership::{Ownership, RemoteReplicas, VnodeQuorums};
-use crate::anti_entropy::pending_sync::partial_repair::RepairStatus;
 use crate::anti_entropy::pending_sync::{Effect, PendingSync};
 use crate::anti_entropy::recovery::{ABSENCE_TIMEOUT_MS, Recovery};
 use crate::base::id::{MemberIndex, NodeId, VnodeId};
@@ -169,10 +168,6 @@ impl UnsettledVnodes {
             // A failure is retried on the next tick.
             let _ = block_in_place(|| state.record_partial_repair(|| true));
         }
-    }
-
-    pub(in crate::node) fn repair_status(&self, state: &NodeState) -> RepairStatus {
-        self.pending.lock().repair_status(state.has_sole_copies())
     }
 
     /// Marks all vnodes as settled, for a store that anti-entropy does not repair.

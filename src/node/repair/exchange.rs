@@ -57,6 +57,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// task when it ends: the merge of another peer's large record does not.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// On an idle node, steps follow each other for this long, so that their messages share a packet.
+const IDLE_TURN_MAX: Duration = Duration::from_micros(500);
+
 /// How long exchange locks are held, and the backoff for a vnode that a peer reported as busy.
 const LOCK_TIMEOUTS: ExchangeLockTimeouts =
     ExchangeLockTimeouts { stall_ms: STALL_TIMEOUT.as_millis() as u64, backoff_ms: 500 };
@@ -345,11 +348,13 @@ impl RepairService {
     }
 
     pub(super) fn is_shared(&self, vnode: VnodeId, peer: MemberIndex) -> bool {
+        self.is_replica(vnode, self.cluster.routes.me()) && self.is_replica(vnode, peer)
+    }
+
+    pub(super) fn is_replica(&self, vnode: VnodeId, member: MemberIndex) -> bool {
         let routes = &self.cluster.routes;
-        // The peer may know a keyspace ring that this node has not applied yet.
-        vnode.0 < routes.vnodes()
-            && routes.receives_writes(vnode, routes.me())
-            && routes.receives_writes(vnode, peer)
+        // A peer may know a keyspace ring that this node has not applied yet.
+        vnode.0 < routes.vnodes() && routes.receives_writes(vnode, member)
     }
 
     /// Replies "busy" to an exchange of a vnode that, by this node's topology, is not shared with
@@ -389,6 +394,7 @@ impl RepairService {
     async fn exchange_loop(self: &Arc<RepairService>, peer: MemberIndex) {
         let mailbox = self.exchanges.mailbox(peer);
         let mut session: Option<ExchangeSession> = None;
+        let (mut turn_began, mut steps) = (Instant::now(), 0);
         loop {
             let link = self.replication.outbox(peer);
             let link_changed = match (&session, &link) {
@@ -405,12 +411,20 @@ impl RepairService {
                 continue;
             };
             if self.step(session).await {
+                steps += 1;
+                if self.engine.idle.is_idle()
+                    && steps <= EXCHANGES_AT_ONCE
+                    && turn_began.elapsed() < IDLE_TURN_MAX
+                {
+                    continue;
+                }
                 // Client tasks may be waiting for this thread.
                 yield_now().await;
             } else {
                 let max_wait = self.idle_timeout(session);
                 let _ = timeout(max_wait, mailbox.wake.notified()).await;
             }
+            (turn_began, steps) = (Instant::now(), 0);
         }
     }
 

@@ -123,6 +123,7 @@ impl RepairService {
                 backlog.waits_for.extend(watermarks.blocking_members(vnode, Hlc::at(since)));
             }
         }
+        backlog.waits_for.remove(&self.cluster.id());
         // The others cannot confirm anything without a member that is away.
         let routes = &self.cluster.routes;
         let absent = self.cluster.peers().filter(|&peer| !routes.reachability(peer).is_linked());

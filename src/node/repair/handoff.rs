@@ -194,7 +194,11 @@ impl RepairService {
         {
             let mut machine = self.hints.machine.lock();
             for peer in self.cluster.peers() {
-                let allowance = self.replication.rate_limiter(peer).allowance();
+                // Hints go key by key, so their transactions go first.
+                let allowance = match self.replication.pending_resend(peer).due() {
+                    Some(resend) if !resend.is_relay => 0,
+                    _ => self.replication.rate_limiter(peer).allowance(),
+                };
                 machine.set_allowance(self.cluster.routes.node(peer), allowance);
             }
             machine.on_tick(now, &mut effects);

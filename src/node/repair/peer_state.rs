@@ -63,6 +63,7 @@ impl RepairService {
         link: &Arc<Outbox>,
     ) {
         self.update_pending_sync(|pending, _| pending.on_link_up(self.cluster.routes.node(peer)));
+        self.hold_stream_after_gap(peer);
         self.replication.begin_stream(peer, handshake, link);
         self.resend_on_link(peer, handshake.is_lossy);
         self.cluster.unsettled.writers.on_change();
@@ -173,6 +174,10 @@ impl RepairService {
                 }
                 Effect::GapRepaired { peer, after } => self.send_settled(peer, after),
                 Effect::EligibilityChanged => self.on_eligibility_changed(),
+                Effect::FarBehindChanged => {
+                    self.cluster.update_local_state(&self.engine);
+                    self.replication.broadcast_status(&self.engine);
+                }
             }
         }
         self.cluster.on_exchange_finished();

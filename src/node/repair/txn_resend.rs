@@ -7,6 +7,7 @@
 //! - when it has lost the link to a third node, whose last transactions may be on only some
 //!   replicas;
 //! - before its entries, while a third node has no link to the peer (a *relay*);
+//! - before the hints that it has stored for the peer;
 //! - before its first writes as a [new coordinator](crate::node::cluster::writer_changes), to
 //!   another region.
 //!
@@ -237,8 +238,11 @@ impl TxnResender {
     fn include(&mut self, key: &[u8], record: &[u8]) -> bool {
         let (repair, store) = (&self.repair, &self.repair.engine.store);
         let (vnode, hash) = (repair.cluster.vnode_of(key), store.seed().hash_key(key));
+        let has_entry = || store.read(vnode, clock::now(), |keys| keys.has_entry(hash));
         if !repair.is_shared(vnode, self.peer) {
-            return false;
+            let is_hint = repair.is_replica(vnode, self.peer) && has_entry();
+            self.vnodes_to_compare.extend(is_hint.then_some(vnode));
+            return is_hint;
         }
         // Read before the watermark, which takes over when the marker is dropped.
         let flushed = store.flushed_context(vnode, key);
@@ -249,7 +253,7 @@ impl TxnResender {
             return false;
         }
         let watermark = repair.watermark_for(self.peer, vnode);
-        let is_included = store.read(vnode, clock::now(), |keys| keys.has_entry(hash))
+        let is_included = has_entry()
             || watermark.has_authors() && !is_covered(record, &watermark.common().into());
         self.vnodes_to_compare.extend(is_included.then_some(vnode));
         is_included
@@ -270,12 +274,24 @@ impl RepairService {
         }
     }
 
+    /// The stream to `peer` is about to resume. A write after a gap may carry one key of a
+    /// transaction in it, and another region serves without waiting for the rest.
+    pub(super) fn hold_stream_after_gap(&self, peer: MemberIndex) {
+        if self.cluster.routes.is_async(peer) && self.engine.has_stored_txns() && self.has_gap(peer)
+        {
+            self.replication.hold_stream_for_resend(peer);
+        }
+    }
+
+    fn has_gap(&self, peer: MemberIndex) -> bool {
+        self.replication.read_stream(peer, ReplicationStream::has_gap) == Some(true)
+    }
+
     /// The stream to `peer` has resumed.
     pub(super) fn resend_on_link(&self, peer: MemberIndex, is_lossy: bool) {
         let pending = self.replication.pending_resend(peer);
         pending.on_link_up(is_lossy);
-        if !is_lossy && self.replication.read_stream(peer, ReplicationStream::has_gap) == Some(true)
-        {
+        if !is_lossy && (self.has_gap(peer) || self.metrics.hints_keys.value() > 0) {
             pending.request();
         }
     }
@@ -309,7 +325,7 @@ impl RepairService {
         let records = decode_txn(txn).and_then(Result::ok).unwrap_or_default();
         records.into_iter().any(|record| {
             let vnode = decode_key(record).map(|key| self.cluster.vnode_of(key));
-            vnode.is_ok_and(|it| self.is_shared(it, peer) && !is_covered(record, &known.of(it)))
+            vnode.is_ok_and(|it| self.is_replica(it, peer) && !is_covered(record, &known.of(it)))
         })
     }
 }

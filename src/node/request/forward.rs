@@ -43,6 +43,7 @@ use super::blocking::FOREVER;
 use super::inflight::Inflight;
 use super::router::Router;
 use super::txn::busy_script::{is_script, may_be_silent};
+use super::txn::is_read_only_txn;
 
 /// The reply to a request that exceeds the frame size.
 const TOO_LONG_REPLY: &[u8] =
@@ -246,7 +247,7 @@ impl Forwarder {
         mode: ForwardMode,
         reply_to: ReplyTo,
     ) -> RequestOutcome {
-        let writes = request.writes();
+        let writes = request.writes() && !is_read_only_txn(request);
         let remote_block = RemoteBlock::of(request);
         batch.is_deferred |= reply_to.is_whole_request() && self.local.pubsub.is_peer_active(peer);
         if let Some(origin) = reply_to.peer().filter(|_| is_script(request)) {

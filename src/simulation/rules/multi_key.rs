@@ -497,6 +497,104 @@ fn script_at_a_returning_coordinator_sees_no_part_of_a_dropped_backlog() {
     });
 }
 
+/// The node that is behind comes first among those that are left.
+#[test]
+fn whole_replica_coordinates_while_another_is_far_behind() {
+    simulate(|| {
+        for (node, others) in [(1, [2, 3]), (2, [1, 3])] {
+            let args = "--stream-backlog-size 1mb";
+            let (cluster, value) = (&mut start(3, EVENTUAL, args), long_value());
+            let mut watcher = cluster.client(node);
+            begin_slow_repair(cluster, (node, others), &value);
+            await_entries(&mut watcher);
+            cluster.throttle(node, SLOW_RATE / 20);
+            if node == 2 {
+                cluster.kill(1);
+            }
+            // A failover waits up to five seconds for its exchanges.
+            thread::sleep(Duration::from_secs(6));
+            assert_eq!(read_by_script(&mut cluster.client(3), ["a", "b"]).error_code(), None);
+            let problems = run(cluster, node, "KV.DIAGNOSE").lines().concat();
+            assert!(problems.contains(&format!("n{node} is catching up")), "{problems}");
+        }
+    });
+}
+
+/// Only the second move is within the part of the WAL that is resent.
+#[test]
+fn resent_transaction_shows_the_last_node_no_part_of_an_earlier_one() {
+    simulate(|| {
+        let (cluster, value) = (&mut start(3, EVENTUAL, "--stream-backlog-size 1mb"), long_value());
+        run(cluster, 1, "KV.QUORUM W 3 MSET a 1 b 0 c 0");
+        cluster.partition(&[3], &[1, 2]);
+        settle();
+        for (moved, fillers) in [("MSET a 0 b 1", 40), ("MSET b 0 c 1", 10)] {
+            run(cluster, 1, moved);
+            (0..fillers).for_each(|_| drop(run(cluster, 1, &on_keys("MSET", &value))));
+        }
+        cluster.throttle(3, SLOW_RATE * 10);
+        cluster.heal();
+        let mut reader = read_only_client(cluster, 3);
+        while reader.run("GET c").expect("a reply") != Value::bulk("1") {
+            thread::sleep(Duration::from_millis(20));
+        }
+        [1, 2].into_iter().for_each(|node| cluster.kill(node));
+        settle();
+        assert_eq!(read_token(&mut reader), None);
+    });
+}
+
+#[test]
+fn write_after_a_gap_shows_another_region_no_part_of_an_earlier_transaction() {
+    simulate(|| {
+        let args = "--exchange-interval 0 --stream-backlog-size 1mb --exchange-rate 1mb";
+        let (cluster, value) = (&start_home_any(args), long_value());
+        run(cluster, 1, "MSET a 1 b 0 c 0");
+        settle();
+        cluster.partition(&[1, 2, 3], &[4, 5, 6]);
+        settle();
+        (0..20).for_each(|_| drop(run(cluster, 1, &on_keys("MSET", &value))));
+        run(cluster, 1, "MSET a 0 b 1");
+        cluster.heal();
+        thread::sleep(Duration::from_secs(2));
+        run(cluster, 1, "MSET b 0 c 1");
+        let mut reader = cluster.client(4);
+        until("the last move arrives", WITHIN, || match read_token(&mut reader) {
+            Some(2) => Ok(()),
+            other => Err(format!("{other:?}")),
+        });
+    });
+}
+
+#[test]
+fn hints_show_no_part_of_an_mset() {
+    simulate(|| {
+        let (cluster, value) = (&mut start(5, EVENTUAL, ""), long_value());
+        run(cluster, 1, &on_keys("KV.QUORUM W 3 MSET", "old"));
+        [2, 3].into_iter().for_each(|node| cluster.kill(node));
+        settle();
+        run(cluster, 1, &on_keys("MSET", &value));
+        settle();
+        cluster.kill(1);
+        cluster.throttle(2, SLOW_RATE);
+        [2, 3].into_iter().for_each(|node| cluster.launch(node));
+        run(cluster, 2, "PING");
+        await_whole_in_txn(&mut cluster.client(2), &value);
+    });
+}
+
+#[test]
+fn read_only_script_is_not_uncertain_when_its_coordinator_fails() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        cluster.freeze(1);
+        assert_eq!(
+            read_by_script(&mut cluster.client(2), ["a", "b"]).error_code(),
+            Some("TRYAGAIN")
+        );
+    });
+}
+
 #[test]
 fn empty_peer_does_not_complete_an_interrupted_repair() {
     simulate(|| {

@@ -107,7 +107,11 @@ impl ReplicaReceiver {
         bytes: &[u8],
         peer_watermark: &Watermark,
     ) -> MergeResult {
-        self.merge_encoded(batch, vnode, bytes, Some(peer_watermark))
+        let merged = self.merge_encoded(batch, vnode, bytes, Some(peer_watermark));
+        if merged.is_new_txn {
+            self.cluster.unsettled.on_change(&self.engine.node_state, PendingSync::on_resent_txn);
+        }
+        merged
     }
 
     /// Without `peer_watermark` the orphan check, which takes two locks, is skipped.

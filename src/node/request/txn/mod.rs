@@ -483,11 +483,11 @@ pub(super) fn is_single_read(request: &Request<'_>) -> bool {
     matches!(request.spec.run, ExecKind::Atomic(AtomicCommand::One)) && is_read_only_txn(request)
 }
 
-/// Whether a request is a transaction or a script that cannot write.
+/// Whether a request is a transaction or a script that can neither write nor publish.
 pub(super) fn is_read_only_txn(request: &Request<'_>) -> bool {
     let is_read = |spec: &Spec| {
         matches!(spec.run, ExecKind::Atomic(AtomicCommand::EvalRo | AtomicCommand::FCallRo))
-            || !spec.flags.has(Flag::Write)
+            || !spec.flags.has(Flag::Write) && !spec.flags.has(Flag::Pubsub)
     };
     let is_read_step = |step: &TxnStep<'_>| match step {
         TxnStep::Command(args) => lookup_internal(args).is_ok_and(is_read),
