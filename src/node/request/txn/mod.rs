@@ -495,8 +495,11 @@ pub(super) fn is_read_only_txn(request: &Request<'_>) -> bool {
     };
     match request.spec.run {
         ExecKind::Atomic(AtomicCommand::One | AtomicCommand::Exec) => {
-            txn::TxnRequest::decode(request.args)
-                .is_some_and(|it| it.steps.iter().all(is_read_step))
+            // A shard's part takes locks or decides its request, whatever its commands are.
+            !request.spec.flags.has(Flag::Denyoom)
+                && !txn::specs::is_part(request.spec)
+                && txn::TxnRequest::decode(request.args)
+                    .is_some_and(|it| it.steps.iter().all(is_read_step))
         }
         ExecKind::Atomic(_) => is_read(request.spec),
         _ => false,
@@ -829,6 +832,36 @@ impl TxnExecutor<'_, '_> {
             if let Err(error) = self.write.apply(&mut keys, mutation, previous_key.replace(key)) {
                 return replace_reply(out, mark, error);
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::resp::reply::Protocol;
+
+    #[test]
+    fn txn_is_read_only_unless_it_writes_publishes_or_is_a_shards_part() {
+        for (spec, step, is_read_only) in [
+            (&txn::specs::EXEC, "2 get a", true),
+            (&txn::specs::EXEC, "2 del a", false),
+            (&txn::specs::EXEC, "3 publish a b", false),
+            (&txn::specs::PART, "2 get a", false),
+            (&txn::specs::PART_HELD, "2 get a", false),
+        ] {
+            let words = format!("{} 1 a 0 {step}", spec.name);
+            let request = Request {
+                spec,
+                args: &Vec::from_iter(words.split(' ').map(str::as_bytes)),
+                database: Default::default(),
+                slot: None,
+                protocol: Protocol::Resp2,
+                quorum_override: Default::default(),
+                readonly: false,
+                touches: true,
+            };
+            assert_eq!(is_read_only_txn(&request), is_read_only, "{words}");
         }
     }
 }
