@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::thread;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
-use tokio::signal::unix::{SignalKind, signal};
 
 use crate::transfer::file::{Destination, import_path};
 use crate::transfer::follow::{CutOver, follow};
@@ -23,7 +22,9 @@ use super::EXIT_USAGE;
 use super::client::node_args;
 use super::client_tls::connector_from_flags;
 use super::progress::{ConsoleProgress, discover_cluster};
-use super::stop_signals::{after_last_part, complete_key_on_signal, exit_on_signal};
+use super::stop_signals::{
+    after_last_part, complete_key_on_signal, exit_on_signal, listen_for_signals,
+};
 
 const CLIENT_NAME: &str = "kvorum-import";
 
@@ -187,22 +188,10 @@ fn follow_and_verify(
 
 /// Makes Ctrl-C and SIGTERM ask for the cut-over. If that cannot be, they end the process.
 fn cut_over_on_signal() -> io::Result<Arc<CutOver>> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
-    let (mut interrupt, mut terminate) = {
-        let _context = runtime.enter();
-        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?)
-    };
+    let mut next_signal = listen_for_signals()?;
     let cut_over = Arc::<CutOver>::default();
     let shared = cut_over.clone();
     thread::spawn(move || {
-        let mut next_signal = || {
-            runtime.block_on(async {
-                tokio::select! {
-                    _ = interrupt.recv() => {}
-                    _ = terminate.recv() => {}
-                }
-            })
-        };
         let exit: fn() = || {
             let text = "interrupted; if the move is not complete, the same command resumes it";
             let _ = writeln!(io::stderr(), "\nkvorum: {text}");

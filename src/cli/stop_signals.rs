@@ -20,26 +20,31 @@ fn removable() -> MutexGuard<'static, Option<Vec<PathBuf>>> {
     REMOVABLE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Installs the handlers, and returns a function that waits for the next signal.
+pub(super) fn listen_for_signals() -> io::Result<impl FnMut() -> SignalKind> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    let (mut interrupt, mut terminate) = {
+        let _context = runtime.enter();
+        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?)
+    };
+    Ok(move || {
+        runtime.block_on(async {
+            tokio::select! {
+                _ = interrupt.recv() => SignalKind::interrupt(),
+                _ = terminate.recv() => SignalKind::terminate(),
+            }
+        })
+    })
+}
+
 /// Makes both signals end the process, with the exit code that a shell would report.
 pub(super) fn exit_on_signal() -> io::Result<()> {
     let mut files = removable();
     if files.is_some() {
         return Ok(());
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
-    let (mut interrupt, mut terminate) = {
-        let _context = runtime.enter();
-        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?)
-    };
+    let mut next_signal = listen_for_signals()?;
     thread::Builder::new().name("signals".into()).spawn(move || {
-        let mut next_signal = || {
-            runtime.block_on(async {
-                tokio::select! {
-                    _ = interrupt.recv() => SignalKind::interrupt(),
-                    _ = terminate.recv() => SignalKind::terminate(),
-                }
-            })
-        };
         let kind = next_signal();
         after_last_part(move || exit(kind));
         exit(next_signal());

@@ -181,12 +181,14 @@ impl Ticker {
         let (now, next) = (Instant::now(), self.due + self.period);
         self.due = align(if next > now { next } else { now + self.period }, self.period);
         self.timer = Box::pin(sleep_until(self.due));
-        self.register_ahead();
+        self.ahead = register_timer(self.due + self.period);
     }
+}
 
-    fn register_ahead(&mut self) {
-        if_simulated!(());
-        let timer = Box::pin(tokio::time::sleep_until((self.due + self.period).0.into()));
-        let _ = self.ahead.insert(timer).as_mut().poll(&mut Context::from_waker(Waker::noop()));
-    }
+/// A timer that wakes no task.
+fn register_timer(deadline: Instant) -> Option<Pin<Box<Sleep>>> {
+    if_simulated!(None);
+    let mut timer = Box::pin(tokio::time::sleep_until(deadline.0.into()));
+    let _ = timer.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+    Some(timer)
 }

@@ -318,7 +318,6 @@ impl TargetCluster {
                  attempt has ended in a failover, lists and streams may have elements twice",
             );
         }
-        // A restore may have changed this user's password.
         let incomplete = (!self.incomplete_before.is_empty()).then(|| incomplete_imports(self));
         for (database, name) in incomplete.unwrap_or_default() {
             report.remark(format!(

@@ -535,9 +535,12 @@ fn resent_transaction_shows_the_last_node_no_part_of_an_earlier_one() {
         cluster.throttle(3, SLOW_RATE * 10);
         cluster.heal();
         let mut reader = read_only_client(cluster, 3);
-        while reader.run("GET c").expect("a reply") != Value::bulk("1") {
-            thread::sleep(Duration::from_millis(20));
-        }
+        until("the second move is resent", WITHIN, || {
+            match reader.run("GET c").expect("a reply") {
+                value if value == Value::bulk("1") => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        });
         [1, 2].into_iter().for_each(|node| cluster.kill(node));
         settle();
         assert_eq!(read_token(&mut reader), None);
