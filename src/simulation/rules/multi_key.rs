@@ -516,6 +516,7 @@ fn whole_replica_coordinates_while_another_is_far_behind() {
             assert_eq!(read_by_script(&mut cluster.client(3), ["a", "b"]).error_code(), None);
             let problems = run(cluster, node, "KV.DIAGNOSE").lines().concat();
             assert!(problems.contains(&format!("n{node} is catching up")), "{problems}");
+            cluster.throttle(node, 0);
         }
     });
 }
