@@ -343,6 +343,18 @@ fn script_flush_applies_to_all_nodes() {
 const RSS_GROWTH_MAX: u64 = 256 << 20;
 
 #[test]
+fn transaction_runs_whole_beyond_a_quarter_of_maxmemory() {
+    let mut random = fastrand::Rng::with_seed(16);
+    let noise = String::from_iter((0..10 << 20).map(|_| random.alphanumeric()));
+    let cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--maxmemory 64mb"));
+    let mut client = cluster.client(1);
+    assert_eq!(client.call(&["SET", "a", &noise]).expect("an answer"), Value::ok());
+    let txn = ["MULTI", "COPY a b", "COPY a c", "INCR copies", "EXEC"];
+    let replies = client.pipeline(txn.map(|it| Vec::from_iter(it.split(' ')))).expect("answers");
+    assert_eq!(replies[4], Value::Array(vec![Value::Integer(1); 3]));
+}
+
+#[test]
 fn script_memory_is_limited_to_a_quarter_of_maxmemory() {
     let mut random = fastrand::Rng::with_seed(16);
     let noise: Vec<u8> = (0..64 << 10).map(|_| random.u8(..)).collect();

@@ -109,8 +109,6 @@ pub(super) struct TxnExecutor<'r, 'u> {
     keys: &'r [LocatedKey<'r>],
     /// Whether it may have taken a noticeable time.
     may_be_long: bool,
-    /// Whether it is a shard's part of a request, of which the others run in any case.
-    is_part: bool,
     /// Whether a script has called the running command.
     is_in_script: bool,
 }
@@ -403,7 +401,6 @@ impl LocalTxn<'_> {
                 slow: &mut batch.slow,
                 keys,
                 may_be_long: false,
-                is_part: false,
                 is_in_script: false,
             };
             match body {
@@ -706,7 +703,8 @@ impl TxnExecutor<'_, '_> {
     #[inline(never)]
     pub(super) fn run(&mut self, command: &ResolvedCommand<'_>, out: &mut Reply) {
         let ResolvedCommand { spec, args, slot } = *command;
-        let size_max = match spec.flags.has(Flag::Denyoom) && !self.is_part {
+        // A script can write without end. A transaction that has begun runs whole, as in Redis.
+        let size_max = match self.is_in_script && spec.flags.has(Flag::Denyoom) {
             true => self.executor.engine.script_memory_limit(SIZE_MAX),
             false => SIZE_MAX,
         };

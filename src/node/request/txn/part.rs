@@ -114,7 +114,6 @@ impl TxnExecutor<'_, '_> {
         copies: &KeyCopies,
         reply: &mut PartReply,
     ) {
-        self.is_part = true;
         let mut out = Reply::new(request.protocol);
         for (nth, step) in steps.iter().enumerate() {
             if let TxnStep::Command(args) = *step {
