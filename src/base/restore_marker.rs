@@ -1,12 +1,14 @@
-//! The key that lists a cluster's unfinished restores: a hash in database 0.
+//! The key that lists a cluster's unfinished restores: a hash in each database that they write,
+//! so that a flush removes it together with their keys.
 //!
 //! ```text
 //! field   the id of a restore
 //! value   the command that finishes it │ [ "\n" │ database │ " " │ name of an incomplete key ]
 //! ```
 //!
-//! A restore adds its field before its first key, and removes it after its last. An import has one
-//! only while it writes a key in parts. The hash is never evicted.
+//! A restore adds its field to database 0 at its start, to another before its first key there, and
+//! removes all at its end. An import has one only while it writes a key in parts. The hash is never
+//! evicted.
 
 /// The name of the hash.
 pub(crate) const RESTORE_MARKER: &str = "kvorum:restore:unfinished";

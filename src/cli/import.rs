@@ -21,6 +21,7 @@ use crate::transfer::verify::verify;
 use super::EXIT_USAGE;
 use super::client::node_args;
 use super::client_tls::connector_from_flags;
+use super::confirmation::{prompt, yes_arg};
 use super::progress::{ConsoleProgress, discover_cluster};
 use super::stop_signals::{
     after_last_part, complete_key_on_signal, exit_on_signal, listen_for_signals,
@@ -61,6 +62,7 @@ pub(super) fn import_command() -> Command {
         )
         .arg(flag("skip-unsupported", "Leave out what Kvorum cannot hold, such as module data"))
         .arg(flag("allow-stale", "Only warn if the source's primary cannot confirm its last write"))
+        .arg(yes_arg())
         .arg(flag("follow", "Keep applying the source's writes until Ctrl-C or SIGTERM"))
         .arg(flag("verify", "Only compare both sides; with --follow, do so after the cut-over"))
         .arg(
@@ -100,6 +102,7 @@ pub(super) fn run_import(flags: &ArgMatches) -> ExitCode {
     };
     let display = Box::new(ConsoleProgress::new());
     let mut report = TransferReport::new(display, flags.get_flag("skip-unsupported"));
+    report.confirm = prompt(flags);
     report.allows_stale = flags.get_flag("allow-stale");
     let outcome = match &live {
         Some(live) if flags.get_flag("follow") || flags.get_flag("verify") => {

@@ -16,7 +16,7 @@ use crate::transfer::backup::restore::{Restore, RestoreScope, check};
 use crate::transfer::report::TransferReport;
 
 use super::client::node_args;
-use super::confirmation::{warn_and_confirm, yes_arg};
+use super::confirmation::{prompt, warn_and_confirm, yes_arg};
 use super::progress::{ConsoleProgress, discover_cluster};
 use super::stop_signals::{complete_key_on_signal, exit_on_signal};
 
@@ -59,6 +59,7 @@ pub(super) fn restore_command() -> Command {
 pub(super) fn run_restore(flags: &ArgMatches) -> ExitCode {
     let display = Box::new(ConsoleProgress::new());
     let mut report = TransferReport::new(display, flags.get_flag("skip-unsupported"));
+    report.confirm = prompt(flags);
     let outcome = restore(flags, &mut report);
     ConsoleProgress::new().clear();
     match outcome {

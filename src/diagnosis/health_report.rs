@@ -6,7 +6,7 @@
 //!  │ v × (prefix s │ cause u8 │ rejects reads u8 │ vnodes u16)
 //!  │ v × (group u64 │ state u8 │ voters: v × u16) │ v × restore s
 //!  │ v × (database v │ incomplete key s) │ is following u8 │ awaited for repair: v × u16
-//!  │ may have parts u8
+//!  │ may have parts u8 │ cannot vote u8 │ v × marked database v
 //! ```
 //!
 //! `v` is a varint, and `s` a string with its length, which is 0 for none. Further bytes are
@@ -47,12 +47,16 @@ pub(crate) struct HealthReport {
     pub(crate) restores: Vec<String>,
     /// The database and the name of each key that those have written only in part.
     pub(crate) incomplete_keys: Vec<(u64, Vec<u8>)>,
+    /// The databases that have their marker.
+    pub(crate) marked_databases: BTreeSet<u64>,
     /// Whether it coordinates the marker of an import that has not cut over.
     pub(crate) is_following: bool,
     /// The unreachable members that may have the rest of its interrupted repair.
     pub(crate) awaited_for_repair: BTreeSet<NodeId>,
     /// Whether it may have a part of a transaction until its repair is done.
     pub(crate) may_have_parts: bool,
+    /// Whether it is a replica of a Raft group in which it does not vote yet.
+    pub(crate) cannot_vote: bool,
 }
 
 /// Vnodes of a keyspace for which the member, as their coordinator or leader, rejects writes.
@@ -127,6 +131,9 @@ impl HealthReport {
         out.put_u8(self.is_following.into());
         put_nodes(&self.awaited_for_repair, &mut out);
         out.put_u8(self.may_have_parts.into());
+        out.put_u8(self.cannot_vote.into());
+        out.put_varint(self.marked_databases.len() as u64);
+        self.marked_databases.iter().for_each(|&database| out.put_varint(database));
         out
     }
 
@@ -152,6 +159,8 @@ impl HealthReport {
             is_following: at.u8()? != 0,
             awaited_for_repair: decode_nodes(at)?,
             may_have_parts: at.u8()? != 0,
+            cannot_vote: at.u8()? != 0,
+            marked_databases: decode_list(at, |at| at.varint())?,
         })
     }
 }
@@ -232,6 +241,8 @@ mod tests {
             incomplete_keys: vec![(3, b"queue".to_vec())],
             is_following: true,
             may_have_parts: true,
+            cannot_vote: true,
+            marked_databases: BTreeSet::from([0, 3]),
             awaited_for_repair: BTreeSet::from([NodeId(3)]),
         };
         let bytes = report.to_bytes();

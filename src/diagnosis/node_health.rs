@@ -33,12 +33,7 @@ pub(super) fn problems(facts: &ClusterFacts) -> Vec<Problem> {
             problems.extend(node.repair_interrupted().or_else(|| node.under_repair()));
             problems.extend(node.memory_full());
             problems.extend(node.warnings());
-            problems.extend(
-                report
-                    .restores
-                    .iter()
-                    .map(|command| node.restore(command, &report.incomplete_keys)),
-            );
+            problems.extend(report.restores.iter().map(|command| node.restore(command)));
         }
     }
     problems.extend(maxdisk_reached(facts));
@@ -143,6 +138,9 @@ impl NodeHealth<'_> {
             _ if is_waiting || lacks_others && !is_catching_up => return None,
             Some(why) => format!("{node} is not ready: it {why}."),
             None if is_catching_up => format!("{node} is catching up."),
+            None if self.report.cannot_vote => {
+                format!("{node} does not vote yet; stop no other node.")
+            }
             None => return None,
         };
         let problem = Problem::new(ProblemKind::NotReady, Severity::Info, summary);
@@ -263,7 +261,7 @@ impl NodeHealth<'_> {
     }
 
     /// A client may have written `command`, so it is shown only if it can do nothing but restore.
-    fn restore(&self, command: &str, incomplete_keys: &[(u64, Vec<u8>)]) -> Problem {
+    fn restore(&self, command: &str) -> Problem {
         let is_restore = command.starts_with("kvorum restore ") && is_one_command(command);
         let (what, source, command) = match command.starts_with(IMPORT_COMMAND) {
             true if command.starts_with(FOLLOW_COMMAND) => ("An import", "source", FOLLOW_COMMAND),
@@ -279,7 +277,8 @@ impl NodeHealth<'_> {
             let name = shell_word(format!("\"{}\"", name.escape_ascii()).as_bytes());
             self.redis_cli(&format!("-n {database} --quoted-input KV.RESTORE {name} 0 RAW PXAT 1"))
         };
-        let deletes = incomplete_keys.iter().map(delete);
+        let deletes = self.report.incomplete_keys.iter().map(delete);
+        let unmark = |database| self.redis_cli(&format!("-n {database} DEL {RESTORE_MARKER}"));
         Problem::new(ProblemKind::Restore, Severity::Critical, summary)
             .effect("Keys may be missing, and backups fail.")
             .step(
@@ -288,7 +287,7 @@ impl NodeHealth<'_> {
             )
             .step(
                 "Or keep only the keys that it has written whole:",
-                deletes.chain([self.redis_cli(&format!("DEL {RESTORE_MARKER}"))]),
+                deletes.chain(self.report.marked_databases.iter().map(unmark)),
             )
     }
 }

@@ -219,9 +219,10 @@ fn giving_a_restore_up_deletes_its_incomplete_key_first() {
     let mut facts = three();
     report(&mut facts, 1).restores = vec!["kvorum restore -".to_owned()];
     report(&mut facts, 1).incomplete_keys = vec![(2, b"a;\0b".to_vec())];
+    report(&mut facts, 1).marked_databases = [2].into();
     let all = commands(&facts);
     let deletion = r#" -n 2 --quoted-input KV.RESTORE '"a;\x00b"' 0 RAW PXAT 1"#;
-    assert!(all[1].ends_with(deletion) && all[2].ends_with(":unfinished"), "{all:?}");
+    assert!(all[1].ends_with(deletion) && all[2].contains(" -n 2 DEL kvorum:"), "{all:?}");
 }
 
 #[test]

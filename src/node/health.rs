@@ -60,14 +60,18 @@ impl<'a> HealthProbe<'a> {
         let hints_max = repair.hints_limit().saturating_mul(HINTS_PERCENT_MAX) / 100;
         let can_read = !engine.is_loading() && !cluster.disk.status().verdict.is_stalled;
         let leaderless = groups.iter().filter(|group| group.leader.is_none());
-        let restores = if can_read { self.marker_values(RESTORE_MARKER) } else { Vec::new() };
+        let markers = if can_read { self.marker_values(RESTORE_MARKER) } else { Vec::new() };
+        let (marked_databases, restores): (_, Vec<_>) = markers.into_iter().unzip();
+        let commands = BTreeSet::from_iter(restores.iter().map(|value| finishing_command(value)));
         let incomplete = restores.iter().filter_map(|value| incomplete_key(value));
-        let incomplete = incomplete.filter(|(_, name)| name.len() <= KEY_SIZE_MAX);
+        let incomplete =
+            incomplete.filter(|(_, name)| name.len() <= KEY_SIZE_MAX).take(RESTORES_MAX);
         HealthReport {
             unready: repair.unready_reason(),
             awaited: &awaited - &repair.given_up(),
             awaited_for_repair: cluster.unsettled.read(PendingSync::awaited_for_repair),
             may_have_parts: cluster.unsettled.may_have_parts(),
+            cannot_vote: self.cannot_vote(&groups),
             damaged_vnodes: engine.vnodes_damaged() as u64,
             in_doubt: groups.iter().map(|group| group.requests.in_doubt as u64).sum(),
             maxmemory: limits.memory,
@@ -79,9 +83,21 @@ impl<'a> HealthProbe<'a> {
             rejections: if can_read { self.rejections() } else { Vec::new() },
             leaderless_groups: leaderless.map(group_report).collect(),
             is_following: can_read && !self.marker_values(FOLLOW_MARKER).is_empty(),
-            restores: restores.iter().map(|value| finishing_command(value)).collect(),
+            restores: commands.into_iter().take(RESTORES_MAX).collect(),
+            marked_databases,
             incomplete_keys: incomplete.map(|(database, name)| (database, name.to_vec())).collect(),
         }
+    }
+
+    /// A node that has lost its disk serves before it votes again.
+    fn cannot_vote(&self, groups: &[GroupView]) -> bool {
+        let me = self.node.cluster.id();
+        let abstains = |group: &GroupView| {
+            self.topology.planned_replicas(&group.spec).contains(&me)
+                && (group.is_loading || group.has_amnesia || !group.voters.contains(&me))
+        };
+        groups.iter().any(abstains)
+            || self.node.topology_view().is_some_and(|it| it.has_amnesia && it.voters.contains(&me))
     }
 
     /// The prefix of each keyspace, the default one first.
@@ -142,11 +158,14 @@ impl<'a> HealthProbe<'a> {
             .then(|| (RejectionCause::TooFewReplicas, is_rejected(false)))
     }
 
-    /// The values in a tool's marker. Reading the store directly counts as no client's hit or miss.
-    fn marker_values(&self, name: &str) -> Vec<Vec<u8>> {
+    /// The values in a tool's marker, each with its database. Reading the store directly counts as
+    /// no client's hit or miss.
+    fn marker_values(&self, name: &str) -> Vec<(u64, Vec<u8>)> {
         let (cluster, executor) = (&self.node.cluster, &self.node.executor);
-        let key = cluster.key_placement().stored(Database::FIRST, name.as_bytes());
-        let vnode = cluster.vnode_of(&key);
+        let stored =
+            |database| (database, cluster.key_placement().stored(database, name.as_bytes()));
+        let names = Vec::from_iter(Database::selectable().map(stored));
+        let vnode = cluster.vnode_of(&names[0].1);
         if !self.is_in_charge_of(vnode) {
             return Vec::new();
         }
@@ -155,12 +174,13 @@ impl<'a> HealthProbe<'a> {
         batch.now = executor.router.read_time_of(vnode, batch.now);
         let read = engine.run_loading_blocking(&mut batch, |batch| {
             engine.store.read(vnode, batch.now, |keys| {
-                let view = keys.view(&key);
-                let hash = view.as_ref().and_then(|view| view.collection(ValueKind::Hash).ok());
-                let values = hash.map_or_else(Vec::new, |hash| {
+                let mut values = Vec::new();
+                for (database, key) in &names {
+                    let Some(view) = keys.view(key) else { continue };
+                    let Ok(hash) = view.collection(ValueKind::Hash) else { continue };
                     let fields = hash.iter().take(RESTORES_MAX);
-                    fields.map(|field| field.value.to_vec()).collect()
-                });
+                    values.extend(fields.map(|field| (database.0.into(), field.value.to_vec())));
+                }
                 let cold = keys.missing();
                 if cold.is_empty() { Ok(values) } else { Err(cold) }
             })

@@ -63,6 +63,11 @@ impl Database {
     /// Holds replicated internal records. Clients cannot select it.
     pub const INTERNAL: Database = Database(u8::MAX);
 
+    /// All that a client can select with any settings.
+    pub fn selectable() -> impl Iterator<Item = Database> {
+        (0..Database::INTERNAL.0).map(Database)
+    }
+
     /// Whether `name` is stored without a header in this database, as nearly all names in database
     /// 0 are. May return false negatives.
     pub fn is_stored_verbatim(self, name: &[u8]) -> bool {

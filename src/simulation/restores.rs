@@ -429,6 +429,19 @@ fn reader_sees_no_part_of_a_large_key_that_is_replaced() {
 }
 
 #[test]
+fn key_too_large_for_one_write_stays_as_it_is_if_the_operator_declines() {
+    simulate(|| {
+        let RestoreBench { cluster, rdb, .. } = RestoreBench::new(SETUPS[0].1());
+        let (target, mut report) = (discover(&cluster, 2), new_report());
+        run(&cluster, 1, "RPUSH k:list:long newer");
+        report.confirm = |_| false;
+        let why = import_path(rdb.path(), Destination::Cluster(&target), &mut report).unwrap_err();
+        assert!(why.to_string().contains("left as it was"), "{why}");
+        assert_eq!(run(&cluster, 1, "LLEN k:list:long"), Value::Integer(201));
+    });
+}
+
+#[test]
 fn key_that_clients_change_between_its_parts_stays_marked_until_an_import_writes_it_whole() {
     simulate(|| {
         let RestoreBench { cluster, rdb, saved, .. } = RestoreBench::new(SETUPS[0].1());

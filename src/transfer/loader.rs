@@ -247,6 +247,9 @@ impl<'a> KeyLoader<'a> {
             return Ok(());
         }
         let type_name = last.type_name();
+        if let Some(marker) = self.marker.filter(|_| self.writable_target().is_some()) {
+            marker.cover(key.database)?;
+        }
         match self.writable_target() {
             None => {
                 self.report.count_key(type_name);
@@ -311,10 +314,10 @@ impl<'a> KeyLoader<'a> {
             return self.write_whole(KeyWrite::new(key, value, self.mode));
         }
         target.wait_out_earlier_run();
-        let marker = RestoreMarker::of_import(target, &key, false)?;
+        let (marker, database) = (RestoreMarker::of_import(target, &key, false)?, key.database);
         self.write_whole(KeyWrite::new(key, value, self.mode))?;
         self.drain()?;
-        marker.map_or(Ok(()), |marker| marker.remove())
+        marker.map_or(Ok(()), |marker| marker.remove_from(database))
     }
 
     /// `can_join`: whether the cluster also takes the parts as one write.
@@ -353,18 +356,25 @@ impl<'a> KeyLoader<'a> {
             let limit = format_bytes(target.replacement_size_max as u64);
             self.report.notice(&format!(
                 "warning: {name} is larger than the {limit} that one write can replace, so clients \
-                 see a part of it until it is done"
+                 see a part of it until it is done, and a failure leaves that part"
             ));
+            // No client uses the cluster before the cut-over.
+            if self.held.is_none() && !(self.report.confirm)("Replace it in parts?") {
+                self.add_unsupported(key, "too large for one write, and left as it was");
+                return Ok(());
+            }
         }
         let mut incomplete = target.parts_lock.lock().unwrap_or_else(PoisonError::into_inner);
         *incomplete = Some(name.clone());
-        self.marker.or(of_import.as_ref()).map_or(Ok(()), |marker| marker.set(Some(key)))?;
+        self.marker
+            .or(of_import.as_ref())
+            .map_or(Ok(()), |marker| marker.set(key.database, Some(&key.name)))?;
         self.write_parts(target, key, value, type_name)
             .and_then(|()| of_import.as_ref().map_or(Ok(()), RestoreMarker::check_present))
             .map_err(|why| about(format!("{name} may be incomplete"), why))?;
         *incomplete = None;
         of_import.map_or(Ok(()), |marker| marker.remove())?;
-        self.marker.map_or(Ok(()), |marker| marker.set(None))
+        self.marker.map_or(Ok(()), |marker| marker.set(key.database, None))
     }
 
     /// Replaces a key by `value`, or by as much of it as the cluster takes.

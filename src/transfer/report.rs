@@ -45,6 +45,8 @@ pub struct TransferReport {
     pub allows_stale: bool,
     /// Whether a backup may do without keys that no reachable node has.
     pub allows_partial: bool,
+    /// Asks the operator whether to take a risk.
+    pub(crate) confirm: fn(&str) -> bool,
     pub(super) is_stale: bool,
     started_at: Instant,
     shown_at: Instant,
@@ -73,6 +75,7 @@ impl TransferReport {
             skips_unsupported,
             allows_stale: false,
             allows_partial: false,
+            confirm: |_| true,
             is_stale: false,
             started_at: now,
             shown_at: now,

@@ -237,21 +237,40 @@ impl TargetCluster {
         database: u64,
         args: &[&[u8]],
     ) -> io::Result<RespValue> {
+        self.ask_on(&mut None, database, args)
+    }
+
+    /// The same in each database, in order.
+    pub(super) fn ask_each_database(&self, args: &[&[u8]]) -> io::Result<Vec<RespValue>> {
+        let mut open = None;
+        (0..self.databases).map(|database| self.ask_on(&mut open, database, args)).collect()
+    }
+
+    /// Uses the connection `open` if there is one, and leaves the one that has answered in it.
+    fn ask_on(
+        &self,
+        open: &mut Option<RespConnection>,
+        database: u64,
+        args: &[&[u8]],
+    ) -> io::Result<RespValue> {
         let timer = self.retry_timer();
         loop {
-            let mut connection = self.connect()?;
+            let mut connection = open.take().map_or_else(|| self.connect(), Ok)?;
             match connection.select(database).and_then(|()| connection.ask(args)) {
                 Ok(RespValue::Error(text)) if is_temporary(&text) || is_uncertain(&text) => {
                     timer.wait(io::Error::other(super::printable(&text)))?;
                 }
-                Ok(reply) => return Ok(reply),
+                Ok(reply) => {
+                    *open = Some(connection);
+                    return Ok(reply);
+                }
                 Err(why) => timer.wait(why)?,
             }
             self.prefer_next_member();
         }
     }
 
-    /// The same in database 0, but an error reply is an error.
+    /// Runs an idempotent request in database 0. An error reply is an error.
     pub fn call_until_answered(&self, args: &[&[u8]]) -> io::Result<RespValue> {
         successful(self.ask_until_answered(0, args)?)
     }

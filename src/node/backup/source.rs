@@ -18,6 +18,7 @@ use crate::node::Node;
 use crate::node::common::clock;
 use crate::node::common::function_cache::LIBRARIES_KEY;
 use crate::resp::reply::Reply;
+use crate::ring::database::Database;
 use crate::runtime::task::{spawn, spawn_blocking};
 use crate::runtime::time::sleep;
 use crate::storage::store::point_in_time::PointInTime;
@@ -84,7 +85,7 @@ impl Node {
             BackupRequest::End { id } => drop(self.backups.captures.lock().remove(&id)),
             BackupRequest::Done(time) => self.record_backup(time).await,
             BackupRequest::Rank(vnodes) => self.rank_copies(&vnodes, &mut reply),
-            BackupRequest::Values(key) => reply = self.read_hash(key.stored()).await?,
+            BackupRequest::Values(key) => reply = self.read_hash(key).await?,
         }
         Ok(reply)
     }
@@ -187,8 +188,8 @@ impl Node {
     }
 
     /// Encodes the values in this node's copy of a hash.
-    async fn read_hash(&self, key: &'static [u8]) -> Result<Vec<u8>, String> {
-        let (me, vnode) = (self.cluster.id(), self.cluster.vnode_of(key));
+    async fn read_hash(&self, key: CatalogKey) -> Result<Vec<u8>, String> {
+        let (me, vnode) = (self.cluster.id(), self.cluster.vnode_of(key.stored()));
         let store = match self.executor.groups.of_vnode(vnode) {
             Some(group) => group.executor().map(|executor| executor.engine.store.clone()),
             None => (!self.engine.is_loading()).then(|| self.engine.store.clone()),
@@ -196,7 +197,8 @@ impl Node {
         let store = store.ok_or_else(|| format!("TRYAGAIN {me} is loading its log"))?;
         let read = spawn_blocking(move || {
             let (now, mut reply) = (clock::now(), Vec::new());
-            if let Some(entry) = store.load_entry(vnode, key, now)? {
+            for name in key.in_all_databases() {
+                let Some(entry) = store.load_entry(vnode, &name, now)? else { continue };
                 for hash in
                     entry.collection_views(now).iter().filter(|it| it.kind() == ValueKind::Hash)
                 {
@@ -252,6 +254,16 @@ impl CatalogKey {
             CatalogKey::Libraries => &LIBRARIES_KEY,
             CatalogKey::RestoreMarker => RESTORE_MARKER.as_bytes(),
             CatalogKey::FollowMarker => FOLLOW_MARKER.as_bytes(),
+        }
+    }
+
+    /// Its names in the databases that may have it. They share a vnode.
+    fn in_all_databases(self) -> Vec<Vec<u8>> {
+        match self {
+            CatalogKey::RestoreMarker => {
+                Database::selectable().map(|it| it.stored(self.stored()).to_vec()).collect()
+            }
+            CatalogKey::Libraries | CatalogKey::FollowMarker => vec![self.stored().to_vec()],
         }
     }
 }

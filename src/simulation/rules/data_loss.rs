@@ -209,3 +209,26 @@ fn watermark_does_not_pass_writes_that_a_full_disk_has_dropped() {
         assert_eq!(run(cluster, 1, "DBSIZE"), Value::Integer(48));
     });
 }
+
+/// A refilled node serves some round trips before it votes.
+#[test]
+fn diagnosis_is_clean_only_when_a_refilled_node_votes_again() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        run(cluster, 1, "KV.KEYSPACE CREATE bank: LEVEL linear");
+        let mut rng = fastrand::Rng::with_seed(1);
+        let value = String::from_iter((0..10_000).map(|_| rng.alphanumeric()));
+        run_each(cluster, 1, 0..100, &format!("SET bank:# {value}"));
+        cluster.kill_and_wipe(1);
+        settle();
+        slow_down_links();
+        cluster.launch(1);
+        until("no problem is left", WITHIN, || match try_run(cluster, 1, "KV.DIAGNOSE") {
+            Value::Array(problems) if problems.is_empty() => Ok(()),
+            other => Err(other.text()),
+        });
+        cluster.kill(2);
+        assert_eq!(run(cluster, 1, "GET bank:0"), Value::bulk(&value));
+        run(cluster, 1, "ACL SETUSER reader");
+    });
+}

@@ -3,7 +3,8 @@
 //!
 //! The field is written as keys are, so a late copy cannot bring it back.
 
-use std::cell::Cell;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use crate::rdb::file::KeyHeader;
 use crate::rdb::value::{HashField, RdbValue};
 use crate::resp::value::RespValue;
 use crate::runtime::thread::sleep;
+use crate::transfer::connection::successful;
 use crate::transfer::key_write::{KeyWrite, SerialWriter, WriteMode};
 use crate::transfer::target::TargetCluster;
 use crate::transfer::{about, describe_key};
@@ -33,41 +35,52 @@ pub(in crate::transfer) struct RestoreMarker<'a> {
     command: String,
     /// Whether this attempt does less than that command, so that the field must stay.
     pub(super) is_kept: bool,
-    is_set: Cell<bool>,
-    /// What an earlier attempt has left in the field.
-    earlier: Option<Vec<u8>>,
+    /// The databases in which this attempt has set the field.
+    databases: RefCell<BTreeSet<u64>>,
+    /// What an earlier attempt has left in the field, by database.
+    earlier: BTreeMap<u64, Vec<u8>>,
 }
 
 /// Whether `key` is the hash itself.
 pub(in crate::transfer) fn is_restore_marker(key: &KeyHeader) -> bool {
-    key.database == 0 && key.name == NAME
+    key.name == NAME
 }
 
 /// The database and the name of each key that an import has left incomplete.
 pub(in crate::transfer) fn incomplete_imports(target: &TargetCluster) -> Vec<(u64, Vec<u8>)> {
-    let all = target.ask_until_answered(0, &[b"HVALS", NAME]).unwrap_or(RespValue::Null);
-    let values = all.as_items().unwrap_or_default().iter().filter_map(RespValue::as_bytes);
+    let all = target.ask_each_database(&[b"HVALS", NAME]).unwrap_or_default();
+    let values =
+        all.iter().filter_map(RespValue::as_items).flatten().filter_map(RespValue::as_bytes);
     let keys =
         values.filter(|it| it.starts_with(IMPORT_COMMAND.as_bytes())).filter_map(incomplete_key);
     keys.map(|(database, name)| (database, name.to_vec())).collect()
 }
 
 impl<'a> RestoreMarker<'a> {
+    fn new(target: &'a TargetCluster, id: u64, command: String) -> RestoreMarker<'a> {
+        let (field, (databases, earlier)) = (format!("{id:016x}"), Default::default());
+        RestoreMarker { target, field, command, is_kept: false, databases, earlier }
+    }
+
     /// Looks for the field of the restore `id`, which `command` finishes.
     pub(super) fn find(
         target: &'a TargetCluster,
         id: u64,
         command: &str,
     ) -> io::Result<RestoreMarker<'a>> {
-        let field = format!("{id:016x}");
-        let earlier = target.call_until_answered(&[b"HGET", NAME, field.as_bytes()]);
-        let earlier = earlier.map_err(|why| about(describe_key(0, NAME), why))?;
-        let earlier = earlier.as_bytes().map(Vec::from);
+        let mut marker = RestoreMarker::new(target, id, command.into());
+        let replies = target.ask_each_database(&[b"HGET", NAME, marker.field.as_bytes()])?;
+        for (database, reply) in (0..).zip(replies) {
+            let value =
+                successful(reply).map_err(|why| about(describe_key(database, NAME), why))?;
+            marker.earlier.extend(value.as_bytes().map(|value| (database, value.to_vec())));
+        }
         let overwrites = |command: &str| command.split(' ').any(|word| word == "--overwrite");
-        let stronger = earlier.as_deref().map(finishing_command);
-        let stronger = stronger.filter(|earlier| overwrites(earlier) && !overwrites(command));
-        let (is_kept, command) = (stronger.is_some(), stronger.unwrap_or_else(|| command.into()));
-        Ok(RestoreMarker { target, field, command, is_kept, is_set: false.into(), earlier })
+        let mut earlier = marker.earlier.values().map(|value| finishing_command(value));
+        if let Some(stronger) = earlier.find(|it| overwrites(it) && !overwrites(command)) {
+            (marker.command, marker.is_kept) = (stronger, true);
+        }
+        Ok(marker)
     }
 
     /// The field of an import that writes `key` in parts; `None` if the user may not read the hash.
@@ -77,38 +90,49 @@ impl<'a> RestoreMarker<'a> {
         key: &KeyHeader,
         is_following: bool,
     ) -> io::Result<Option<RestoreMarker<'a>>> {
-        if let RespValue::Error(_) = target.ask_until_answered(0, &[b"HGET", NAME, b""])? {
+        if let RespValue::Error(_) =
+            target.ask_until_answered(key.database, &[b"HGET", NAME, b""])?
+        {
             return Ok(None);
         }
         let command = if is_following { FOLLOW_COMMAND } else { IMPORT_COMMAND };
         let command = format!("{command} # {:08x}", fastrand::u32(..));
-        RestoreMarker::find(target, xxh3_64_with_seed(&key.name, key.database), &command).map(Some)
+        Ok(Some(RestoreMarker::new(target, xxh3_64_with_seed(&key.name, key.database), command)))
     }
 
     pub(super) fn has_earlier_attempt(&self) -> bool {
-        self.earlier.is_some()
+        !self.earlier.is_empty()
     }
 
     /// The values of the cluster's other unfinished restores.
     pub(super) fn others(&self) -> io::Result<Vec<Vec<u8>>> {
-        let all = self.target.ask_until_answered(0, &[b"HGETALL", NAME])?;
-        let pairs = all.as_items().unwrap_or_default().chunks_exact(2);
+        let all = self.target.ask_each_database(&[b"HGETALL", NAME])?;
+        let pairs = all.iter().filter_map(RespValue::as_items).flat_map(|it| it.chunks_exact(2));
         let others = pairs.filter(|pair| pair[0].as_bytes() != Some(self.field.as_bytes()));
         Ok(others.filter_map(|pair| pair[1].as_bytes().map(Vec::from)).collect())
     }
 
     /// The key that the earlier attempt may have left incomplete.
     pub(super) fn incomplete_key(&self) -> Option<(u64, &[u8])> {
-        incomplete_key(self.earlier.as_ref()?)
+        self.earlier.values().find_map(|value| incomplete_key(value))
     }
 
-    /// Fails if the field has gone since it was set, as by a flush that took keys with it. It is
+    fn call(&self, database: u64, command: &[u8]) -> io::Result<RespValue> {
+        let args = [command, NAME, self.field.as_bytes()];
+        successful(self.target.ask_until_answered(database, &args)?)
+    }
+
+    /// Fails if a field has gone since it was set, as by a flush that took keys with it. It is
     /// then written again, so that the same command can continue. Also fails if another run has set
     /// it.
     pub(in crate::transfer) fn check_present(&self) -> io::Result<()> {
+        self.databases.borrow().iter().try_for_each(|&database| self.check_present_in(database))
+    }
+
+    fn check_present_in(&self, database: u64) -> io::Result<()> {
         let mut value = RespValue::Null;
         for _ in 0..LOOKUPS {
-            value = self.target.call_until_answered(&[b"HGET", NAME, self.field.as_bytes()])?;
+            value = self.call(database, b"HGET")?;
             if value.as_bytes().is_some_and(|value| value.starts_with(self.command.as_bytes())) {
                 return Ok(());
             }
@@ -117,46 +141,66 @@ impl<'a> RestoreMarker<'a> {
         if value.as_bytes().is_some() {
             return Err(io::Error::other("another run has begun to write the same keys"));
         }
-        self.write(None)?;
+        self.write(database, None)?;
         Err(io::Error::other(format!(
-            "{RESTORE_MARKER} was removed meanwhile, as by FLUSHALL, so restored keys may be missing"
+            "{} was removed meanwhile, as by a flush, so restored keys may be missing",
+            describe_key(database, NAME)
         )))
     }
 
-    /// Records that the restore is unfinished, and which key is being written in several steps.
-    pub(in crate::transfer) fn set(&self, incomplete: Option<&KeyHeader>) -> io::Result<()> {
-        if self.is_set.replace(true) {
-            self.check_present()?;
-        }
-        self.write(incomplete)
+    /// Records that the restore is unfinished, and takes over the fields of an earlier attempt.
+    pub(super) fn begin(&self) -> io::Result<()> {
+        [&0].into_iter().chain(self.earlier.keys()).try_for_each(|&it| self.cover(it))
     }
 
-    fn write(&self, incomplete: Option<&KeyHeader>) -> io::Result<()> {
+    /// Records that the restore writes to `database`.
+    pub(in crate::transfer) fn cover(&self, database: u64) -> io::Result<()> {
+        let is_covered = self.databases.borrow().contains(&database);
+        if is_covered { Ok(()) } else { self.set(database, None) }
+    }
+
+    /// Records which key of `database` is being written in several steps.
+    pub(in crate::transfer) fn set(
+        &self,
+        database: u64,
+        incomplete: Option<&[u8]>,
+    ) -> io::Result<()> {
+        if !self.databases.borrow_mut().insert(database) {
+            self.check_present_in(database)?;
+        }
+        self.write(database, incomplete)
+    }
+
+    fn write(&self, database: u64, incomplete: Option<&[u8]>) -> io::Result<()> {
         let (name, mut value) = (self.field.as_bytes(), self.command.as_bytes().to_vec());
         if let Some(key) = incomplete {
-            value.extend([format!("\n{} ", key.database).as_bytes(), &key.name].concat());
+            value.extend([format!("\n{database} ").as_bytes(), key].concat());
         }
         let field =
             HashField { name: name.into(), value: value.as_slice().into(), expire_at: None };
-        let key = KeyHeader { database: 0, name: NAME.to_vec(), expire_at: None };
+        let key = KeyHeader { database, name: NAME.to_vec(), expire_at: None };
         let write = KeyWrite::new(key, RdbValue::Hash(vec![field]), WriteMode::Append(0));
+        let plain = || self.target.ask_until_answered(database, &[b"HSET", NAME, name, &value]);
         let written = match SerialWriter::new(self.target).write(&write) {
-            Ok(false) => self.target.call_until_answered(&[b"HSET", NAME, name, &value]).map(drop),
+            Ok(false) => plain().and_then(successful).map(drop),
             written => written.map(drop),
         };
-        written.map_err(|why| about(describe_key(0, NAME), why))
+        written.map_err(|why| about(describe_key(database, NAME), why))
     }
 
     /// Records that the restore is finished.
     pub(in crate::transfer) fn remove(&self) -> io::Result<()> {
+        self.databases.take().into_iter().try_for_each(|database| self.remove_from(database))
+    }
+
+    /// Removes the field from one database, whichever attempt has set it.
+    pub(in crate::transfer) fn remove_from(&self, database: u64) -> io::Result<()> {
         let timer = self.target.retry_timer();
-        let remove = || self.target.call_until_answered(&[b"HDEL", NAME, self.field.as_bytes()]);
         // A coordinator that has not received the field yet removes nothing.
-        while remove()? == RespValue::Integer(0) {
+        while self.call(database, b"HDEL")? == RespValue::Integer(0) {
             timer.wait(io::Error::other(format!("{RESTORE_MARKER} cannot be removed")))?;
-            self.write(None)?;
+            self.write(database, None)?;
         }
-        self.is_set.set(false);
         Ok(())
     }
 }

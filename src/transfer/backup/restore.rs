@@ -191,7 +191,7 @@ impl<'a> Restore<'a> {
                 describe_key(database, name)
             ));
         }
-        marker.set(None)?;
+        marker.begin()?;
         let others = marker.others()?;
         // Of two restores that have both found the cluster empty, at least one sees the other here.
         if self.scope.is_whole() && !marker.has_earlier_attempt() && !others.is_empty() {
@@ -306,7 +306,7 @@ impl<'a> Restore<'a> {
         let mut connection = self.target.connect()?;
         marker.remove()?;
         if let Err(why) = connection.call(&args) {
-            return marker.set(None).and(Err(about("user \"default\"", why)));
+            return marker.begin().and(Err(about("user \"default\"", why)));
         }
         report.remark("user \"default\" now has the password and rules of the backup");
         Ok(())

@@ -74,8 +74,14 @@ fn second_attempt_keeps_and_names_a_newer_write_and_rewrites_an_incomplete_key()
 
 #[test]
 fn flush_during_a_restore_fails_it_and_the_same_command_continues() {
+    flush_during_restore("SELECT 0", "FLUSHALL");
+    flush_during_restore("SELECT 3", "FLUSHDB");
+}
+
+fn flush_during_restore(select: &str, flush: &str) {
     let (cluster, (_dir, file)) = (single(), place());
     let mut client = cluster.client(1);
+    run_all(&mut client, select);
     write_pages(&mut client, 600);
     succeed(&cluster, &["backup", &file]);
     run_all(&mut client, "FLUSHALL");
@@ -88,13 +94,30 @@ fn flush_during_a_restore_fails_it_and_the_same_command_continues() {
         Value::Integer(2..) => Ok(()),
         other => Err(other.text()),
     });
-    run_all(&mut client, "FLUSHALL");
+    run_all(&mut client, flush);
     child.stdin.take().unwrap().write_all(rest).unwrap();
     let output = child.wait_with_output().unwrap();
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && said.contains("removed meanwhile"), "{said}");
     succeed(&cluster, &["restore", &file]);
     assert_eq!(ask(&mut client, "DBSIZE"), "600");
+}
+
+#[test]
+fn flush_of_one_database_hides_no_unfinished_restore_of_another() {
+    let (cluster, (_dir, file)) = (single(), place());
+    let mut client = cluster.client(1);
+    run_all(&mut client, "SELECT 3");
+    write_pages(&mut client, 600);
+    succeed(&cluster, &["backup", &file]);
+    run_all(&mut client, "FLUSHALL");
+    let bytes = fs::read(&file).unwrap();
+    assert!(!restore_piped(&cluster, &bytes[..bytes.len() / 2], &[]).0);
+    run_all(&mut cluster.client(1), "FLUSHDB");
+    assert!(succeed(&cluster, &["status"]).contains("-n 3 DEL kvorum:restore:unfinished"));
+    fail(&cluster, &["backup", &format!("{file}.2")], &["has broken off"]);
+    succeed(&cluster, &["restore", &file]);
+    assert_eq!([ask(&mut client, "DBSIZE"), ask(&mut cluster.client(1), "DBSIZE")], ["600", "0"]);
 }
 
 #[test]
