@@ -37,9 +37,11 @@ use super::schedule::{ExchangeTrigger, UrgentExchanges};
 mod authors;
 pub mod partial_repair;
 mod regions;
+mod remote_repair;
 mod topology;
 
 use partial_repair::RepairStatus;
+use remote_repair::RemoteRepair;
 
 /// A sequence number that orders the events which make exchanges pending.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -99,6 +101,8 @@ pub struct StartupState {
     pub has_met_no_peer: bool,
     /// Whether the previous process ended [during a repair](PendingSync::is_partly_repaired).
     pub is_partly_repaired: bool,
+    /// The same for a repair from another region.
+    pub has_remote_parts: bool,
     /// The peers that an operator has given up.
     pub abandoned: BTreeSet<NodeId>,
 }
@@ -134,6 +138,10 @@ struct PeerSync {
     is_repair_begun: bool,
     /// The [unrepaired](partial_repair) vnodes that have not been compared with it.
     unrepaired: BTreeMap<VnodeId, SyncSeq>,
+    /// The vnodes that are [incomplete](remote_repair) until they are compared with its region.
+    incomplete: BTreeMap<VnodeId, SyncSeq>,
+    /// What its last status said.
+    is_eligible: bool,
     repair_status: RepairStatus,
     /// Vnodes for which the peer may know of removals that this node missed, so that others could
     /// still send it the removed values. Nothing waits for these until tombstones are to be
@@ -172,6 +180,8 @@ impl PeerSync {
             unsettling: BTreeMap::new(),
             is_repair_begun: false,
             unrepaired: BTreeMap::new(),
+            incomplete: BTreeMap::new(),
+            is_eligible: false,
             repair_status: RepairStatus::default(),
             pending_removals: BTreeMap::new(),
             watermark_goals: BTreeMap::new(),
@@ -193,6 +203,7 @@ impl PeerSync {
         for vnodes in [pending, unsettling, unrepaired, pending_removals, unconfirmed] {
             vnodes.retain(|&vnode, _| is_shared(vnode));
         }
+        self.incomplete.retain(|&vnode, _| is_shared(vnode));
         self.watermark_goals.retain(|&vnode, _| is_shared(vnode));
     }
 
@@ -225,6 +236,7 @@ pub struct PendingSync {
     /// Whether the node was offline and has not yet synced with the reachable peers.
     is_returning: bool,
     is_far_behind: bool,
+    remote_repair: RemoteRepair,
     has_met_no_peer: bool,
     /// Whether a peer has checked, since the start, that the data directory is not an older copy.
     is_directory_verified: bool,
@@ -267,6 +279,7 @@ impl PendingSync {
             recovery,
             is_returning: false,
             is_far_behind: false,
+            remote_repair: RemoteRepair::Idle,
             has_met_no_peer: false,
             is_directory_verified: false,
             is_unchecked: false,
@@ -290,6 +303,9 @@ impl PendingSync {
         }
         if startup.is_partly_repaired {
             self.resume_partial_repair();
+        }
+        if startup.has_remote_parts {
+            self.resume_remote_repair();
         }
         (self.is_returning, self.has_met_no_peer) =
             (startup.is_restart || startup.has_met_no_peer, startup.has_met_no_peer);
@@ -377,6 +393,7 @@ impl PendingSync {
     pub fn on_tick(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) {
         self.ineligible_until = self.ineligible_until.filter(|until| now < *until);
         self.recovery.on_tick(now);
+        self.poll_remote_repair(out);
         self.check_eligibility(out);
     }
 
@@ -397,6 +414,7 @@ impl PendingSync {
         self.set_stream(peer, StreamState::Disconnected);
         self.on_undelivered(peer);
         self.interrupt_repair(peer);
+        self.update_remote_repair();
         // The entries that it was sent last may not have arrived.
         let unconfirmed =
             self.peers.get_mut(&peer).map(|state| std::mem::take(&mut state.unconfirmed));
@@ -524,7 +542,11 @@ impl PendingSync {
     /// An operator declares that the unreachable `peer` will never return.
     pub fn on_abandoned(&mut self, peer: NodeId, out: &mut Vec<Effect>) {
         self.recovery.abandon(peer);
-        self.peers.entry(peer).and_modify(|state| state.unrepaired.clear());
+        if let Some(state) = self.peers.get_mut(&peer) {
+            state.unrepaired.clear();
+            state.incomplete.clear();
+        }
+        self.update_remote_repair();
         self.check_eligibility(out);
     }
 
@@ -712,6 +734,7 @@ impl PendingSync {
             self.record_copied(vnode, peer, started_at, peer_was_eligible);
         }
         self.on_vnode_repaired(vnode, peer, started_at);
+        self.on_remote_exchange(exchange);
         self.is_unchecked = self.is_unchecked();
         self.check_gap_repaired(peer, out);
         self.check_eligibility(out);
@@ -858,6 +881,7 @@ impl PendingSync {
     /// Whether exchanges may be bringing writes that the streams have left out, key by key.
     pub fn is_under_repair(&self) -> bool {
         self.peers.values().any(|state| state.is_linked() && !state.pending.is_empty())
+            || self.remote_repair != RemoteRepair::Idle
     }
 
     /// Whether recovery is over, and every peer has caught up and has no pending exchange.

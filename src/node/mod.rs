@@ -242,7 +242,8 @@ impl Node {
             is_restart: losses.was_down,
             is_unchecked: losses.was_down && !self.engine.node_state.has_inherited_actor(),
             has_met_no_peer: self.repair.has_never_met_peer(),
-            is_partly_repaired: self.engine.node_state.is_partly_repaired(),
+            is_partly_repaired: self.engine.node_state.partial_repair().is_local,
+            has_remote_parts: self.engine.node_state.partial_repair().is_remote,
             abandoned: declared_dead,
         };
         self.repair.update_pending_sync(|pending, out| {

@@ -512,6 +512,7 @@ impl Node {
                 let body = &self.repair.known_writes(peer).encode();
                 batch.to(peer).send(&Message::KnownWrites { body });
             }
+            Message::TxnsOmitted => self.repair.on_txns_omitted(peer),
             Message::KnownWrites { body } => self.repair.on_known_writes(peer, body),
             Message::GcWatermarks { body } => self.repair.on_gc_watermarks(peer, body),
             Message::PutAck { id, ok } => match self.replication.take_put_rpc(peer, id) {

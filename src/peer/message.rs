@@ -86,6 +86,7 @@ mod kind {
     pub(super) const KNOWN_WRITES_REQUEST: u8 = 40;
     pub(super) const KNOWN_WRITES: u8 = 41;
     pub(super) const READ_REPORT: u8 = 42;
+    pub(super) const TXNS_OMITTED: u8 = 43;
 }
 
 /// How the receiver of a forwarded request routes it.
@@ -387,6 +388,9 @@ pub enum Message<'a> {
     },
     /// Asks for `KnownWrites`. Sent only to peers that know `Barrier`.
     KnownWritesRequest,
+    /// The receiver may lack transactions that the sender cannot resend. Sent only to peers that
+    /// know `Barrier`.
+    TxnsOmitted,
     /// The writes that the sender is sure to have.
     KnownWrites {
         /// Encoded by `anti_entropy::known_writes`.
@@ -684,6 +688,7 @@ impl<'a> Message<'a> {
             Message::BarrierPassed { id, is_cut_off } => {
                 header_with_u64(kind::BARRIER_PASSED, id).finish(&[is_cut_off.into()], out)
             }
+            Message::TxnsOmitted => MessageHeader::new(kind::TXNS_OMITTED).finish(&[], out),
             Message::KnownWritesRequest => {
                 MessageHeader::new(kind::KNOWN_WRITES_REQUEST).finish(&[], out)
             }
@@ -802,6 +807,10 @@ impl<'a> Message<'a> {
                 let (id, is_cut_off) = (cursor.u64()?, cursor.u8()? != 0);
                 cursor.end()?;
                 Message::BarrierPassed { id, is_cut_off }
+            }
+            kind::TXNS_OMITTED => {
+                cursor.end()?;
+                Message::TxnsOmitted
             }
             kind::KNOWN_WRITES_REQUEST => {
                 cursor.end()?;

@@ -31,10 +31,12 @@ pub struct RepairStatus {
     pub has_sole_copies: bool,
     /// It is [far behind](self).
     pub is_far_behind: bool,
+    /// It may have a part of a transaction that another region could not resend.
+    pub has_remote_parts: bool,
 }
 
 impl RepairStatus {
-    const fn is_complete(self) -> bool {
+    pub(super) const fn is_complete(self) -> bool {
         !self.is_partly_repaired && !self.is_refilling
     }
 }
@@ -50,8 +52,7 @@ impl PendingSync {
     /// A key has changed by an entry from outside the streams. Returns whether a repair has begun
     /// with that.
     pub fn on_key_repaired(&mut self) -> bool {
-        let mut has_begun = false;
-        // No request waits for another region.
+        let mut has_begun = self.begin_remote_repair();
         let local =
             self.peers.iter_mut().filter(|(peer, _)| !self.quorums.remote.peers.contains_key(peer));
         for (_, state) in local.filter(|(_, state)| !state.unsettling.is_empty()) {
@@ -69,6 +70,7 @@ impl PendingSync {
     /// The same for a resent transaction, which may follow more than its sender can resend.
     pub fn on_resent_txn(&mut self) -> bool {
         self.peers.values().any(PeerSync::has_dropped_writes) && self.on_key_repaired()
+            || self.begin_remote_repair()
     }
 
     /// The previous process ended during a repair, at an unknown point.
@@ -151,14 +153,18 @@ impl PendingSync {
             is_refilling: self.recovery.refilling().next().is_some(),
             has_sole_copies,
             is_far_behind: self.is_far_behind,
+            has_remote_parts: self.has_remote_parts(),
         }
     }
 
     /// `peer` has sent its status. If it has become whole, it can complete this node's repair.
     pub fn on_repair_status(&mut self, peer: NodeId, status: RepairStatus, out: &mut Vec<Effect>) {
         let Some(state) = self.peers.get_mut(&peer) else { return };
-        let has_changed = std::mem::replace(&mut state.repair_status, status) != status;
-        if has_changed && status.is_complete() && self.has_unrepaired() {
+        let before = std::mem::replace(&mut state.repair_status, status);
+        if status.has_remote_parts && !before.has_remote_parts {
+            self.on_neighbour_repair();
+        }
+        if status != before && status.is_complete() && self.has_unrepaired() {
             for (&vnode, others) in &self.other_replicas {
                 if others.contains(&peer) && self.is_unrepaired(vnode) {
                     schedule_exchange(&mut self.peers, vnode, peer, &mut self.seq, false);
@@ -169,26 +175,40 @@ impl PendingSync {
         self.check_far_behind(out);
     }
 
-    /// Whether `vnode` may lack the rest of a transaction, since its repair was interrupted.
-    pub fn is_unrepaired(&self, vnode: VnodeId) -> bool {
+    pub(super) fn is_unrepaired(&self, vnode: VnodeId) -> bool {
         self.peers.values().any(|state| state.unrepaired.contains_key(&vnode))
     }
 
-    /// How many of the vnodes that `peer` replicates are.
-    pub fn unrepaired_count(&self, peer: NodeId) -> usize {
-        self.peers.get(&peer).map_or(0, |state| state.unrepaired.len())
-    }
-
-    /// Whether any vnode is.
-    pub fn has_unrepaired(&self) -> bool {
+    pub(super) fn has_unrepaired(&self) -> bool {
         self.peers.values().any(|state| !state.unrepaired.is_empty())
     }
 
-    /// The peers without a link that unrepaired vnodes wait for, once the others have been compared.
+    /// Whether `vnode` may lack the rest of a transaction, since its repair was interrupted, within
+    /// the region or from another.
+    pub fn is_repair_interrupted(&self, vnode: VnodeId) -> bool {
+        self.is_unrepaired(vnode)
+            || self.is_remote_repair_interrupted()
+                && self.peers.values().any(|state| state.incomplete.contains_key(&vnode))
+    }
+
+    /// Whether that holds for any vnode.
+    pub fn has_interrupted_repair(&self) -> bool {
+        self.has_unrepaired() || self.is_remote_repair_interrupted()
+    }
+
+    /// How many of those vnodes wait for `peer`.
+    pub fn unrepaired_count(&self, peer: NodeId) -> usize {
+        let Some(state) = self.peers.get(&peer) else { return 0 };
+        let remote = if self.is_remote_repair_interrupted() { state.incomplete.len() } else { 0 };
+        state.unrepaired.len() + remote
+    }
+
+    /// The peers without a link that they wait for, once the others have been compared.
     pub fn awaited_for_repair(&self) -> BTreeSet<NodeId> {
         let awaited = self.peers.iter().filter(|(_, state)| !state.unrepaired.is_empty());
         let absent = awaited.map(|(&peer, state)| (!state.is_linked()).then_some(peer));
-        absent.collect::<Option<_>>().unwrap_or_default()
+        &absent.collect::<Option<BTreeSet<_>>>().unwrap_or_default()
+            | &self.unlinked_remote_sources()
     }
 
     /// Whether this node is [far behind](self).

@@ -81,9 +81,10 @@ impl PendingSync {
 
     /// `peer` has said whether it is quorum-eligible.
     pub fn on_status(&mut self, peer: NodeId, is_eligible: bool) {
-        self.peers
-            .entry(peer)
-            .and_modify(|state| _ = state.was_eligible.get_or_insert(is_eligible));
+        if let Some(state) = self.peers.get_mut(&peer) {
+            state.is_eligible = is_eligible;
+            state.was_eligible.get_or_insert(is_eligible);
+        }
     }
 
     /// Whether `peer` is linked, and had all of its data when that link came up.

@@ -65,7 +65,7 @@ pub(in crate::node) struct StatusMessage {
 }
 
 /// Encoded size of a status message.
-const STATUS_SIZE: usize = 22;
+const STATUS_SIZE: usize = 23;
 
 impl StatusMessage {
     pub(in crate::node) fn encode(self) -> [u8; STATUS_SIZE] {
@@ -94,7 +94,8 @@ impl StatusMessage {
             high,
         ]);
         status[6..14].copy_from_slice(&self.applied_epoch.0.to_le_bytes());
-        status[14..].copy_from_slice(&self.fenced.0.to_le_bytes());
+        status[14..22].copy_from_slice(&self.fenced.0.to_le_bytes());
+        status[22] = self.repair.has_remote_parts.into();
         status
     }
 
@@ -120,6 +121,7 @@ impl StatusMessage {
                 is_refilling: handover & REFILLING != 0,
                 has_sole_copies: handover & SOLE_COPIES != 0,
                 is_far_behind: handover & FAR_BEHIND != 0,
+                has_remote_parts: body.get(22) == Some(&1),
             },
             step_back: handover & STEP_BACK != 0,
             stepped_back: handover & STEPPED_BACK != 0,
@@ -398,7 +400,7 @@ mod tests {
 
     #[test]
     fn status_round_trips_and_decodes_older_formats() {
-        for bits in 0..1_024u16 {
+        for bits in 0..2_048u16 {
             let [is_eligible, is_full, step_back, stepped_back, is_log_failing] =
                 [1, 2, 4, 8, 16].map(|bit| bits & bit != 0);
             for belief in [DeathVote::Dead, DeathVote::DeadAck, DeathVote::Alive] {
@@ -414,6 +416,7 @@ mod tests {
                         is_refilling: bits & 128 != 0,
                         has_sole_copies: bits & 256 != 0,
                         is_far_behind: bits & 512 != 0,
+                        has_remote_parts: bits & 1_024 != 0,
                     },
                     step_back,
                     stepped_back,
@@ -423,7 +426,8 @@ mod tests {
                 };
                 assert_eq!(StatusMessage::decode(&status.encode()), status);
                 let none = Epoch(0);
-                let earlier = StatusMessage { applied_epoch: none, fenced: none, ..status };
+                let repair = RepairStatus { has_remote_parts: false, ..status.repair };
+                let earlier = StatusMessage { repair, applied_epoch: none, fenced: none, ..status };
                 assert_eq!(StatusMessage::decode(&status.encode()[..6]), earlier);
                 let before = StatusMessage {
                     is_log_failing: false,

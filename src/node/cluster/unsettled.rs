@@ -27,6 +27,7 @@ use crate::ring::topology::{MigrationStage, Topology};
 use crate::runtime::lock::Mutex;
 use crate::runtime::task::block_in_place;
 use crate::storage::node_state::NodeState;
+use crate::storage::node_state::state_file::PartialRepair;
 
 use super::Cluster;
 use super::writer_changes::WriterChanges;
@@ -37,7 +38,7 @@ pub(in crate::node) struct UnsettledVnodes {
     pending: Mutex<PendingSync>,
     vnodes: Box<[AtomicBool]>,
     is_under_repair: AtomicBool,
-    has_unrepaired: AtomicBool,
+    has_interrupted_repair: AtomicBool,
     is_far_behind: AtomicBool,
     pub(in crate::node) writers: WriterChanges,
 }
@@ -131,7 +132,7 @@ impl UnsettledVnodes {
             vnodes: (0..capacity).map(is_unsettled).collect(),
             pending: Mutex::new(pending),
             is_under_repair: false.into(),
-            has_unrepaired: false.into(),
+            has_interrupted_repair: false.into(),
             is_far_behind: false.into(),
             writers: WriterChanges::new(capacity),
         }
@@ -142,9 +143,9 @@ impl UnsettledVnodes {
         self.vnodes[vnode.index()].load(Ordering::Acquire)
     }
 
-    /// Whether an interrupted repair has left any vnode [unrepaired](PendingSync::is_unrepaired).
-    pub(in crate::node) fn has_unrepaired(&self) -> bool {
-        self.has_unrepaired.load(Ordering::Acquire)
+    /// See [`PendingSync::has_interrupted_repair`].
+    pub(in crate::node) fn has_interrupted_repair(&self) -> bool {
+        self.has_interrupted_repair.load(Ordering::Acquire)
     }
 
     /// See [`PendingSync::is_far_behind`].
@@ -154,7 +155,7 @@ impl UnsettledVnodes {
 
     /// Whether either holds, so that each request's keys decide on its admission.
     pub(in crate::node) fn may_have_parts(&self) -> bool {
-        self.has_unrepaired() || self.is_far_behind()
+        self.has_interrupted_repair() || self.is_far_behind()
     }
 
     /// Feeds the state machine a change that `begins` a repair or not, and records that before the
@@ -166,8 +167,16 @@ impl UnsettledVnodes {
     ) {
         if self.is_under_repair.load(Ordering::Acquire) && begins(&mut self.pending.lock()) {
             // A failure is retried on the next tick.
-            let _ = block_in_place(|| state.record_partial_repair(|| true));
+            let _ = block_in_place(|| state.record_partial_repair(|| self.partial_repair()));
         }
+    }
+
+    /// What the next process would have to know.
+    pub(in crate::node) fn partial_repair(&self) -> PartialRepair {
+        self.read(|pending| PartialRepair {
+            is_local: pending.is_partly_repaired(),
+            is_remote: pending.has_remote_parts(),
+        })
     }
 
     /// Marks all vnodes as settled, for a store that anti-entropy does not repair.
@@ -197,7 +206,9 @@ impl Cluster {
             self.unsettled.vnodes[vnode.index()].store(is_unsettled, Ordering::Release);
         }
         self.unsettled.is_under_repair.store(pending.is_under_repair(), Ordering::Release);
-        self.unsettled.has_unrepaired.store(pending.has_unrepaired(), Ordering::Release);
+        self.unsettled
+            .has_interrupted_repair
+            .store(pending.has_interrupted_repair(), Ordering::Release);
         self.unsettled.is_far_behind.store(pending.is_far_behind(), Ordering::Release);
         self.metrics.recovering_vnodes.set(pending.recovery().recovering().count() as u64);
         effects
@@ -218,11 +229,11 @@ impl Cluster {
     /// Whether a read at this replica could see a part of a transaction.
     fn may_see_part(&self, request: &Request<'_>) -> bool {
         let second = request.key_indexes().nth(1);
-        second.is_some_and(|second| self.may_lack_txns(self.vnode_of(request.args[second])))
+        second.is_some_and(|second| self.may_miss_txns(self.vnode_of(request.args[second])))
     }
 
     /// Whether another replica of `vnode` may have transactions that no stream brings here in order.
-    fn may_lack_txns(&self, vnode: VnodeId) -> bool {
+    fn may_miss_txns(&self, vnode: VnodeId) -> bool {
         let (unsettled, routes) = (&self.unsettled, &self.routes);
         // It may still coordinate for the others, whose exchanges then bring its writes.
         let is_unlinked = |member| !routes.reachability(member).is_linked();
@@ -236,7 +247,7 @@ impl Cluster {
     /// stream helps one that is far behind.
     pub(in crate::node) fn check_flags(&self, vnode: VnodeId) -> u8 {
         let must_order = self.routes.route(vnode).coordinator == Some(self.routes.me())
-            && self.may_lack_txns(vnode)
+            && self.may_miss_txns(vnode)
             && !self.unsettled.is_far_behind();
         u8::from(must_order) * CHECK_BEHIND_STREAMS
     }

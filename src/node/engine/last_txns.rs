@@ -17,12 +17,28 @@ pub(in crate::node) struct LastTxns {
     pub(in crate::node) from: TailCursor,
     pub(in crate::node) upto: TailCursor,
     txns: Vec<(TxnEnd, Vec<u8>)>,
+    /// Where earlier transactions may end, which were not read; `None` if the read has failed.
+    omitted: Option<Vec<TxnEnd>>,
 }
 
 impl LastTxns {
     /// Those after `cursor`, oldest first.
     pub(in crate::node) fn after(&self, cursor: &TailCursor) -> impl Iterator<Item = &Vec<u8>> {
         self.txns.iter().filter(|(end, _)| !cursor.has_passed(*end)).map(|(_, txn)| txn)
+    }
+
+    /// For each lane that may have had more after `cursor`, the oldest one that `is_wanted`, if any.
+    pub(in crate::node) fn first_after_omitted(
+        &self,
+        cursor: &TailCursor,
+        is_wanted: impl Fn(&[u8]) -> bool,
+    ) -> Vec<Option<&[u8]>> {
+        let Some(omitted) = &self.omitted else { return vec![None] };
+        let first = |&last: &TxnEnd| {
+            let in_lane = self.txns.iter().filter(|(end, _)| end.is_in_lane_of(last));
+            in_lane.map(|(_, txn)| &txn[..]).find(|txn| is_wanted(txn))
+        };
+        omitted.iter().filter(|&&last| !cursor.has_passed(last)).map(first).collect()
     }
 }
 
@@ -34,7 +50,8 @@ impl Engine {
 
     /// Reads the last transactions after `from`. Blocks on disk I/O.
     pub(in crate::node) fn read_last_txns(&self, from: TailCursor) -> LastTxns {
-        let mut last = LastTxns { upto: from.clone(), from, txns: Vec::new() };
+        let mut last =
+            LastTxns { upto: from.clone(), from, txns: Vec::new(), omitted: Some(Vec::new()) };
         let Some(log) = &self.log else { return last };
         let read = log.read_last_txns(TAIL_SIZE, &mut last.upto, |end, records| {
             let records = records.iter().copied().filter(|record| !StatePart::is_one(record));
@@ -45,9 +62,9 @@ impl Engine {
                 last.txns.push((end, txn));
             }
         });
-        if let Err(why) = read {
+        if let Err(why) = &read {
             warn!(%why, "cannot read the last transactions from the WAL; they are repaired key by key");
         }
-        last
+        LastTxns { omitted: read.ok(), ..last }
     }
 }

@@ -16,7 +16,6 @@ use std::sync::atomic::Ordering;
 
 use tracing::{debug, error, info, warn};
 
-use crate::anti_entropy::pending_sync::PendingSync;
 use crate::base::id::VnodeId;
 use crate::node::engine::Engine;
 use crate::node::engine::data_loss::DataLoss;
@@ -98,9 +97,7 @@ impl RepairService {
     /// Records in the data directory that a begun repair is over, once its entries are durable.
     pub(in crate::node) fn poll_partial_repair(self: &Arc<RepairService>) {
         self.announce_repair_status();
-        let is_partial =
-            |repair: &RepairService| repair.cluster.unsettled.read(PendingSync::is_partly_repaired);
-        if self.engine.node_state.is_partly_repaired() == is_partial(self)
+        if self.engine.node_state.partial_repair() == self.cluster.unsettled.partial_repair()
             || self.engine.is_ignoring_changes()
             || self.is_recording_repair.swap(true, Ordering::AcqRel)
         {
@@ -110,9 +107,9 @@ impl RepairService {
         spawn_blocking(move || {
             let Engine { log, node_state, .. } = &*repair.engine;
             let durable = log.iter().try_for_each(|log| log.sync()).map_err(std::io::Error::other);
-            if let Err(error) =
-                durable.and_then(|()| node_state.record_partial_repair(|| is_partial(&repair)))
-            {
+            if let Err(error) = durable.and_then(|()| {
+                node_state.record_partial_repair(|| repair.cluster.unsettled.partial_repair())
+            }) {
                 debug!(%error, "cannot persist the state of a repair; retrying");
             }
             repair.is_recording_repair.store(false, Ordering::Release);

@@ -14,6 +14,7 @@
 //! ```text
 //!   sender ── KnownWritesRequest ──────────────────► peer
 //!   sender ◄─ KnownWrites ────────────────────────── peer
+//!   sender ── TxnsOmitted, if it may lack older ───► peer in another region
 //!   sender ── the other transactions, a Barrier ───► peer
 //! ```
 //!
@@ -29,7 +30,7 @@ use std::time::Duration;
 use tracing::{debug, error, info};
 
 use crate::anti_entropy::known_writes::KnownWrites;
-use crate::base::id::{MemberIndex, VnodeId};
+use crate::base::id::{Actor, MemberIndex, VnodeId};
 use crate::base::limits::FORWARD_SIZE_MAX;
 use crate::base::time::Hlc;
 use crate::causality::watermark::Watermark;
@@ -141,12 +142,17 @@ impl TxnResender {
         let from = progress.map(|(_, cursor)| cursor).unwrap_or_default();
         let Some(txns) = self.read_tail(&from).await else { return Some(()) };
         self.progress = Some((this_link, txns.upto.clone()));
-        if txns.after(&from).next().is_none() {
-            return Some(());
-        }
-        let known = self.request_known_writes(link).await?;
+        let known = match txns.after(&from).next() {
+            Some(_) => self.request_known_writes(link).await?,
+            None => KnownWrites::default(),
+        };
+        let (was_away, outbox) = (job.follows_outage || repair.has_gap(peer), link.clone());
         let missing = spawn_blocking(move || {
-            let is_missing = |txn: &&Vec<u8>| repair.may_lack(peer, &known, txn);
+            if repair.may_lack_omitted(peer, &known, (&txns, &from), was_away) {
+                // The caller notices a closed link.
+                let _ = outbox.send(&Message::TxnsOmitted);
+            }
+            let is_missing = |txn: &&Vec<u8>| repair.may_lack(peer, &known, txn, |_| true);
             Vec::from_iter(txns.after(&from).filter(is_missing).cloned())
         });
         let missing = missing.await.ok()?;
@@ -320,20 +326,62 @@ impl RepairService {
         self.resends.known_writes.lock().insert(peer, known);
     }
 
-    /// Whether `peer` may lack a part of `txn`.
-    fn may_lack(&self, peer: MemberIndex, known: &KnownWrites, txn: &[u8]) -> bool {
+    pub(in crate::node) fn on_txns_omitted(&self, peer: MemberIndex) {
+        let node = self.cluster.routes.node(peer);
+        self.update_pending_sync_for(0..0, |pending, out| pending.on_txns_omitted(node, out));
+    }
+
+    /// Whether `peer`, if it is in another region, may lack transactions that are too old to be
+    /// resent. It has them if it has the next one. Without a next one, only a peer that `was_away`
+    /// can be that far behind.
+    fn may_lack_omitted(
+        &self,
+        peer: MemberIndex,
+        known: &KnownWrites,
+        (txns, from): (&LastTxns, &TailCursor),
+        was_away: bool,
+    ) -> bool {
+        let (routes, nothing) = (&self.cluster.routes, KnownWrites::default());
+        // The writes of its own region do not depend on this link.
+        let is_foreign = |actor: Actor| {
+            let mut region =
+                routes.all_members().filter(|&it| routes.region(it) == routes.region(peer));
+            !region.any(|member| actor.belongs_to(routes.node(member)))
+        };
+        let is_replicated = |txn: &[u8]| self.may_lack(peer, &nothing, txn, |_| true);
+        routes.is_async(peer)
+            && txns.first_after_omitted(from, is_replicated).into_iter().any(|next| {
+                next.map_or(was_away, |txn| self.may_lack(peer, known, txn, is_foreign))
+            })
+    }
+
+    /// Whether `peer` may lack a part of `txn`, if its author `matches`.
+    fn may_lack(
+        &self,
+        peer: MemberIndex,
+        known: &KnownWrites,
+        txn: &[u8],
+        matches: impl Fn(Actor) -> bool,
+    ) -> bool {
         let records = decode_txn(txn).and_then(Result::ok).unwrap_or_default();
         records.into_iter().any(|record| {
             let vnode = decode_key(record).map(|key| self.cluster.vnode_of(key));
-            vnode.is_ok_and(|it| self.is_replica(it, peer) && !is_covered(record, &known.of(it)))
+            vnode.is_ok_and(|it| {
+                self.is_replica(it, peer) && is_new_write(record, &known.of(it), &matches)
+            })
         })
     }
 }
 
-/// Whether `watermark` covers the record's own write, which is its newest.
-fn is_covered(record: &[u8], watermark: &Watermark) -> bool {
-    decode(record).is_ok_and(|(_, record)| {
+/// Whether the record's own write, which is its newest, may be above `watermark` and by an author
+/// that `matches`.
+fn is_new_write(record: &[u8], watermark: &Watermark, matches: &dyn Fn(Actor) -> bool) -> bool {
+    decode(record).ok().is_none_or(|(_, record)| {
         let older = Watermark::from(Hlc(record.hlc_max().0.saturating_sub(1)));
-        !record.has_write_by(&watermark.union(&older), |_| true)
+        record.has_write_by(&watermark.union(&older), matches)
     })
+}
+
+fn is_covered(record: &[u8], watermark: &Watermark) -> bool {
+    !is_new_write(record, watermark, &|_| true)
 }

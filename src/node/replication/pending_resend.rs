@@ -18,6 +18,8 @@ struct ResendRequests {
     /// The last that was not for a relay.
     last_event: u64,
     last_waived: u64,
+    /// The last before the present link.
+    last_unlinked: u64,
     last_answered: u64,
     /// Whether a transaction has come outside the streams since this was last asked.
     has_new_txns: bool,
@@ -31,6 +33,8 @@ pub(in crate::node) struct ResendJob {
     pub(in crate::node) is_relay: bool,
     /// Whether nothing needs to be sent.
     pub(in crate::node) is_waived: bool,
+    /// Whether any of them is older than the link.
+    pub(in crate::node) follows_outage: bool,
 }
 
 impl PendingResend {
@@ -55,7 +59,10 @@ impl PendingResend {
     /// There is a new link. A peer that `is_lossy` lacks more than a resend could bring, and has no
     /// readers.
     pub(in crate::node) fn on_link_up(&self, is_lossy: bool) {
-        self.update(|requests| requests.last_waived = if is_lossy { requests.last } else { 0 });
+        self.update(|requests| {
+            requests.last_unlinked = requests.last;
+            requests.last_waived = if is_lossy { requests.last } else { 0 };
+        });
     }
 
     /// This node has a new transaction that its author's stream did not bring.
@@ -83,10 +90,11 @@ impl PendingResend {
 
     /// The resend that is due, if any.
     pub(in crate::node) fn due(&self) -> Option<ResendJob> {
-        let ResendRequests { last, last_event, last_waived, last_answered, .. } =
+        let ResendRequests { last, last_event, last_waived, last_unlinked, last_answered, .. } =
             *self.requests.lock();
         let (is_relay, is_waived) = (last_event <= last_answered, last <= last_waived);
-        (last_answered < last).then_some(ResendJob { last, is_relay, is_waived })
+        let follows_outage = last_answered < last_unlinked;
+        (last_answered < last).then_some(ResendJob { last, is_relay, is_waived, follows_outage })
     }
 
     /// The peer has merged the transactions of `job`.

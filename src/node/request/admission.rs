@@ -132,8 +132,8 @@ impl QuorumCoordinator {
         if !may_read_any && (!reads_several || quorum.strict && quorum.r > 1) {
             return None;
         }
-        let is_unrepaired = |vnode| unsettled.read(|it| it.is_unrepaired(vnode));
-        if unsettled.has_unrepaired()
+        let is_unrepaired = |vnode| unsettled.read(|it| it.is_repair_interrupted(vnode));
+        if unsettled.has_interrupted_repair()
             && (may_read_any && is_together || self.engine.any_vnode(request, vnode, is_unrepaired))
         {
             return Some(AdmissionError::RepairInterrupted);

@@ -84,6 +84,7 @@ impl OwnedTestMessage {
                 Message::Barrier { id, target: NodeId(self.vnode), is_link_new: a & 1 == 1 }
             }
             kind::BARRIER_PASSED => Message::BarrierPassed { id, is_cut_off: a & 1 == 1 },
+            kind::TXNS_OMITTED => Message::TxnsOmitted,
             kind::KNOWN_WRITES_REQUEST => Message::KnownWritesRequest,
             kind::KNOWN_WRITES => Message::KnownWrites { body: bytes },
             kind::REGION => Message::Region { body: bytes },

@@ -13,10 +13,14 @@ use crate::support::cluster::{Cluster, Options};
 use crate::support::poll::until;
 
 use super::{
-    EVENTUAL, QUORUM, WITHIN, await_equal, drop_backlogs, run, run_each, settle, start, try_run,
+    EVENTUAL, QUORUM, VNODES, WITHIN, await_equal, drop_backlogs, run, run_each, settle, start,
+    try_run,
 };
 
 const KEYS: usize = 100;
+
+const EU: [usize; 3] = [1, 2, 3];
+const US: [usize; 3] = [4, 5, 6];
 
 /// A command on all keys, each followed by `value`. Long names take their time on a slow link.
 fn on_keys(name: &str, value: &str) -> String {
@@ -374,15 +378,20 @@ fn replica_shows_no_part_of_an_mset_from_a_dropped_backlog() {
     });
 }
 
+/// Writes more than is resent.
+fn fill_log(cluster: &Cluster, node: usize) {
+    let mut rng = fastrand::Rng::with_seed(1);
+    let filler = String::from_iter((0..50_000).map(|_| rng.alphanumeric()));
+    run_each(cluster, node, 0..200, &format!("SET filler {filler}"));
+}
+
 /// Lets `node` miss an MSET of `value` that only exchanges can bring.
 fn begin_slow_repair(cluster: &Cluster, (node, others): (usize, [usize; 2]), value: &str) {
     run(cluster, 1, &on_keys("KV.QUORUM W 3 MSET", "old"));
     cluster.partition(&[node], &others);
     settle();
     run(cluster, others[0], &on_keys("MSET", value));
-    let mut rng = fastrand::Rng::with_seed(1);
-    let filler = String::from_iter((0..50_000).map(|_| rng.alphanumeric()));
-    run_each(cluster, others[0], 0..200, &format!("SET filler {filler}"));
+    fill_log(cluster, others[0]);
     cluster.throttle(node, SLOW_RATE);
     cluster.heal();
 }
@@ -567,6 +576,101 @@ fn write_after_a_gap_shows_another_region_no_part_of_an_earlier_transaction() {
             Some(2) => Ok(()),
             other => Err(format!("{other:?}")),
         });
+    });
+}
+
+/// Two regions with the home `eu`, and an MSET of `old` in both.
+fn start_with_standby() -> Cluster {
+    let options = Options::new(6, 3, 1, 2).together().regions("eu eu eu us us us");
+    let args = format!("--vnodes {VNODES} --uncertain-closes no --stream-backlog-size 1mb");
+    let cluster = Cluster::with(options.args(&args));
+    run(&cluster, 1, &on_keys("MSET", "old"));
+    settle();
+    cluster
+}
+
+/// One region misses an MSET that is too old to be resent, and is cut off again with a part of it.
+fn interrupt_remote_repair(cluster: &Cluster, [source, behind]: [[usize; 3]; 2], has_later: bool) {
+    cluster.partition(&source, &behind);
+    settle();
+    run(cluster, source[0], &on_keys("MSET", &long_value()));
+    fill_log(cluster, source[0]);
+    if has_later {
+        run(cluster, source[0], "MSET a 1 b 1");
+    }
+    let mut watcher = cluster.client(behind[0]);
+    source.into_iter().for_each(|node| cluster.throttle(node, SLOW_RATE / 2));
+    cluster.heal();
+    await_entries(&mut watcher);
+    cluster.partition(&source, &behind);
+    source.into_iter().for_each(|node| cluster.throttle(node, 0));
+    settle();
+}
+
+#[test]
+fn region_that_is_cut_off_during_its_repair_shows_no_part_of_an_mset() {
+    simulate(|| {
+        for (regions, has_later) in [([EU, US], false), ([US, EU], true)] {
+            let (cluster, [source, behind]) = (&start_with_standby(), regions.map(|it| it[0]));
+            interrupt_remote_repair(cluster, regions, has_later);
+            for mut reader in [cluster.client(behind), read_only_client(cluster, behind + 1)] {
+                assert_eq!(read_all(&mut reader).error_code(), Some("TRYAGAIN"));
+            }
+            assert_eq!(try_run(cluster, behind, "SET a 2"), Value::ok());
+            assert_eq!(read_all(&mut cluster.client(source)).error_code(), None);
+            cluster.heal();
+            await_whole(&mut cluster.client(behind), &long_value());
+            await_equal(cluster);
+            settle();
+            cluster.partition(&EU, &US);
+            settle();
+            assert_eq!(read_all(&mut cluster.client(behind)).error_code(), None);
+        }
+    });
+}
+
+#[test]
+fn interrupted_repair_of_a_region_outlasts_restarts_and_a_lost_disk_until_it_is_given_up() {
+    simulate(|| {
+        let (cluster, mget) = (&mut start_with_standby(), on_keys("MGET", ""));
+        interrupt_remote_repair(cluster, [EU, US], true);
+        (1..=6).for_each(|node| cluster.kill(node));
+        US.into_iter().for_each(|node| cluster.launch(node));
+        for is_wiped in [false, true] {
+            if is_wiped {
+                cluster.kill_and_wipe(4);
+                cluster.launch(4);
+            }
+            run(cluster, 4, "SET a 2");
+            settle();
+            assert_eq!(try_run(cluster, 4, &mget).error_code(), Some("TRYAGAIN"));
+        }
+        let problems = run(cluster, 4, "KV.DIAGNOSE").lines().concat();
+        assert!(problems.contains("The repair of n4 was interrupted: n1 n2 n3"), "{problems}");
+        EU.into_iter().for_each(|node| drop(run(cluster, 4, &format!("KV.GIVEUP n{node}"))));
+        run(cluster, 4, &mget);
+    });
+}
+
+/// The log is longer than what can be resent, and the home's nodes die one by one.
+#[test]
+fn region_that_has_kept_up_takes_over_transactions() {
+    simulate(|| {
+        let cluster = &mut start_with_standby();
+        fill_log(cluster, 1);
+        await_equal(cluster);
+        settle();
+        cluster.stall(&[1], &US);
+        run(cluster, 1, "SET last 1");
+        cluster.partition(&[1], &US);
+        cluster.kill(1);
+        let mut reader = read_only_client(cluster, 4);
+        until("an exchange brings the last write", WITHIN, || {
+            let count = reader.info("everything", "hot_keys").expect("INFO");
+            if count.parse::<usize>().unwrap() > KEYS + 1 { Ok(()) } else { Err(count) }
+        });
+        [2, 3].into_iter().for_each(|node| cluster.kill(node));
+        await_whole(&mut cluster.client(4), "old");
     });
 }
 

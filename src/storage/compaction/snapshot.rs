@@ -202,7 +202,7 @@ fn restored_state(state: &NodeStateFile) -> NodeStateFile {
         lineage: state.lineage,
         forked_at: state.forked_at,
         has_sole_copies: state.has_sole_copies,
-        is_partly_repaired: state.is_partly_repaired,
+        partial_repair: state.partial_repair,
         rotated_identity: state.rotated_identity.clone(),
     }
 }

@@ -20,6 +20,13 @@ pub struct TxnEnd {
     position: u64,
 }
 
+impl TxnEnd {
+    /// Whether `other` is in the same lane.
+    pub fn is_in_lane_of(self, other: TxnEnd) -> bool {
+        self.lane == other.lane
+    }
+}
+
 impl TailCursor {
     fn position(&self, lane: usize) -> u64 {
         self.0.get(&lane).copied().unwrap_or_default()
@@ -44,7 +51,8 @@ impl Log {
 
     /// Calls `visit` with the State and Join records of each intact transaction after `cursor` that
     /// ends in the last `size` written bytes of its lane, oldest first. Moves `cursor` past them.
-    /// Blocks on disk I/O.
+    /// Returns, for each lane that may have had earlier ones, where those end at the latest. Blocks
+    /// on disk I/O.
     ///
     /// # Errors
     /// A segment cannot be read, or has been compacted meanwhile.
@@ -53,7 +61,8 @@ impl Log {
         size: u64,
         cursor: &mut TailCursor,
         mut visit: impl FnMut(TxnEnd, &[&[u8]]),
-    ) -> io::Result<()> {
+    ) -> io::Result<Vec<TxnEnd>> {
+        let mut omitted = Vec::new();
         for (lane, state) in self.core.lanes.iter().enumerate() {
             let from = unpack_position(cursor.position(lane));
             let numbers = Vec::from_iter(state.files.read().keys().copied());
@@ -63,6 +72,11 @@ impl Log {
                 tail.push((number, len.saturating_sub(left)..len));
                 left = left.saturating_sub(len);
             }
+            let start =
+                tail.last().map(|(number, range)| pack_position(*number, range.start as u32));
+            let start =
+                start.filter(|&start| start > cursor.position(lane).max(pack_position(1, 0)));
+            let mut has_txns = state.has_txns();
             for (number, range) in tail.into_iter().rev() {
                 let read =
                     |offset, buffer: &mut [u8]| self.read_range(lane, number, offset, buffer);
@@ -82,6 +96,7 @@ impl Log {
                         break;
                     }
                     let position = pack_position(number, end as u32);
+                    has_txns |= len.is_some();
                     if let Some(len) = len.filter(|_| end > range.start) {
                         let mut frames = vec![0; len as usize];
                         read(start, &mut frames)?;
@@ -90,8 +105,9 @@ impl Log {
                     cursor.0.insert(lane, position);
                 }
             }
+            omitted.extend(start.filter(|_| has_txns).map(|position| TxnEnd { lane, position }));
         }
-        Ok(())
+        Ok(omitted)
     }
 }
 

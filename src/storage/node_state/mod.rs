@@ -50,7 +50,7 @@ use super::log::disk::{FileMode, if_exists, is_disk_full, local_disk, trim_all};
 use absent_peers::AbsentPeers;
 use cluster_identity::{ClusterIdentity, RotatedIdentity};
 use dir_lock::{DirLock, lock};
-use state_file::{NodeStateFile, format, parse};
+use state_file::{NodeStateFile, PartialRepair, format, parse};
 
 const FILE: &str = "life";
 
@@ -178,7 +178,7 @@ impl NodeState {
             lineage,
             forked_at: before.as_ref().map_or(Hlc::ZERO, |old| old.forked_at),
             has_sole_copies: before.as_ref().is_some_and(|old| old.has_sole_copies),
-            is_partly_repaired: before.as_ref().is_some_and(|old| old.is_partly_repaired),
+            partial_repair: before.as_ref().map(|old| old.partial_repair).unwrap_or_default(),
         };
         if let Err(error) = write(dir, &state) {
             if !is_disk_full(&error) {
@@ -263,17 +263,20 @@ impl NodeState {
         Ok(())
     }
 
-    /// Whether a repair has changed some keys of the directory, and is not over.
-    pub(crate) fn is_partly_repaired(&self) -> bool {
-        self.with_state(|state| state.is_partly_repaired)
+    /// The repairs that have changed some keys of the directory, and are not over.
+    pub(crate) fn partial_repair(&self) -> PartialRepair {
+        self.with_state(|state| state.partial_repair)
     }
 
-    /// Records whether that is so. `is_partial` is called under the lock that orders the records.
+    /// Records those. `current` is called under the lock that orders the records.
     ///
     /// # Errors
     /// The directory cannot be written. Nothing was changed.
-    pub(crate) fn record_partial_repair(&self, is_partial: impl Fn() -> bool) -> io::Result<()> {
-        self.update(|state| state.is_partly_repaired = is_partial())
+    pub(crate) fn record_partial_repair(
+        &self,
+        current: impl Fn() -> PartialRepair,
+    ) -> io::Result<()> {
+        self.update(|state| state.partial_repair = current())
     }
 
     /// Whether the directory knows an incarnation that a peer remembers of this node.

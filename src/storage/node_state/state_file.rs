@@ -15,6 +15,7 @@
 //! authors yes           all members support author watermarks; only once that is known
 //! sole yes              a client has asked this directory for W=1; only if so
 //! partial yes           a repair has changed some keys and is not over; only if so
+//! remote yes            the same for a repair from another region
 //! heir yes              the next start inherits the lasting actor; only after a clean shutdown
 //! marks 9fd3… 10b2…     nonces of the latest starts ([`crate::membership::incarnation`])
 //! stamp 1835021-17…     differs in a copy of the directory ([`super::dir_lock`])
@@ -81,8 +82,17 @@ pub struct NodeStateFile {
     pub forked_at: Hlc,
     /// Whether it has acknowledged a write alone, although the contract asks for more copies.
     pub has_sole_copies: bool,
-    /// Whether a repair has changed some keys and is not over.
-    pub is_partly_repaired: bool,
+    /// The unfinished repairs.
+    pub partial_repair: PartialRepair,
+}
+
+/// The repairs that have changed some keys and are not over.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct PartialRepair {
+    /// One from a replica in the node's quorums.
+    pub is_local: bool,
+    /// One from another region.
+    pub is_remote: bool,
 }
 
 impl NodeStateFile {
@@ -112,7 +122,7 @@ pub(super) fn format(state: &NodeStateFile) -> String {
         lineage,
         forked_at,
         has_sole_copies,
-        is_partly_repaired,
+        partial_repair,
         passes_actor_on,
     } = state;
     let yes = |flag: &bool| if *flag { "yes" } else { "no" };
@@ -134,8 +144,11 @@ pub(super) fn format(state: &NodeStateFile) -> String {
     if *has_sole_copies {
         text += "sole yes\n";
     }
-    if *is_partly_repaired {
+    if partial_repair.is_local {
         text += "partial yes\n";
+    }
+    if partial_repair.is_remote {
+        text += "remote yes\n";
     }
     if *passes_actor_on {
         text += "heir yes\n";
@@ -184,7 +197,7 @@ pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
             lineage: Lineage::default(),
             forked_at: Hlc::ZERO,
             has_sole_copies: false,
-            is_partly_repaired: false,
+            partial_repair: PartialRepair::default(),
             passes_actor_on: false,
         });
     }
@@ -234,7 +247,10 @@ pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
         lineage: value("lineage").map_or(Some(Lineage::default()), parse_lineage)?,
         forked_at: Hlc(u64::from_str_radix(value("forked").unwrap_or("0"), 16).ok()?),
         has_sole_copies: flag("sole") == Some(true),
-        is_partly_repaired: flag("partial") == Some(true),
+        partial_repair: PartialRepair {
+            is_local: flag("partial") == Some(true),
+            is_remote: flag("remote") == Some(true),
+        },
         passes_actor_on: flag("heir") == Some(true),
     })
 }
@@ -271,7 +287,7 @@ mod tests {
             lineage: Lineage::default(),
             forked_at: Hlc::ZERO,
             has_sole_copies: false,
-            is_partly_repaired: false,
+            partial_repair: PartialRepair::default(),
             passes_actor_on: false,
             boot: Boot(7),
             starts: StartHistory::with_nonces(11, [0x9FD3, 0xC0FF_EE00_C0FF_EE00]),

@@ -36,7 +36,7 @@ const CLAIM: ClusterIdentity = ClusterIdentity { cluster: LAYOUT.cluster, seed: 
 fn node_state_file() -> NodeStateFile {
     NodeStateFile {
         has_sole_copies: false,
-        is_partly_repaired: false,
+        partial_repair: Default::default(),
         passes_actor_on: false,
         forked_at: Default::default(),
         stamp: None,

@@ -98,7 +98,8 @@ fn last_transactions_are_read_whole_across_segments() {
             assert!(!before.has_passed(end));
             found.push(Vec::from_iter(records.iter().map(|it| it.to_vec())));
         };
-        log.read_last_txns(size, cursor, keep).unwrap();
+        let omitted = log.read_last_txns(size, cursor, keep).unwrap();
+        assert_eq!(omitted.len(), usize::from((1..u64::MAX).contains(&size)));
         assert!(cursor.has_reached(&before));
         found
     };
