@@ -20,7 +20,8 @@
 //!
 //! Both sides of a cut serve. When it heals, each keeps its clients until one has caught up. A side
 //! that stops before that, as when it loses its quorum, *hands back*: its clients wait until the
-//! other has their writes.
+//! other has their writes. A restart forgets that, and a third region never served. So each side
+//! also reports that it is *merging*, and no other region's node turns to it until it has caught up.
 
 use std::collections::BTreeMap;
 
@@ -111,6 +112,8 @@ pub struct RegionView<'a> {
     pub reports: &'a BTreeMap<NodeId, RegionReport>,
     /// The peers that this node has links to.
     pub links: Vec<NodeId>,
+    /// Whether a further peer has just connected, and not reported yet.
+    pub has_new_link: bool,
     /// Whether this process has coordinated a write.
     pub has_written: bool,
     /// Whether this node is quorum-eligible.
@@ -127,6 +130,10 @@ enum Purpose {
     Inherit,
     TakeOver,
     HandBack,
+    /// `links`: how many nodes of other regions it covers.
+    Merge {
+        links: usize,
+    },
     /// `is_preferred`: this region takes over even if the rounds never get short.
     PreCopy {
         is_preferred: bool,
@@ -165,6 +172,9 @@ struct VnodeHandover {
     contested_since: Option<MonotonicMs>,
     /// Whether this region has served this node's clients since another region last caught up.
     was_served_here: bool,
+    /// After it has served beside another region: with how many linked nodes of the other regions it
+    /// has caught up since. `None` once those were a quorum of each.
+    merged_links: Option<usize>,
 }
 
 /// A peer's standing for one vnode.
@@ -173,6 +183,7 @@ struct PeerStanding<'a> {
     node: NodeId,
     region: u8,
     links: &'a [NodeId],
+    has_written: bool,
     standing: VnodeStanding,
 }
 
@@ -303,6 +314,10 @@ impl<'a> Contest<'a> {
         (purpose, members.map(|(&node, _)| node).collect())
     }
 
+    fn is_merging(&self, region: u8) -> bool {
+        self.rivals(&[Serving]).any(|rival| rival.region == region && rival.standing.is_merging)
+    }
+
     /// Where a node that does not serve sends requests. It stays with the `last` region while that
     /// serves, so that its clients keep seeing their writes.
     fn target(&self, role: RegionRole, last: RegionTarget) -> RegionTarget {
@@ -325,6 +340,11 @@ impl<'a> Contest<'a> {
             }
             // Nor may the other side of a cut, which lacks the writes of this node's clients.
             Some(peer) if has_any(&[Preempting]) && last != RegionTarget::Region(peer.region) => {
+                RegionTarget::Held
+            }
+            Some(peer)
+                if last != RegionTarget::Region(peer.region) && self.is_merging(peer.region) =>
+            {
                 RegionTarget::Held
             }
             Some(peer) => RegionTarget::Region(peer.region),
@@ -376,8 +396,34 @@ impl VnodeHandover {
             is_isolated,
             is_barred: is_managed && !matches!(role, Serving | Sharing),
         };
-        self.standing = VnodeStanding { role, has_quorum, is_candidate, is_forwarding };
+        let is_merging = self.merge(contest, role, &mut goals);
+        self.standing = VnodeStanding { role, has_quorum, is_candidate, is_forwarding, is_merging };
         goals
+    }
+
+    /// Returns whether a reachable node may have writes from the other side of a cut that this one
+    /// lacks. Once that side has stopped, it catches up, and again whenever one more node returns.
+    fn merge(&mut self, contest: &Contest<'_>, role: RegionRole, goals: &mut Vec<Goal>) -> bool {
+        let Contest { own, view, .. } = contest;
+        if role != Serving || own.access != RegionAccess::Exclusive || own.has_global_quorums {
+            self.merged_links = None;
+        } else if contest.rivals(&[Serving]).any(|it| it.has_written && it.standing.has_quorum) {
+            self.merged_links = Some(0);
+            return true;
+        }
+        let Some(merged) = self.merged_links else { return false };
+        let is_remote = |node: &&NodeId| view.regions.get(node).is_some_and(|&it| it != OWN);
+        let links = view.links.iter().filter(is_remote).count();
+        if merged < links {
+            goals.push(contest.remote_goal(Purpose::Merge { links }));
+            return true;
+        }
+        let has_quorum = |&region: &u8| {
+            let mut linked = contest.peers.iter().filter(|it| view.links.contains(&it.node));
+            region == OWN || linked.any(|it| it.region == region && it.standing.has_quorum)
+        };
+        self.merged_links = (!own.regions.iter().all(has_quorum)).then_some(links);
+        self.merged_links.is_some() && view.has_new_link
     }
 
     /// The catch-up that must end before requests go to `target`, if any.
@@ -451,6 +497,7 @@ impl RegionHandover {
                 node,
                 region,
                 links: &report.links,
+                has_written: report.has_written,
                 standing: report.standing(vnode),
             });
             let contest =
@@ -504,6 +551,10 @@ impl RegionHandover {
         let round_ms = now.since(attempt.started_at);
         for vnode in &attempt.vnodes {
             let state = &mut self.vnodes[vnode.index()];
+            if let Purpose::Merge { links } = attempt.purpose {
+                state.merged_links = Some(links);
+                continue;
+            }
             if attempt.is_hand_back() {
                 state.was_served_here = false;
                 continue;

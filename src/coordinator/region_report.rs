@@ -4,6 +4,7 @@
 //!  report    | 1 | flags u8 | links u16 | node u16 … | one standing per vnode … |
 //!  flags     1: has written    2: is recovering
 //!  standing  bits 0 to 2: role    8: has a quorum    16: is the candidate    32: forwards
+//!            64: is merging
 //!  request   | 2 | id u64 | waits for requests u8 |
 //!  request   | 3 | id u64 | origin u16 |
 //!  reply     | 4 | id u64 | position u64 |
@@ -39,6 +40,8 @@ pub struct VnodeStanding {
     pub is_candidate: bool,
     /// Whether it forwards requests to another region that serves them.
     pub is_forwarding: bool,
+    /// Whether it serves, and may lack what another region has written during a cut.
+    pub is_merging: bool,
 }
 
 impl VnodeStanding {
@@ -47,6 +50,7 @@ impl VnodeStanding {
             | u8::from(self.has_quorum) << 3
             | u8::from(self.is_candidate) << 4
             | u8::from(self.is_forwarding) << 5
+            | u8::from(self.is_merging) << 6
     }
 
     fn decode(byte: u8) -> Result<VnodeStanding, WireError> {
@@ -59,7 +63,13 @@ impl VnodeStanding {
             _ => return Err(WireError::Malformed("role in a region")),
         };
         let has = |bit: u8| byte >> bit & 1 == 1;
-        Ok(VnodeStanding { role, has_quorum: has(3), is_candidate: has(4), is_forwarding: has(5) })
+        Ok(VnodeStanding {
+            role,
+            has_quorum: has(3),
+            is_candidate: has(4),
+            is_forwarding: has(5),
+            is_merging: has(6),
+        })
     }
 }
 

@@ -21,6 +21,7 @@ fn decide(handover: &mut RegionHandover, is_candidate: bool, roles: &[RegionRole
     let view = RegionView {
         regions: BTreeMap::from([(NodeId(2), 0), (NodeId(3), 1)]),
         links: reports.keys().copied().collect(),
+        has_new_link: false,
         reports: &reports,
         has_written: true,
         is_eligible: true,

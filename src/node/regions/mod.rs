@@ -157,10 +157,13 @@ impl RegionService {
         state.routes_version = routes.version();
         state.has_shared_vnodes = cluster.used_vnodes().any(|vnode| routes.is_home_any(vnode));
         state.reports.retain(|&peer, _| state.links.is_awaited(peer));
+        let links = state.links.peers();
+        let is_new = |peer| self.replication.is_linked(peer) && !links.contains(&routes.node(peer));
         let view = RegionView {
             regions: cluster.peers().map(|peer| (routes.node(peer), routes.region(peer))).collect(),
             reports: &state.reports,
-            links: state.links.peers(),
+            has_new_link: cluster.peers().any(is_new),
+            links,
             has_written: self.has_written(),
             is_eligible: cluster.is_quorum_eligible(&self.executor.engine),
             is_recovering: cluster.vnodes_recovering() > 0,
@@ -202,6 +205,8 @@ impl RegionService {
     /// Sends the report over a new link to `peer`.
     pub(super) fn on_link_up(&self, peer: NodeId) {
         self.on_event(|state| {
+            // The link itself may make this node merge again, and the peer acts on its first report.
+            self.decide(state);
             if let Some(report) = state.own_report.clone() {
                 state.links.send(peer, &RegionMessage::Report(report));
             }

@@ -14,6 +14,62 @@ fn start(args: &str) -> Cluster {
     Cluster::with(options.args(&format!("--vnodes 16 --exchange-interval 0 {args}")))
 }
 
+fn take_lock_behind_ballast(cluster: &Cluster, node: usize) {
+    let ballast = String::from_iter((0..20_000).map(|_| fastrand::alphanumeric()));
+    run_each(cluster, node, 0..50, &format!("SET ballast:# {ballast}"));
+    assert_eq!(run(cluster, node, "SETNX lock 1"), Value::Integer(1));
+}
+
+/// `node` may wait, but must not grant the lock.
+fn assert_lock_is_held(cluster: &Cluster, node: usize) {
+    let began = Instant::now();
+    loop {
+        let reply = try_run(cluster, node, "SETNX lock 2");
+        if reply == Value::Integer(0) {
+            break;
+        }
+        assert!(reply.error_code().is_some() && began.elapsed() < WITHIN, "{reply:?}");
+        thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// Heals a cut around the home, during which both sides have written and `node` has taken the lock.
+fn begin_slow_merge(cluster: &Cluster, others: &[usize], node: usize) {
+    cluster.partition(&[1, 2, 3], others);
+    settle();
+    run(cluster, 1, "SET other 1");
+    take_lock_behind_ballast(cluster, node);
+    settle();
+    (1..=3).for_each(|node| cluster.throttle(node, 60_000));
+    cluster.heal();
+    thread::sleep(Duration::from_secs(3));
+}
+
+#[test]
+fn side_that_restarts_during_a_merge_forwards_its_clients_only_behind_their_writes() {
+    simulate(|| {
+        for restarted in [&[4, 5][..], &[4, 5, 6]] {
+            let cluster = &mut start("--home eu");
+            begin_slow_merge(cluster, &[4, 5, 6], 5);
+            restarted.iter().for_each(|&node| cluster.kill(node));
+            restarted.iter().for_each(|&node| cluster.launch(node));
+            assert_lock_is_held(cluster, 5);
+            (1..=3).for_each(|node| cluster.throttle(node, 0));
+        }
+    });
+}
+
+#[test]
+fn third_region_changes_sides_only_behind_its_clients_writes() {
+    simulate(|| {
+        let options = Options::new(9, 3, 1, 2).together().regions("eu eu eu us us us ap ap ap");
+        let cluster = &mut Cluster::with(options.args("--vnodes 16 --exchange-interval 0"));
+        begin_slow_merge(cluster, &[4, 5, 6, 7, 8, 9], 8);
+        (4..=6).for_each(|node| cluster.kill(node));
+        assert_lock_is_held(cluster, 8);
+    });
+}
+
 /// Both regions have served during a cut, and only n1 is left of the home when it heals.
 #[test]
 fn side_without_a_quorum_forwards_its_clients_only_behind_their_writes() {
@@ -22,22 +78,12 @@ fn side_without_a_quorum_forwards_its_clients_only_behind_their_writes() {
         cluster.partition(&[1, 2, 3], &[4, 5, 6]);
         settle();
         run(cluster, 4, "SET other 1");
-        let ballast = String::from_iter((0..20_000).map(|_| fastrand::alphanumeric()));
-        run_each(cluster, 1, 0..50, &format!("SET ballast:# {ballast}"));
-        assert_eq!(run(cluster, 1, "SETNX lock 1"), Value::Integer(1));
+        take_lock_behind_ballast(cluster, 1);
         [2, 3].into_iter().for_each(|node| cluster.kill(node));
         settle();
         cluster.throttle(1, 200_000);
         cluster.heal();
-        let began = Instant::now();
-        loop {
-            let reply = try_run(cluster, 1, "SETNX lock 2");
-            if reply == Value::Integer(0) {
-                break;
-            }
-            assert!(reply.error_code().is_some() && began.elapsed() < WITHIN, "{reply:?}");
-            thread::sleep(Duration::from_millis(20));
-        }
+        assert_lock_is_held(cluster, 1);
     });
 }
 
