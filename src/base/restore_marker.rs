@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! field   the id of a restore
-//! value   the command that finishes it │ [ "\n" │ database │ " " │ name of an incomplete key ]
+//! value   the command that finishes it │ " # " │ run │ [ "\n" │ database │ " " │ name of an incomplete key ]
 //! ```
 //!
 //! A restore adds its field to database 0 at its start, to another before its first key there, and
@@ -13,7 +13,7 @@
 /// The name of the hash.
 pub(crate) const RESTORE_MARKER: &str = "kvorum:restore:unfinished";
 
-/// The hash that `import --follow` keeps in database 0 until its cut-over.
+/// The hash that `import --follow` keeps in each database until its cut-over. It is never evicted.
 pub(crate) const FOLLOW_MARKER: &str = "kvorum:import";
 
 /// How the command of an import begins. Its source is left out, since a URL may have a password.
@@ -24,7 +24,10 @@ pub(crate) const FOLLOW_COMMAND: &str = "kvorum import SOURCE --follow";
 pub(crate) fn finishing_command(value: &[u8]) -> String {
     const SIZE_MAX: usize = 4_096;
     let line = value.iter().take(SIZE_MAX).take_while(|&&byte| byte != b'\n');
-    line.map(|&byte| if matches!(byte, b' '..=b'~') { char::from(byte) } else { '?' }).collect()
+    let line: String = line
+        .map(|&byte| if matches!(byte, b' '..=b'~') { char::from(byte) } else { '?' })
+        .collect();
+    line.rsplit_once(" # ").map_or(&line[..], |(command, _run)| command).to_owned()
 }
 
 /// The database and the name of the incomplete key in a value of the hash.

@@ -224,7 +224,8 @@ impl NodeHealth<'_> {
         }
         if report.is_following {
             let summary = "An import has not cut over: keys may be missing, and none expires.";
-            let advice = "If it no longer runs, repeat its command in the same directory.";
+            let advice = "If it no longer runs, repeat its command in the same directory. An \
+                          append-only file needs FLUSHALL first.";
             warn(ProblemKind::Restore, summary.to_owned(), advice);
         }
         if member.lag_ms > LAG_MS_MAX {

@@ -13,6 +13,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufReader};
+use std::ops::Range;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,9 +22,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::base::size::format_bytes;
+use crate::command::spec::parse::is_keyword;
+use crate::resp::value::RespValue;
 
 use super::about;
 use super::command_stream::CommandReader;
+use super::connection::successful;
 use super::deadline::HeldDeadlines;
 use super::loader::KeyLoader;
 use super::progress_marker::remove_markers;
@@ -191,8 +195,8 @@ impl<'a> Follower<'a> {
             true => "Kvorum has all writes that could be copied: move the clients now",
             false => "Kvorum has all writes of the source: move the clients now",
         });
-        remove_markers(self.target)?;
-        self.checkpoint.held.release_all(self.target, self.report)
+        self.checkpoint.held.release_all(self.target, self.report)?;
+        remove_markers(self.target)
     }
 
     /// Fails with `why`, and leaves a checkpoint from which a restart misses nothing.
@@ -338,8 +342,8 @@ impl<'a> Follower<'a> {
 
     /// Fails unless the cluster is this move's to change.
     fn check_owner(&self) -> io::Result<()> {
-        let owner = self.target.ask_until_answered(0, &[b"HGET", MAIN_MARKER, b"owner"])?;
-        if owner.as_bytes() == Some(self.checkpoint.owner.as_bytes()) {
+        let own = Some(self.checkpoint.owner.as_bytes());
+        if self.read_owners()?.iter().any(|owner| owner.as_bytes() == own) {
             return Ok(());
         }
         if !self.target.is_empty()? {
@@ -355,9 +359,28 @@ impl<'a> Follower<'a> {
         }
     }
 
-    fn write_owner(&self) -> io::Result<()> {
+    fn read_owners(&self) -> io::Result<Vec<RespValue>> {
+        self.target.ask_each_database(&[b"HGET", MAIN_MARKER, b"owner"])
+    }
+
+    /// Fails if a client has flushed a database.
+    fn check_not_flushed(&self) -> io::Result<()> {
+        let owners = self.read_owners()?;
+        match owners.iter().position(|owner| *owner == RespValue::Null) {
+            // A move that 0.2.0 has begun marks only database 0.
+            Some(1) if owners[1..].iter().all(|owner| *owner == RespValue::Null) => Ok(()),
+            Some(database) => Err(diverged(format!("database {database} was flushed in Kvorum"))),
+            None => Ok(()),
+        }
+    }
+
+    /// Marks those of `databases` that the cluster has.
+    fn write_owner(&self, databases: Range<u64>) -> io::Result<()> {
         let args: [&[u8]; 4] = [b"HSET", MAIN_MARKER, b"owner", self.checkpoint.owner.as_bytes()];
-        self.target.call_until_answered(&args).map(drop)
+        for database in databases.start..databases.end.min(self.target.databases) {
+            successful(self.target.ask_until_answered(database, &args)?)?;
+        }
+        Ok(())
     }
 
     /// Empties the cluster, and marks it as this move's.
@@ -371,7 +394,7 @@ impl<'a> Follower<'a> {
             self.target.call_until_answered(&[b"FUNCTION", b"FLUSH"])?;
         }
         self.checkpoint.held = HeldDeadlines::default();
-        self.write_owner()
+        self.write_owner(0..u64::MAX)
     }
 
     fn load_snapshots(&mut self) -> io::Result<()> {
@@ -457,6 +480,7 @@ impl<'a> Follower<'a> {
             if is_done || Instant::now() >= check_at {
                 let started_at = Instant::now();
                 self.check_slots(is_done)?;
+                self.check_not_flushed()?;
                 shards.iter().try_for_each(|shard| shard.replayer.check_for_duplicates())?;
                 // With a marker in each slot, the check takes a while.
                 check_at = Instant::now() + CHECK_INTERVAL.max(started_at.elapsed() * 20);
@@ -497,8 +521,15 @@ impl<'a> Follower<'a> {
             self.checkpoint.shards[nth].position =
                 StreamPosition { last_marker: None, ..replayer.position() };
             self.save()?;
+            let flushed = match (&command.args[0], replayer.position().database) {
+                (name, _) if is_keyword(name, "flushall") => 0..u64::MAX,
+                (name, database) if is_keyword(name, "flushdb") => {
+                    database..database.saturating_add(1)
+                }
+                _ => 0..0,
+            };
             replayer.run_barrier(command, self.report)?;
-            self.write_owner()?;
+            self.write_owner(flushed)?;
             self.checkpoint.shards[nth].position = replayer.position();
             self.save()?;
         }

@@ -9,6 +9,7 @@ use std::io::{self, BufRead};
 use std::sync::PoisonError;
 
 use crate::base::limits::{COLLECTION_SIZE_MAX, VALUE_SIZE_MAX};
+use crate::base::restore_marker::RESTORE_MARKER;
 use crate::base::size::format_bytes;
 use crate::rdb::decode::{PartSink, ValueOutcome};
 use crate::rdb::file::{KeyHeader, RdbReader, RdbRecord};
@@ -352,6 +353,12 @@ impl<'a> KeyLoader<'a> {
             None => RestoreMarker::of_import(target, key, self.held.is_some())?,
         };
         let name = describe_key(key.database, &key.name);
+        if self.marker.is_none() && of_import.is_none() {
+            self.report.notice(&format!(
+                "warning: {name} is written in parts, and this user may not read {RESTORE_MARKER}, \
+                 so `kvorum status` would not show a failure"
+            ));
+        }
         if may_exist && !value.has_siblings() {
             let limit = format_bytes(target.replacement_size_max as u64);
             self.report.notice(&format!(

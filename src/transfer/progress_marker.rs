@@ -66,7 +66,7 @@ fn applied_end(mut ranges: Vec<(u64, u64)>) -> io::Result<Option<u64>> {
 
 pub(super) fn remove_markers(target: &TargetCluster) -> io::Result<()> {
     let (mut writer, scopes) = (BulkWriter::new(target), ScopeMap::discover(Some(target))?);
-    writer.write(0, &[b"UNLINK", MAIN_MARKER])?;
+    (0..target.databases).try_for_each(|it| writer.write(it, &[b"UNLINK", MAIN_MARKER]))?;
     // Clients may be running by now, and must not wait behind a long pipeline.
     for page in scopes.scopes().chunks(PAGE_KEYS_MAX) {
         page.iter().try_for_each(|&it| writer.write(0, &[b"UNLINK", &scopes.marker_key(it)]))?;

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
+use crate::base::limits::{REQUEST_ARGUMENTS_MAX, VALUE_SIZE_MAX};
 use crate::command::spec::parse::is_keyword;
 use crate::command::table::resolve;
 use crate::resp::value::RespValue;
@@ -267,6 +268,14 @@ impl<'t> Replayer<'t> {
             }
         }
         let parts = split_command(&self.scopes, spec, args, &keys);
+        // A node closes the connection at such a request, which looks like an outage.
+        let size_max = self.target.map_or(VALUE_SIZE_MAX, |target| target.argument_size_max);
+        if args.iter().any(|arg| arg.len() > size_max) {
+            return Ok(Err("an argument is longer than proto-max-bulk-len".into()));
+        }
+        if parts.iter().flatten().any(|part| part.args.len() > REQUEST_ARGUMENTS_MAX) {
+            return Ok(Err(format!("it has more than {REQUEST_ARGUMENTS_MAX} arguments")));
+        }
         Ok(parts.ok_or_else(|| "its keys are in several slots or keyspaces".into()))
     }
 

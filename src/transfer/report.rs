@@ -54,7 +54,7 @@ pub struct TransferReport {
     step_started_at: Instant,
     done: Arc<AtomicU64>,
     total: Option<u64>,
-    keys: u64,
+    pub(super) keys: u64,
     keys_by_type: BTreeMap<&'static str, u64>,
     pub(super) libraries: u64,
     pub(super) commands: u64,

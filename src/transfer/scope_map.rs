@@ -22,7 +22,7 @@ use crate::ring::slot::slot_of;
 use super::connection::{map_field, successful};
 use super::target::{TargetCluster, is_spread};
 
-/// The marker of the main ring. It also names the importer that owns the cluster.
+/// The marker of the main ring. In each database, it also names the importer that owns the cluster.
 pub(super) const MAIN_MARKER: &[u8] = FOLLOW_MARKER.as_bytes();
 
 /// The keys that one transaction may combine.
@@ -159,7 +159,7 @@ impl ScopeMap {
     }
 
     pub(super) fn is_marker(&self, database: u64, key: &[u8]) -> bool {
-        database == 0 && (key == MAIN_MARKER || key == self.marker_key(self.scope_of(key)))
+        key == MAIN_MARKER || database == 0 && key == self.marker_key(self.scope_of(key))
     }
 
     /// Names in `scope` for keys that exist only within a transaction.

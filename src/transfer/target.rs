@@ -74,7 +74,9 @@ pub struct TargetCluster {
     members: Vec<(String, ServerAddress)>,
     /// The index of the member that new connections try first.
     preferred: Cell<usize>,
-    databases: u64,
+    pub(super) databases: u64,
+    /// `proto-max-bulk-len`.
+    pub(super) argument_size_max: usize,
     evictions_before: Vec<Option<u64>>,
     pub(super) outage_max: Duration,
     pub(super) clock: DeadlineClock,
@@ -106,6 +108,7 @@ impl TargetCluster {
             members,
             preferred,
             databases: 1,
+            argument_size_max: VALUE_SIZE_MAX,
             evictions_before: Vec::new(),
             outage_max,
             clock: DeadlineClock::new(now_ms()),
@@ -152,15 +155,16 @@ impl TargetCluster {
             let unix_ms = seconds.saturating_mul(1_000).saturating_add(micros / 1_000);
             self.clock = DeadlineClock::new(unix_ms);
         }
-        // A node needs several times a value's size to build it.
-        for (setting, divisor) in [("maxmemory", 8), ("proto-max-bulk-len", 2)] {
+        let mut limit_of = |setting: &str| -> io::Result<Option<usize>> {
             let reply = connection.ask(&[b"CONFIG", b"GET", setting.as_bytes()])?;
-            if let Some(limit @ 1..) = number_at(&reply, 1) {
-                let size_max = ((limit / divisor) as usize).max(WHOLE_SIZE_MIN);
-                self.whole_size_max = self.whole_size_max.min(size_max);
-                self.replacement_size_max = self.replacement_size_max.min(size_max);
-            }
-        }
+            Ok(number_at(&reply, 1).filter(|&limit| limit > 0).map(|limit| limit as usize))
+        };
+        self.argument_size_max = limit_of("proto-max-bulk-len")?.unwrap_or(VALUE_SIZE_MAX);
+        // A node needs several times a value's size to build it.
+        let memory = limit_of("maxmemory")?.unwrap_or(usize::MAX);
+        let size_max = (memory / 8).min(self.argument_size_max / 2).max(WHOLE_SIZE_MIN);
+        self.whole_size_max = self.whole_size_max.min(size_max);
+        self.replacement_size_max = self.replacement_size_max.min(size_max);
         Ok(())
     }
 

@@ -105,7 +105,8 @@ impl BackupRun {
         plan: &BackupPlan,
         key: CatalogKey,
     ) -> Result<Option<Vec<Vec<u8>>>, String> {
-        let Some(source) = plan.source_of(self.node.cluster.vnode_of(key.stored())) else {
+        let vnode = self.node.cluster.vnode_of(&key.stored_names(&self.node)[0]);
+        let Some(source) = plan.source_of(vnode) else {
             return Ok(Some(Vec::new()));
         };
         let reply = match self.node.ask(source, BackupRequest::Values(key)).await {

@@ -189,7 +189,8 @@ impl Node {
 
     /// Encodes the values in this node's copy of a hash.
     async fn read_hash(&self, key: CatalogKey) -> Result<Vec<u8>, String> {
-        let (me, vnode) = (self.cluster.id(), self.cluster.vnode_of(key.stored()));
+        let names = key.stored_names(self);
+        let (me, vnode) = (self.cluster.id(), self.cluster.vnode_of(&names[0]));
         let store = match self.executor.groups.of_vnode(vnode) {
             Some(group) => group.executor().map(|executor| executor.engine.store.clone()),
             None => (!self.engine.is_loading()).then(|| self.engine.store.clone()),
@@ -197,7 +198,7 @@ impl Node {
         let store = store.ok_or_else(|| format!("TRYAGAIN {me} is loading its log"))?;
         let read = spawn_blocking(move || {
             let (now, mut reply) = (clock::now(), Vec::new());
-            for name in key.in_all_databases() {
+            for name in names {
                 let Some(entry) = store.load_entry(vnode, &name, now)? else { continue };
                 for hash in
                     entry.collection_views(now).iter().filter(|it| it.kind() == ValueKind::Hash)
@@ -248,22 +249,14 @@ impl Node {
 }
 
 impl CatalogKey {
-    /// Its name in the store.
-    pub(super) fn stored(self) -> &'static [u8] {
-        match self {
-            CatalogKey::Libraries => &LIBRARIES_KEY,
+    /// Its names in the store, one for each database that may have it. They share a vnode.
+    pub(super) fn stored_names(self, node: &Node) -> Vec<Vec<u8>> {
+        let name = match self {
+            CatalogKey::Libraries => return vec![LIBRARIES_KEY.to_vec()],
             CatalogKey::RestoreMarker => RESTORE_MARKER.as_bytes(),
             CatalogKey::FollowMarker => FOLLOW_MARKER.as_bytes(),
-        }
-    }
-
-    /// Its names in the databases that may have it. They share a vnode.
-    fn in_all_databases(self) -> Vec<Vec<u8>> {
-        match self {
-            CatalogKey::RestoreMarker => {
-                Database::selectable().map(|it| it.stored(self.stored()).to_vec()).collect()
-            }
-            CatalogKey::Libraries | CatalogKey::FollowMarker => vec![self.stored().to_vec()],
-        }
+        };
+        let placement = node.cluster.key_placement();
+        Database::selectable().map(|database| placement.stored(database, name).to_vec()).collect()
     }
 }

@@ -17,7 +17,7 @@ use fastrand::Rng;
 
 use crate::base::eviction_policy::{EvictionOrder, EvictionPolicy};
 use crate::base::id::{Actor, VnodeId};
-use crate::base::restore_marker::RESTORE_MARKER;
+use crate::base::restore_marker::{FOLLOW_MARKER, RESTORE_MARKER};
 use crate::base::time::UnixMs;
 use crate::ring::database::{Database, flush_marker_scope, name_of};
 use crate::storage::log::compaction_policy::{DEAD_PERCENT_DEFAULT, dead_percent_within};
@@ -387,8 +387,8 @@ impl<'a> VnodeRead<'a> {
     ) -> Option<(EvictionOrder, u64)> {
         let key = block.key();
         let policy = policy_of(key);
-        let is_internal =
-            Database::of(key) == Database::INTERNAL || name_of(key) == RESTORE_MARKER.as_bytes();
+        let is_internal = Database::of(key) == Database::INTERNAL
+            || [RESTORE_MARKER.as_bytes(), FOLLOW_MARKER.as_bytes()].contains(&name_of(key));
         if !policy.evicts() || is_internal || flush_marker_scope(key).is_some() {
             return None;
         }

@@ -3,7 +3,7 @@
 //!
 //! The field is written as keys are, so a late copy cannot bring it back.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Duration;
@@ -17,6 +17,7 @@ use crate::rdb::file::KeyHeader;
 use crate::rdb::value::{HashField, RdbValue};
 use crate::resp::value::RespValue;
 use crate::runtime::thread::sleep;
+use crate::runtime::time::Instant;
 use crate::transfer::connection::successful;
 use crate::transfer::key_write::{KeyWrite, SerialWriter, WriteMode};
 use crate::transfer::target::TargetCluster;
@@ -28,11 +29,17 @@ const NAME: &[u8] = RESTORE_MARKER.as_bytes();
 const LOOKUPS: usize = 20;
 const LOOKUP_PAUSE: Duration = Duration::from_millis(100);
 
+/// How long a restore may write on after a flush has removed its field.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
 pub(in crate::transfer) struct RestoreMarker<'a> {
     target: &'a TargetCluster,
     field: String,
     /// The command that finishes the restore.
     command: String,
+    /// Tells this run from another that has set the same field.
+    run: u32,
+    checked_at: Cell<Instant>,
     /// Whether this attempt does less than that command, so that the field must stay.
     pub(super) is_kept: bool,
     /// The databases in which this attempt has set the field.
@@ -59,7 +66,17 @@ pub(in crate::transfer) fn incomplete_imports(target: &TargetCluster) -> Vec<(u6
 impl<'a> RestoreMarker<'a> {
     fn new(target: &'a TargetCluster, id: u64, command: String) -> RestoreMarker<'a> {
         let (field, (databases, earlier)) = (format!("{id:016x}"), Default::default());
-        RestoreMarker { target, field, command, is_kept: false, databases, earlier }
+        let (run, checked_at) = (fastrand::u32(..), Instant::now().into());
+        RestoreMarker {
+            target,
+            field,
+            command,
+            run,
+            checked_at,
+            is_kept: false,
+            databases,
+            earlier,
+        }
     }
 
     /// Looks for the field of the restore `id`, which `command` finishes.
@@ -96,8 +113,11 @@ impl<'a> RestoreMarker<'a> {
             return Ok(None);
         }
         let command = if is_following { FOLLOW_COMMAND } else { IMPORT_COMMAND };
-        let command = format!("{command} # {:08x}", fastrand::u32(..));
-        Ok(Some(RestoreMarker::new(target, xxh3_64_with_seed(&key.name, key.database), command)))
+        Ok(Some(RestoreMarker::new(
+            target,
+            xxh3_64_with_seed(&key.name, key.database),
+            command.into(),
+        )))
     }
 
     pub(super) fn has_earlier_attempt(&self) -> bool {
@@ -117,6 +137,10 @@ impl<'a> RestoreMarker<'a> {
         self.earlier.values().find_map(|value| incomplete_key(value))
     }
 
+    fn first_line(&self) -> Vec<u8> {
+        format!("{} # {:08x}", self.command, self.run).into_bytes()
+    }
+
     fn call(&self, database: u64, command: &[u8]) -> io::Result<RespValue> {
         let args = [command, NAME, self.field.as_bytes()];
         successful(self.target.ask_until_answered(database, &args)?)
@@ -133,7 +157,7 @@ impl<'a> RestoreMarker<'a> {
         let mut value = RespValue::Null;
         for _ in 0..LOOKUPS {
             value = self.call(database, b"HGET")?;
-            if value.as_bytes().is_some_and(|value| value.starts_with(self.command.as_bytes())) {
+            if value.as_bytes().is_some_and(|value| value.starts_with(&self.first_line())) {
                 return Ok(());
             }
             sleep(LOOKUP_PAUSE);
@@ -153,10 +177,16 @@ impl<'a> RestoreMarker<'a> {
         [&0].into_iter().chain(self.earlier.keys()).try_for_each(|&it| self.cover(it))
     }
 
-    /// Records that the restore writes to `database`.
+    /// Records that the restore writes to `database`, or checks from time to time that this holds.
     pub(in crate::transfer) fn cover(&self, database: u64) -> io::Result<()> {
-        let is_covered = self.databases.borrow().contains(&database);
-        if is_covered { Ok(()) } else { self.set(database, None) }
+        if !self.databases.borrow().contains(&database) {
+            return self.set(database, None);
+        }
+        if self.checked_at.get().elapsed() >= CHECK_INTERVAL {
+            self.check_present_in(database)?;
+            self.checked_at.set(Instant::now());
+        }
+        Ok(())
     }
 
     /// Records which key of `database` is being written in several steps.
@@ -172,7 +202,7 @@ impl<'a> RestoreMarker<'a> {
     }
 
     fn write(&self, database: u64, incomplete: Option<&[u8]>) -> io::Result<()> {
-        let (name, mut value) = (self.field.as_bytes(), self.command.as_bytes().to_vec());
+        let (name, mut value) = (self.field.as_bytes(), self.first_line());
         if let Some(key) = incomplete {
             value.extend([format!("\n{database} ").as_bytes(), key].concat());
         }

@@ -7,6 +7,7 @@
 //! Invariants: every step can be repeated, so that the same command completes an interrupted one.
 //! No existing key is replaced unless the scope says so.
 
+use std::collections::BTreeSet;
 use std::io::{self, Read};
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -215,8 +216,18 @@ impl<'a> Restore<'a> {
             catalog.libraries.iter().try_for_each(|text| loader.load_library(text))?;
         }
         while let Some((key, kinds)) = next {
-            load_key(&mut loader, &mut reader, key, &kinds)?;
-            next = filter.next_key(&mut reader)?;
+            let loaded = load_key(&mut loader, &mut reader, key, &kinds);
+            next = match loaded.and_then(|()| filter.next_key(&mut reader)) {
+                // The cluster still answers, so a field that was just flushed can be set again.
+                Err(why) if why.kind() == io::ErrorKind::InvalidData => {
+                    return marker.check_present().and(Err(why));
+                }
+                next => next?,
+            };
+        }
+        let is_first = !self.scope.is_whole() && !marker.has_earlier_attempt();
+        if is_first && loader.report.must_stop() && loader.report.keys == 0 {
+            marker.remove()?;
         }
         loader.finish()?;
         let (differing, names) = std::mem::take(&mut loader.differing);
@@ -250,7 +261,8 @@ impl<'a> Restore<'a> {
     where
         'a: 'c,
     {
-        let id = self.scope.prefixes.iter().fold(catalog.id, |id, it| xxh3_64_with_seed(it, id));
+        let prefixes = BTreeSet::from_iter(&self.scope.prefixes);
+        let id = prefixes.iter().fold(catalog.id, |id, it| xxh3_64_with_seed(it, id));
         let marker = RestoreMarker::find(self.target, id, self.command)?;
         let keyspaces = KeyspaceRestore::read(self.target, catalog)?;
         if !self.scope.is_whole() {
@@ -260,8 +272,8 @@ impl<'a> Restore<'a> {
             let other = marker.others()?.first().map(|value| {
                 let command = finishing_command(value);
                 format!(
-                    "\nAnother restore is unfinished: `{command}` ends it. Once it has stopped, \
-                     FLUSHALL undoes it."
+                    "\nAnother restore is unfinished: `{command}` ends it, and `kvorum status` \
+                     says how to give it up."
                 )
             });
             return Err(io::Error::other(NOT_EMPTY.to_owned() + &other.unwrap_or_default()));

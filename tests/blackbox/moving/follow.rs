@@ -171,3 +171,27 @@ fn source_without_psync_is_followed_by_scanning() {
     assert!(importer.cut_over().contains("SCAN and DUMP"));
     assert_moved(&source, &cluster);
 }
+
+#[test]
+fn flush_by_a_client_makes_the_move_start_over() {
+    for flush in ["FLUSHALL", "FLUSHDB", "SELECT 3\nFLUSHDB"] {
+        let (source, cluster) = (Redis::start(""), Cluster::start(1, 1, 1, 1));
+        run_all(&mut source.client(), "SET a 1\nSELECT 3\nSET b 1");
+        let importer = Importer::start(&source, &cluster);
+        run_all(&mut cluster.client(1), flush);
+        assert!(importer.cut_over().contains("was flushed in Kvorum"));
+        assert_moved(&source, &cluster);
+    }
+}
+
+#[test]
+fn command_beyond_the_protocols_limits_stops_the_move_and_is_named() {
+    let long = "x".repeat(3 << 20);
+    for elements in [vec![&long[..]], vec!["a"; 1 << 20]] {
+        let cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--proto-max-bulk-len 2mb"));
+        let source = Redis::start("");
+        let mut importer = Importer::start(&source, &cluster);
+        source.client().call(&[&["RPUSH", "list"], &elements[..]].concat()).unwrap();
+        importer.await_failure("RPUSH on");
+    }
+}

@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::backup::{place, restore_piped, run, single, words_of, write_long_list};
 use super::{fail, run_all, succeed};
-use crate::support::admin::{WITHIN, create_keyspace};
+use crate::support::admin::{WITHIN, await_keyspaces_active, create_keyspace};
 use crate::support::client::{Client, Value, pairs};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::filler::noise;
@@ -36,9 +36,9 @@ fn pipe_that_breaks_within_a_large_key_leaves_the_old_one_whole() {
     let (bytes, flags) = (fs::read(&file).unwrap(), ["--prefix", "a:", "--overwrite"]);
     assert!(!restore_piped(&cluster, &bytes[..7 << 19], &flags).0);
     assert_eq!(ask(&mut client, "LLEN a:long"), "65");
-    assert_eq!(ask(&mut client, UNFINISHED), "kvorum restore - --prefix a: --overwrite");
+    assert!(ask(&mut client, UNFINISHED).starts_with("kvorum restore - --prefix a: --overwrite #"));
     assert!(restore_piped(&cluster, &bytes, &flags[..2]).1.contains("is still unfinished"));
-    assert_eq!(ask(&mut client, UNFINISHED), "kvorum restore - --prefix a: --overwrite");
+    assert!(ask(&mut client, UNFINISHED).starts_with("kvorum restore - --prefix a: --overwrite #"));
     let output = succeed(&cluster, &["export", &format!("{file}.rdb")]);
     assert!(output.contains("warning: a restore is unfinished"), "{output}");
     assert!(restore_piped(&cluster, &bytes, &flags).0);
@@ -74,11 +74,20 @@ fn second_attempt_keeps_and_names_a_newer_write_and_rewrites_an_incomplete_key()
 
 #[test]
 fn flush_during_a_restore_fails_it_and_the_same_command_continues() {
-    flush_during_restore("SELECT 0", "FLUSHALL");
-    flush_during_restore("SELECT 3", "FLUSHDB");
+    flush_during_restore("SELECT 0", "FLUSHALL", AfterFlush::Nothing);
+    flush_during_restore("SELECT 3", "FLUSHDB", AfterFlush::Nothing);
+    flush_during_restore("SELECT 0", "FLUSHALL", AfterFlush::PipeBreaks);
+    flush_during_restore("SELECT 0", "FLUSHALL", AfterFlush::SecondRunBreaks);
 }
 
-fn flush_during_restore(select: &str, flush: &str) {
+#[derive(Clone, Copy, PartialEq)]
+enum AfterFlush {
+    Nothing,
+    PipeBreaks,
+    SecondRunBreaks,
+}
+
+fn flush_during_restore(select: &str, flush: &str, then: AfterFlush) {
     let (cluster, (_dir, file)) = (single(), place());
     let mut client = cluster.client(1);
     run_all(&mut client, select);
@@ -95,10 +104,21 @@ fn flush_during_restore(select: &str, flush: &str) {
         other => Err(other.text()),
     });
     run_all(&mut client, flush);
-    child.stdin.take().unwrap().write_all(rest).unwrap();
+    if then == AfterFlush::SecondRunBreaks {
+        // Writes of the first run may still arrive.
+        until("a second run has begun", WITHIN, || {
+            run_all(&mut client, flush);
+            let (_, said) = restore_piped(&cluster, first, &[]);
+            if said.contains("is incomplete") { Ok(()) } else { Err(said) }
+        });
+    }
+    let end = if then == AfterFlush::PipeBreaks { rest.len() / 2 } else { rest.len() };
+    // It may notice the flush before it has read everything.
+    let _ = child.stdin.take().unwrap().write_all(&rest[..end]);
     let output = child.wait_with_output().unwrap();
     let said = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && said.contains("removed meanwhile"), "{said}");
+    let has_noticed = said.contains("removed meanwhile") || said.contains("another run");
+    assert!(!output.status.success() && has_noticed, "{said}");
     succeed(&cluster, &["restore", &file]);
     assert_eq!(ask(&mut client, "DBSIZE"), "600");
 }
@@ -106,6 +126,9 @@ fn flush_during_restore(select: &str, flush: &str) {
 #[test]
 fn flush_of_one_database_hides_no_unfinished_restore_of_another() {
     let (cluster, (_dir, file)) = (single(), place());
+    // It has the marker in a ring of its own.
+    create_keyspace(&cluster, 1, "kv LEVEL linear");
+    await_keyspaces_active(&cluster, &[1], 2);
     let mut client = cluster.client(1);
     run_all(&mut client, "SELECT 3");
     write_pages(&mut client, 600);
