@@ -158,6 +158,11 @@ impl HandoverAttempt {
     pub fn is_hand_back(&self) -> bool {
         self.purpose == Purpose::HandBack
     }
+
+    /// Whether it must also get what the `sources` hold of regions that are down.
+    pub fn is_merge(&self) -> bool {
+        matches!(self.purpose, Purpose::Merge { .. })
+    }
 }
 
 #[derive(Clone, Debug, Default)]

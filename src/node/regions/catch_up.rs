@@ -34,6 +34,8 @@ pub(super) enum CatchUpKind {
     /// It also has what they were about to write, and what they hold of unreachable neighbours. Of
     /// a peer in its own region, it has everything.
     Handover,
+    /// It has all that the peers hold, which may be from a region that has died since.
+    Merge,
     /// The peers have caught up with the region of this member.
     Delegated(NodeId),
 }
@@ -86,8 +88,10 @@ impl CatchUp {
                     region_of(other) == region_of(node)
                         && (!links.is_awaited(other) || links.is_recovering(other))
                 };
-                let must_compare = kind == CatchUpKind::Handover
-                    && (!cluster.routes.is_remote(peer) || sources.iter().any(is_lost_neighbour));
+                let must_compare = kind == CatchUpKind::Merge
+                    || kind == CatchUpKind::Handover
+                        && (!cluster.routes.is_remote(peer)
+                            || sources.iter().any(is_lost_neighbour));
                 let has_lost_writes =
                     lost_writes != 0 && links.compared_lost_writes.get(&node) != Some(&lost_writes);
                 let mut since = cluster.unsettled.read(|pending| pending.missed_at(node));
@@ -125,7 +129,7 @@ impl CatchUp {
             CatchUpKind::Writes => {
                 RegionMessage::PositionRequest { id, waits_for_requests: false, lost }
             }
-            CatchUpKind::Handover => {
+            CatchUpKind::Handover | CatchUpKind::Merge => {
                 RegionMessage::PositionRequest { id, waits_for_requests: true, lost: Vec::new() }
             }
             CatchUpKind::Delegated(origin) => RegionMessage::CatchUpRequest { id, origin },

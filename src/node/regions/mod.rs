@@ -129,6 +129,7 @@ impl RegionService {
             let scope = (&attempt.sources[..], &attempt.vnodes[..]);
             let kind = match attempt.is_hand_back() {
                 true => CatchUpKind::Delegated(self.cluster.id()),
+                false if attempt.is_merge() => CatchUpKind::Merge,
                 false => CatchUpKind::Handover,
             };
             catch_ups.entry(**id).or_default().poll(self, links, kind, scope)
