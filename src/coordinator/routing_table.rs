@@ -672,7 +672,8 @@ impl RoutingTable {
                     |&peer: &_| self.is_remote(peer) && self.reachability(peer).is_linked();
                 self.pick_among(&group)
                     .or_else(|| group.iter().copied().find(is_linked))
-                    .or(Some(preferred))
+                    // Another region may lack its writes, so requests wait for the next decision.
+                    .or(group.is_empty().then_some(preferred))
             }
             RegionTarget::Relay(node) => self.index(node),
             RegionTarget::Held => None,
