@@ -225,6 +225,7 @@ impl<'a> Restore<'a> {
                 next => next?,
             };
         }
+        // One that has changed nothing must not block backups.
         let is_first = !self.scope.is_whole() && !marker.has_earlier_attempt();
         if is_first && loader.report.must_stop() && loader.report.keys == 0 {
             marker.remove()?;
