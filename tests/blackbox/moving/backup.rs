@@ -37,7 +37,8 @@ pub(super) fn restore_piped(cluster: &Cluster, bytes: &[u8], flags: &[&str]) -> 
     command.args(["restore", "-", "--port", &cluster.address(1).port().to_string()]).args(flags);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
-    child.stdin.take().unwrap().write_all(bytes).unwrap();
+    // A restore that is refused ends before it has read everything, and its output says why.
+    let _ = child.stdin.take().unwrap().write_all(bytes);
     let output = child.wait_with_output().unwrap();
     (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
 }
