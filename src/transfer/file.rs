@@ -184,7 +184,7 @@ impl FileImport<'_> {
                 self.report.show_progress();
             }
             match is_barrier(&command) {
-                true => replayer.run_barrier(command, self.report)?,
+                true => _ = replayer.run_barrier(command, self.report)?,
                 false => replayer.push(command, held, self.report)?,
             }
         }

@@ -22,7 +22,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::base::size::format_bytes;
-use crate::command::spec::parse::is_keyword;
 use crate::resp::value::RespValue;
 
 use super::about;
@@ -133,6 +132,7 @@ fn begin_move(source: &LiveSource, target: &TargetCluster) -> io::Result<FollowC
     Ok(FollowCheckpoint {
         source,
         owner,
+        marked_databases: 0,
         copy: 1,
         phase,
         held,
@@ -365,10 +365,9 @@ impl<'a> Follower<'a> {
 
     /// Fails if a client has flushed a database.
     fn check_not_flushed(&self) -> io::Result<()> {
-        let owners = self.read_owners()?;
-        match owners.iter().position(|owner| *owner == RespValue::Null) {
-            // A move that 0.2.0 has begun marks only database 0.
-            Some(1) if owners[1..].iter().all(|owner| *owner == RespValue::Null) => Ok(()),
+        let mut marked =
+            self.read_owners()?.into_iter().take(self.checkpoint.marked_databases as usize);
+        match marked.position(|owner| owner == RespValue::Null) {
             Some(database) => Err(diverged(format!("database {database} was flushed in Kvorum"))),
             None => Ok(()),
         }
@@ -394,6 +393,7 @@ impl<'a> Follower<'a> {
             self.target.call_until_answered(&[b"FUNCTION", b"FLUSH"])?;
         }
         self.checkpoint.held = HeldDeadlines::default();
+        self.checkpoint.marked_databases = self.target.databases;
         self.write_owner(0..u64::MAX)
     }
 
@@ -521,14 +521,7 @@ impl<'a> Follower<'a> {
             self.checkpoint.shards[nth].position =
                 StreamPosition { last_marker: None, ..replayer.position() };
             self.save()?;
-            let flushed = match (&command.args[0], replayer.position().database) {
-                (name, _) if is_keyword(name, "flushall") => 0..u64::MAX,
-                (name, database) if is_keyword(name, "flushdb") => {
-                    database..database.saturating_add(1)
-                }
-                _ => 0..0,
-            };
-            replayer.run_barrier(command, self.report)?;
+            let flushed = replayer.run_barrier(command, self.report)?;
             self.write_owner(flushed)?;
             self.checkpoint.shards[nth].position = replayer.position();
             self.save()?;

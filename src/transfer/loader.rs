@@ -5,6 +5,7 @@
 //! found that may not be skipped, nothing more is written. Reading goes on, so that the error can
 //! name it all.
 
+use std::collections::BTreeMap;
 use std::io::{self, BufRead};
 use std::sync::PoisonError;
 
@@ -64,6 +65,8 @@ pub(super) struct KeyLoader<'a> {
     pub(super) may_follow_run: bool,
     /// How many keys stay with another value, and the first of them.
     pub(super) differing: (u64, Vec<String>),
+    /// The first key without a TTL in each database, where no marker would show a flush.
+    first_keys: BTreeMap<u64, Vec<u8>>,
     now_ms: u64,
 }
 
@@ -97,6 +100,7 @@ impl<'a> KeyLoader<'a> {
             marker: None,
             may_follow_run: true,
             differing: Default::default(),
+            first_keys: BTreeMap::new(),
             now_ms: now_ms(),
         }
     }
@@ -193,7 +197,23 @@ impl<'a> KeyLoader<'a> {
     /// The same, but fails if something unsupported may not be skipped.
     pub(super) fn finish(&mut self) -> io::Result<()> {
         self.drain()?;
+        self.warn_of_removed_keys()?;
         self.report.check_supported()
+    }
+
+    /// Only a warning, since clients may delete keys during an import.
+    fn warn_of_removed_keys(&mut self) -> io::Result<()> {
+        let Some(target) = self.writable_target() else { return Ok(()) };
+        for (database, name) in std::mem::take(&mut self.first_keys) {
+            if target.ask_until_answered(database, &[b"EXISTS", &name])? == RespValue::Integer(0) {
+                self.report.remark(format!(
+                    "warning: {} was imported and is gone, as after a flush or an eviction, so other \
+                     keys may be missing too",
+                    describe_key(database, &name)
+                ));
+            }
+        }
+        Ok(())
     }
 
     fn add_unsupported(&mut self, key: &KeyHeader, why: &str) {
@@ -293,6 +313,10 @@ impl<'a> KeyLoader<'a> {
 
     /// Counts a key, and queues its write.
     fn write_whole(&mut self, write: KeyWrite) -> io::Result<()> {
+        let KeyHeader { database, name, expire_at } = &write.key;
+        if self.marker.is_none() && self.held.is_none() && expire_at.is_none() {
+            self.first_keys.entry(*database).or_insert_with(|| name.clone());
+        }
         let is_pipelined = write.size() <= PIPELINED_SIZE_MAX;
         self.report.count_key(write.type_name);
         if let Some(writer) = &mut self.writer {

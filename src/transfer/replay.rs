@@ -472,24 +472,27 @@ impl<'t> Replayer<'t> {
         (self.position.last_marker, self.attempt) = (None, None);
     }
 
-    /// Runs a [barrier](is_barrier). The batch must be empty.
+    /// Runs a [barrier](is_barrier). The batch must be empty. Returns the databases that it has
+    /// flushed.
     pub(super) fn run_barrier(
         &mut self,
         command: StreamedCommand,
         report: &mut TransferReport,
-    ) -> io::Result<()> {
+    ) -> io::Result<Range<u64>> {
         self.position.offset = command.offsets.end;
         report.commands += 1;
         let mut args: Vec<&[u8]> = command.args.iter().map(|arg| &arg[..]).collect();
         let is = |at: usize, word| command.args.get(at).is_some_and(|arg| is_keyword(arg, word));
         let only_database = is(0, "flushdb").then_some(self.position.database);
-        let Some(target) = self.target else { return Ok(()) };
+        let Some(target) = self.target else { return Ok(0..0) };
+        let mut flushed = 0..0;
         if is(0, "flushall") || is(0, "flushdb") {
             if key_misfit(self.target, only_database.unwrap_or(0), b"").is_some() {
-                return Ok(());
+                return Ok(0..0);
             }
+            flushed = only_database.map_or(0..target.databases, |only| only..only + 1);
             if !self.slots.is_all() {
-                return self.clear_slots(target, only_database);
+                return self.clear_slots(target, only_database).map(|()| flushed);
             }
             self.forget_markers();
         } else if is(1, "load") && is(0, "function") && !is(2, "replace") {
@@ -505,7 +508,7 @@ impl<'t> Replayer<'t> {
             }
             _ => {}
         }
-        report.check_supported()
+        report.check_supported().map(|()| flushed)
     }
 
     /// Deletes the keys of this stream's slots, and no others.

@@ -55,6 +55,8 @@ pub(super) struct FollowCheckpoint {
     pub(super) source: String,
     /// Identifies this move in the cluster.
     pub(super) owner: String,
+    /// How many databases carry that mark.
+    pub(super) marked_databases: u64,
     /// Counts the full copies.
     pub(super) copy: u64,
     pub(super) phase: FollowPhase,
@@ -83,6 +85,7 @@ impl FollowCheckpoint {
             "format": FORMAT,
             "source": self.source,
             "owner": self.owner,
+            "marked": self.marked_databases,
             "copy": self.copy,
             "phase": self.phase as u8,
             "held": [self.held.has_keys, self.held.has_fields],
@@ -115,6 +118,8 @@ impl FollowCheckpoint {
         Some(FollowCheckpoint {
             source: all["source"].as_str()?.to_owned(),
             owner: all["owner"].as_str()?.to_owned(),
+            // 0.2.0 marks only database 0.
+            marked_databases: all["marked"].as_u64().unwrap_or(1),
             copy: all["copy"].as_u64()?,
             phase: phases.into_iter().find(|phase| all["phase"] == *phase as u8)?,
             held: HeldDeadlines { has_keys, has_fields },
@@ -323,6 +328,7 @@ mod tests {
         };
         assert_eq!(checkpoint.shards[0].position, position);
         assert_eq!((checkpoint.scopes, checkpoint.has_gaps), (None, false));
+        assert_eq!(checkpoint.marked_databases, 1);
     }
 
     #[test]

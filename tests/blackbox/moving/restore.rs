@@ -124,6 +124,32 @@ fn flush_during_restore(select: &str, flush: &str, then: AfterFlush) {
 }
 
 #[test]
+fn import_warns_of_a_flush_while_it_ran() {
+    let (cluster, (_dir, file)) = (single(), place());
+    let mut client = cluster.client(1);
+    write_pages(&mut client, 600);
+    succeed(&cluster, &["export", &file]);
+    run_all(&mut client, "FLUSHALL");
+    let (bytes, mut command) = (fs::read(&file).unwrap(), program());
+    command.args(["import", "-", "--port", &cluster.address(1).port().to_string()]);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let (mut child, (most, rest)) = (command.spawn().unwrap(), bytes.split_at(bytes.len() - 100));
+    child.stdin.as_ref().unwrap().write_all(most).unwrap();
+    until("more keys are imported than can be in flight", WITHIN, || {
+        match run(&mut client, "DBSIZE") {
+            Value::Integer(400..) => Ok(()),
+            other => Err(other.text()),
+        }
+    });
+    run_all(&mut client, "FLUSHALL");
+    child.stdin.take().unwrap().write_all(rest).unwrap();
+    let output = child.wait_with_output().unwrap();
+    let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert!(output.status.success() && said.contains("is gone"), "{said}");
+    assert!(!succeed(&cluster, &["import", &file]).contains("is gone"));
+}
+
+#[test]
 fn flush_of_one_database_hides_no_unfinished_restore_of_another() {
     let (cluster, (_dir, file)) = (single(), place());
     // It has the marker in a ring of its own.
