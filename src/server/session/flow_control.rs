@@ -13,6 +13,8 @@
 
 use std::collections::VecDeque;
 
+use crate::command::spec::parse::parse_i64;
+
 /// No request starts above this many bytes. Enough to keep a fast network busy, and small enough
 /// that other clients on the same links wait only a few milliseconds.
 const SIZE_MAX: usize = 2 << 20;
@@ -22,6 +24,9 @@ const REQUESTS_MAX: usize = 4096;
 
 /// The assumed size of a read's reply before the first one has arrived.
 const UNKNOWN_REPLY_SIZE: usize = 16 << 10;
+
+/// The assumed size of an element that a pop returns.
+const POPPED_ELEMENT_SIZE: usize = 512;
 
 /// Maximum number of requests in a group, whose bytes are released together.
 const GROUP_REQUESTS_MAX: usize = 64;
@@ -79,6 +84,23 @@ impl Default for FlowWindow {
 /// An estimate rises at once and decays gradually.
 fn update_estimate(estimate: &mut usize, now: usize) {
     *estimate = now.max(*estimate / 2);
+}
+
+/// The bytes that a request announces for its reply. The estimates lag by a window, in which pops
+/// after small writes could take out all data at once.
+#[inline]
+pub(in crate::server) fn announced_reply_size(command: &str, args: &[&[u8]]) -> usize {
+    match (command, args) {
+        (
+            "spop" | "lpop" | "rpop" | "zpopmin" | "zpopmax" | "lmpop" | "zmpop",
+            [_, _, .., count],
+        ) => {
+            let count_max = (SIZE_MAX / POPPED_ELEMENT_SIZE) as i64;
+            parse_i64(count)
+                .map_or(0, |count| count.clamp(0, count_max) as usize * POPPED_ELEMENT_SIZE)
+        }
+        _ => 0,
+    }
 }
 
 impl FlowWindow {
@@ -183,6 +205,20 @@ mod tests {
         assert!(!window.can_resume());
         window.complete(1, 5);
         assert!(window.can_resume());
+    }
+
+    #[test]
+    fn few_pops_of_many_elements_fill_the_window() {
+        let in_flight = |words: &str| {
+            let args = Vec::from_iter(words.split(' ').map(str::as_bytes));
+            let size = 30 + announced_reply_size(&words[..args[0].len()], &args);
+            filled(&mut FlowWindow::default(), ExpectedReply::Write, size)
+        };
+        assert_eq!(
+            ["spop s 1000", "lmpop 1 l left count 9223372036854775807"].map(in_flight),
+            [5, 1]
+        );
+        assert_eq!(["lpop 1000", "spop s -1", "set k 1000"].map(in_flight), [REQUESTS_MAX; 3]);
     }
 
     #[test]

@@ -20,7 +20,7 @@ use crate::resp::reply::Reply;
 use crate::resp::scanner::RequestScanner;
 
 use super::Session;
-use super::flow_control::ExpectedReply;
+use super::flow_control::{ExpectedReply, announced_reply_size};
 use super::look_ahead::{LOOK_AHEAD, LookAhead, ScanEnd, ScannedRequest};
 use super::subscriptions::is_publish;
 use crate::server::Server;
@@ -148,7 +148,8 @@ impl Session {
         }
         self.dispatch(server, request, out);
         if self.pending > 0 {
-            self.window.account(request.length);
+            let reply_size = announced_reply_size(self.last_command, request.args);
+            self.window.account(request.length + reply_size);
         }
         self.measure(server, request.args, next);
         self.prechecked.advance();
