@@ -16,6 +16,8 @@
 //!   10 RangeSync     hash u64, then a range sync message: see `parts`
 //!   11 Collected     watermark u64, then hash u64 for each key
 //!   12 Collected     a watermark with authors, varint-prefixed, then the same
+//!   13 LastWritesRequest  a watermark, varint-prefixed, then node u16 for each ignored author
+//!   14 LastWritesSent
 //!
 //!   scope  0 Live · 1 Full · 2 DryRun        span  4 × u64 buckets, from u64, upto u64
 //! ```
@@ -24,6 +26,7 @@
 //! are sorted.
 
 use crate::base::hash::Digest;
+use crate::base::id::NodeId;
 use crate::base::time::Hlc;
 use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::causality::watermark::Watermark;
@@ -146,7 +149,19 @@ pub enum ExchangeBody {
     /// Either side: the sender has no entries for these hashes, so the receiver's values of them up
     /// to this GC watermark are removed.
     Collected(Watermark, Vec<u64>),
+    /// Outside an exchange: requests the [last writes](super::pending_sync::last_writes).
+    LastWritesRequest {
+        /// The writes that the sender is sure to have.
+        known: Watermark,
+        /// The nodes whose writes it does not need.
+        ignored_authors: Vec<NodeId>,
+    },
+    /// Follows the entries of those writes.
+    LastWritesSent,
 }
+
+/// More than a vnode has replicas, even while it moves.
+const AUTHORS_MAX: usize = 64;
 
 const ROOT: u8 = 1;
 const SAME: u8 = 2;
@@ -160,6 +175,8 @@ const DEFERRED: u8 = 9;
 const RANGE_SYNC: u8 = 10;
 const COLLECTED: u8 = 11;
 const COLLECTED_WITH_AUTHORS: u8 = 12;
+const LAST_WRITES_REQUEST: u8 = 13;
+const LAST_WRITES_SENT: u8 = 14;
 
 impl Message {
     /// Whether it is for the responder's side.
@@ -214,11 +231,20 @@ impl Message {
                 COLLECTED_WITH_AUTHORS
             }
             ExchangeBody::Collected(..) => COLLECTED,
+            ExchangeBody::LastWritesRequest { .. } => LAST_WRITES_REQUEST,
+            ExchangeBody::LastWritesSent => LAST_WRITES_SENT,
         };
         out.put_u8(kind);
         out.put_u32(self.exchange);
         match &self.body {
-            ExchangeBody::Same | ExchangeBody::Busy | ExchangeBody::Finished => {}
+            ExchangeBody::Same
+            | ExchangeBody::Busy
+            | ExchangeBody::Finished
+            | ExchangeBody::LastWritesSent => {}
+            ExchangeBody::LastWritesRequest { known, ignored_authors } => {
+                out.put_bytes(&known.encode());
+                ignored_authors.iter().for_each(|node| out.put_u16(node.0));
+            }
             ExchangeBody::Root { scope, root } => {
                 out.put_u8(scope_code(*scope));
                 out.put_u128(root.0);
@@ -296,6 +322,15 @@ impl Message {
                 Watermark::decode(cursor.bytes()?)?,
                 decode_hashes(&mut cursor)?,
             ),
+            LAST_WRITES_REQUEST => {
+                let (known, mut ignored_authors) =
+                    (Watermark::decode(cursor.bytes()?)?, Vec::new());
+                while !cursor.is_empty() && ignored_authors.len() < AUTHORS_MAX {
+                    ignored_authors.push(NodeId(cursor.u16()?));
+                }
+                ExchangeBody::LastWritesRequest { known, ignored_authors }
+            }
+            LAST_WRITES_SENT => ExchangeBody::LastWritesSent,
             _ => return Err(WireError::Malformed("exchange message")),
         };
         cursor.end()?;
@@ -403,6 +438,11 @@ mod tests {
             ExchangeBody::DryRunResult { upto: 9, divergence },
             ExchangeBody::Busy,
             ExchangeBody::Finished,
+            ExchangeBody::LastWritesRequest {
+                known: Hlc(7).into(),
+                ignored_authors: vec![NodeId(3)],
+            },
+            ExchangeBody::LastWritesSent,
             ExchangeBody::Deferred(vec![4, 6]),
             ExchangeBody::Collected(Hlc(77).into(), vec![4, 6]),
             ExchangeBody::Collected(Watermark::new(Hlc(7), [Dot::new(Hlc(9), Actor(2))]), vec![4]),
@@ -455,7 +495,7 @@ mod tests {
         assert_eq!(bytes, frozen);
         assert!(Message::decode(&[1, 3, 0, 0, 0, 3]).is_err());
         assert_eq!(
-            Message::decode(&[13, 0, 0, 0, 0]),
+            Message::decode(&[15, 0, 0, 0, 0]),
             Err(WireError::Malformed("exchange message"))
         );
     }

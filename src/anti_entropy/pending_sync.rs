@@ -35,11 +35,13 @@ use super::recovery::{LossExtent, Recovery};
 use super::schedule::{ExchangeTrigger, UrgentExchanges};
 
 mod authors;
+pub mod last_writes;
 pub mod partial_repair;
 mod regions;
 mod remote_repair;
 mod topology;
 
+use last_writes::LastWrites;
 use partial_repair::RepairStatus;
 use remote_repair::RemoteRepair;
 
@@ -134,12 +136,15 @@ struct PeerSync {
     pending: BTreeMap<VnodeId, SyncSeq>,
     /// Those of them that requests wait for. The others are about another region's writes.
     unsettling: BTreeMap<VnodeId, SyncSeq>,
+    last_writes: BTreeMap<VnodeId, LastWrites>,
     /// Whether a key was repaired while there were such vnodes, on the present link.
     is_repair_begun: bool,
     /// The [unrepaired](partial_repair) vnodes that have not been compared with it.
     unrepaired: BTreeMap<VnodeId, SyncSeq>,
     /// The vnodes that are [incomplete](remote_repair) until they are compared with its region.
     incomplete: BTreeMap<VnodeId, SyncSeq>,
+    /// The third regions whose failure it has seen during such a repair.
+    outlived_regions: BTreeSet<u8>,
     /// What its last status said.
     is_eligible: bool,
     repair_status: RepairStatus,
@@ -178,9 +183,11 @@ impl PeerSync {
             gap: None,
             pending: BTreeMap::new(),
             unsettling: BTreeMap::new(),
+            last_writes: BTreeMap::new(),
             is_repair_begun: false,
             unrepaired: BTreeMap::new(),
             incomplete: BTreeMap::new(),
+            outlived_regions: BTreeSet::new(),
             is_eligible: false,
             repair_status: RepairStatus::default(),
             pending_removals: BTreeMap::new(),
@@ -209,7 +216,12 @@ impl PeerSync {
 
     fn pending_in_turn(&self) -> impl Iterator<Item = &VnodeId> {
         let next = VnodeId(self.last_compared.map_or(0, |last| last.0.wrapping_add(1)));
-        self.pending.range(next..).chain(self.pending.range(..next)).map(|(vnode, _)| vnode)
+        let in_turn = self.pending.range(next..).chain(self.pending.range(..next));
+        self.awaiting_last_writes().chain(in_turn.map(|(vnode, _)| vnode))
+    }
+
+    fn can_coordinate(&self) -> bool {
+        self.is_linked() && self.is_eligible && !self.repair_status.is_far_behind
     }
 
     fn is_linked(&self) -> bool {
@@ -404,7 +416,10 @@ impl PendingSync {
         self.is_directory_verified = true;
         self.recovery.on_linked(peer);
         self.renew_unrepaired();
-        self.peers.entry(peer).and_modify(|state| state.was_eligible = None);
+        if let Some(state) = self.peers.get_mut(&peer) {
+            (state.is_eligible, state.was_eligible) = (false, None);
+            state.last_writes.clear();
+        }
         self.set_stream(peer, StreamState::CatchingUp);
     }
 
@@ -835,32 +850,6 @@ impl PendingSync {
             && !self.absorbed_hints.contains(&vnode)
             && !others.iter().any(lacks)
             && others.iter().filter_map(|peer| self.peers.get(peer)).all(is_caught_up)
-    }
-
-    /// Whether other replicas may have writes of `lost` that this node lacks, or more of them
-    /// may still arrive. If that node `is_rollback`, only the writes that it began earlier matter.
-    pub fn may_lack_writes_of(&self, lost: NodeId, is_back: bool) -> bool {
-        let stream = self.peers.get(&lost).map(|state| state.stream);
-        // A peer that was disconnected when `lost` was declared dead gets a pending exchange
-        // as soon as its stream has caught up.
-        let is_open = stream == Some(StreamState::DeclaredDead { unresolved: true });
-        let is_pending = |vnode: &VnodeId, third: &NodeId| {
-            let state = self.peers.get(third).filter(|_| {
-                (*third != lost || is_back) && !self.quorums.remote.contains(*vnode, *third)
-            });
-            state.filter(|state| state.is_linked()).is_some_and(|state| {
-                state.unsettling.contains_key(vnode)
-                    || is_open && state.stream == StreamState::CatchingUp
-            })
-        };
-        let mut shared = self.other_replicas.iter().filter(|(_, others)| others.contains(&lost));
-        let may_send = match stream {
-            Some(StreamState::CatchingUp) => true,
-            Some(StreamState::CaughtUp) => !is_back,
-            _ => false,
-        };
-        may_send
-            || shared.any(|(vnode, others)| others.iter().any(|third| is_pending(vnode, third)))
     }
 
     /// Whether no vnode is unsettled.

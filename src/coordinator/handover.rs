@@ -48,6 +48,9 @@ const FENCE_TIMEOUT_MS: u64 = 1_000;
 /// last writes.
 const CATCH_UP_TIMEOUT_MS: u64 = 5_000;
 
+/// Replicas that were in step have compared within this time.
+const CATCH_UP_USUAL_MS: u64 = 250;
+
 /// A node's opinion on whether a third node has failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DeathVote {
@@ -171,6 +174,13 @@ impl Failover {
     /// Whether only the catch-up remains.
     pub fn is_catching_up(&self) -> bool {
         self.catch_up_deadline.is_some() && !self.followers.is_pending()
+    }
+
+    /// Whether the catch-up takes longer than usual.
+    pub fn is_slow(&self, now: MonotonicMs) -> bool {
+        let is_late =
+            |until: MonotonicMs| until.since(now) <= CATCH_UP_TIMEOUT_MS - CATCH_UP_USUAL_MS;
+        self.is_catching_up() && self.catch_up_deadline.is_some_and(is_late)
     }
 
     /// The catch-up has finished.

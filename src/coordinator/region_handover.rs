@@ -120,6 +120,8 @@ pub struct RegionView<'a> {
     pub is_eligible: bool,
     /// Whether it is restoring lost data.
     pub is_recovering: bool,
+    /// Whether it was offline, and has not caught up since.
+    pub is_returning: bool,
     /// The current time.
     pub now: MonotonicMs,
 }
@@ -128,7 +130,10 @@ pub struct RegionView<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Purpose {
     Inherit,
-    TakeOver,
+    /// `predecessor`: the other region that has served last, if this node knows.
+    TakeOver {
+        predecessor: Option<u8>,
+    },
     HandBack,
     /// `links`: how many nodes of other regions it covers.
     Merge {
@@ -159,6 +164,15 @@ impl HandoverAttempt {
         self.purpose == Purpose::HandBack
     }
 
+    /// The region that it takes over from, if that is known. The returning nodes of a third region
+    /// then count as still down: they have served no client since, and their repair may take long.
+    pub fn predecessor(&self) -> Option<u8> {
+        match self.purpose {
+            Purpose::TakeOver { predecessor } => predecessor,
+            _ => None,
+        }
+    }
+
     /// Whether it must also get what the `sources` hold of regions that are down.
     pub fn is_merge(&self) -> bool {
         matches!(self.purpose, Purpose::Merge { .. })
@@ -175,6 +189,8 @@ struct VnodeHandover {
     round_ms: Option<u64>,
     /// Since when both this node and another region serve it.
     contested_since: Option<MonotonicMs>,
+    /// The other region to which this node has forwarded last, without an absence since.
+    predecessor: Option<u8>,
     /// Whether this region has served this node's clients since another region last caught up.
     was_served_here: bool,
     /// After it has served beside another region: with how many linked nodes of the other regions it
@@ -372,7 +388,8 @@ impl VnodeHandover {
             // The vnode had a home, which has the last writes of this node's clients.
             (RegionAccess::Shared, Idle | Claiming | Preempting) if is_keeper && !is_new => {
                 let has_switched = !contest.has_rival(&[Serving]);
-                goals.extend(has_switched.then(|| contest.remote_goal(Purpose::TakeOver)));
+                let take_over = Purpose::TakeOver { predecessor: None };
+                goals.extend(has_switched.then(|| contest.remote_goal(take_over)));
                 Claiming
             }
             (RegionAccess::Shared, _) => Sharing,
@@ -396,6 +413,11 @@ impl VnodeHandover {
         let is_managed = !matches!(access, RegionAccess::Unmanaged { .. });
         let is_isolated = is_managed && role == Serving && contest.own.is_isolated;
         let is_forwarding = matches!(target, RegionTarget::Region(region) if region != OWN);
+        self.predecessor = match target {
+            _ if contest.view.is_returning || access != RegionAccess::Exclusive => None,
+            RegionTarget::Region(region) => is_forwarding.then_some(region),
+            _ => self.predecessor,
+        };
         self.route = RegionRoute {
             target,
             is_isolated,
@@ -462,7 +484,8 @@ impl VnodeHandover {
             (role == Serving && has_incumbent).then(|| self.contested_since.unwrap_or(now));
         if matches!(role, Claiming | Preempting) {
             let have_stopped = !contest.has_rival(&[Claiming, Preempting, Serving, Sharing]);
-            goals.extend(have_stopped.then(|| contest.remote_goal(Purpose::TakeOver)));
+            let take_over = Purpose::TakeOver { predecessor: self.predecessor };
+            goals.extend(have_stopped.then(|| contest.remote_goal(take_over)));
         } else if own.is_candidate && donor.is_none() && contest.reaches_all_rivals() {
             let ahead = || contest.rivals(&[Preempting, Serving]);
             let is_preferred = ahead().all(|rival| contest.outranks(rival));
@@ -530,6 +553,7 @@ impl RegionHandover {
         RegionReport {
             has_written: self.has_written,
             is_recovering: view.is_recovering,
+            is_returning: view.is_returning,
             links: view.links.clone(),
             standings,
         }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  report    | 1 | flags u8 | links u16 | node u16 … | one standing per vnode … |
-//!  flags     1: has written    2: is recovering
+//!  flags     1: has written    2: is recovering    4: is returning
 //!  standing  bits 0 to 2: role    8: has a quorum    16: is the candidate    32: forwards
 //!            64: is merging
 //!  request   | 2 | id u64 | waits for requests u8 |
@@ -80,6 +80,8 @@ pub struct RegionReport {
     pub has_written: bool,
     /// Whether it is restoring lost data.
     pub is_recovering: bool,
+    /// Whether it was offline, and has not caught up since.
+    pub is_returning: bool,
     /// The peers that it has links to.
     pub links: Vec<NodeId>,
     /// Indexed by vnode.
@@ -131,7 +133,10 @@ impl RegionMessage {
         let mut out = Vec::new();
         match *self {
             RegionMessage::Report(ref report) => {
-                out.extend([1, u8::from(report.has_written) | u8::from(report.is_recovering) << 1]);
+                let flags = u8::from(report.has_written)
+                    | u8::from(report.is_recovering) << 1
+                    | u8::from(report.is_returning) << 2;
+                out.extend([1, flags]);
                 out.put_u16(report.links.len() as u16);
                 report.links.iter().for_each(|node| out.put_u16(node.0));
                 out.extend(report.standings.iter().map(|standing| standing.encode()));
@@ -163,11 +168,18 @@ impl RegionMessage {
         Ok(match at.u8()? {
             1 => {
                 let (flags, count) = (at.u8()?, at.u16()?);
-                let (has_written, is_recovering) = (flags & 1 != 0, flags & 2 != 0);
+                let [has_written, is_recovering, is_returning] =
+                    [1, 2, 4].map(|bit| flags & bit != 0);
                 let links = (0..count).map(|_| at.u16().map(NodeId)).collect::<Result<_, _>>()?;
                 let standings = at.rest().iter().copied().map(VnodeStanding::decode);
                 let standings = standings.collect::<Result<_, _>>()?;
-                RegionMessage::Report(RegionReport { has_written, is_recovering, links, standings })
+                RegionMessage::Report(RegionReport {
+                    has_written,
+                    is_recovering,
+                    is_returning,
+                    links,
+                    standings,
+                })
             }
             2 => {
                 let (id, waits_for_requests, mut lost) = (at.u64()?, at.u8()? != 0, Vec::new());
@@ -198,10 +210,11 @@ mod tests {
         let report = RegionMessage::Report(RegionReport {
             has_written: true,
             is_recovering: false,
+            is_returning: true,
             links,
             standings,
         });
-        let bytes = [1, 1, 1, 0, 2, 1, 11, 48];
+        let bytes = [1, 5, 1, 0, 2, 1, 11, 48];
 
         assert_eq!(report.encode(), bytes);
         assert_eq!(RegionMessage::decode(&bytes).unwrap(), report);

@@ -367,6 +367,7 @@ impl Node {
             self.repair.poll_absent_peers();
             self.repair.poll_recovery();
             self.repair.poll_partial_repair();
+            repair::last_writes::request_last_writes(&self.repair);
             self.repair.poll_idle();
             let is_stats_tick = tick.is_multiple_of(STATS_EVERY_TICKS);
             let is_resting = self.engine.idle.is_resting();

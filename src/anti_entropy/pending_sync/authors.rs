@@ -59,7 +59,7 @@ impl PendingSync {
             })
     }
 
-    fn is_serving(&self, vnode: VnodeId) -> bool {
+    pub(super) fn is_serving(&self, vnode: VnodeId) -> bool {
         self.other_replicas.contains_key(&vnode) && !self.non_serving.contains(&vnode)
     }
 

@@ -2,7 +2,7 @@
 //!
 //! A region's replicas resend their last transactions whole before any entry, and say so if they
 //! may have omitted older ones. The vnodes with a home are then *incomplete* until they are compared
-//! with a complete replica of that region.
+//! with a complete replica of that region, or of a third one that had a link to it until it failed.
 //!
 //! ```text
 //!           omitted            a key changes         no link to that region, or a restart
@@ -35,8 +35,13 @@ pub(super) enum RemoteRepair {
 
 impl PeerSync {
     fn is_complete_source(&self) -> bool {
-        let status = self.repair_status;
-        self.is_linked() && self.is_eligible && status.is_complete() && !status.is_far_behind
+        self.can_coordinate() && self.repair_status.is_complete()
+    }
+
+    /// Whether it has kept up with `region` until that failed.
+    fn stands_in_for(&self, region: Option<&u8>) -> bool {
+        !self.repair_status.has_remote_parts
+            && region.is_some_and(|region| self.outlived_regions.contains(region))
     }
 }
 
@@ -49,8 +54,20 @@ impl PendingSync {
             self.peers.values_mut().for_each(|state| state.incomplete.clear());
             self.remote_repair = RemoteRepair::Running;
         }
+        self.peers.values_mut().for_each(|state| _ = state.outlived_regions.remove(&region));
         self.await_regions(|other| other == region, RemoteRepair::Announced);
         self.poll_remote_repair(out);
+    }
+
+    /// `third` has just seen `lost` fail.
+    pub fn on_failure_seen_by(&mut self, lost: NodeId, third: NodeId) {
+        let regions = &self.quorums.remote.peers;
+        if let Some((&failed, &other)) = regions.get(&lost).zip(regions.get(&third))
+            && failed != other
+            && self.remote_repair != RemoteRepair::Idle
+        {
+            self.peers.entry(third).and_modify(|state| _ = state.outlived_regions.insert(failed));
+        }
     }
 
     /// The previous process ended during such a repair.
@@ -95,15 +112,19 @@ impl PendingSync {
 
     pub(super) fn on_remote_exchange(&mut self, exchange: &CompletedExchange) {
         let CompletedExchange { vnode, peer, started_at, peer_was_eligible, .. } = *exchange;
-        let source = self.peers.get(&peer).filter(|state| {
-            state.incomplete.contains_key(&vnode) && peer_was_eligible && state.is_complete_source()
-        });
+        let source =
+            self.peers.get(&peer).filter(|it| peer_was_eligible && it.is_complete_source());
         let Some(source) = source else { return };
         let stands_for_all = !source.repair_status.has_remote_parts
             && matches!(self.remote_repair, RemoteRepair::Restarted | RemoteRepair::Inherited);
         let regions = &self.quorums.remote.peers;
-        for (other, state) in &mut self.peers {
-            if (stands_for_all || regions.get(other) == regions.get(&peer))
+        let is_replaced = |other: &NodeId| {
+            source.stands_in_for(regions.get(other))
+                || source.incomplete.contains_key(&vnode)
+                    && (stands_for_all || regions.get(other) == regions.get(&peer))
+        };
+        for other in Vec::from_iter(regions.keys().copied().filter(is_replaced)) {
+            if let Some(state) = self.peers.get_mut(&other)
                 && state.incomplete.get(&vnode).is_some_and(|since| *since <= started_at)
             {
                 state.incomplete.remove(&vnode);
@@ -149,7 +170,10 @@ impl PendingSync {
     pub(super) fn poll_remote_repair(&mut self, out: &mut Vec<Effect>) {
         self.update_remote_repair();
         let mut asked = BTreeSet::new();
-        for ((vnode, _), mut peers) in self.remote_sources() {
+        for ((vnode, region), mut peers) in self.remote_sources() {
+            peers.extend(self.remote_replicas(vnode).filter(|third| {
+                self.peers.get(third).is_some_and(|state| state.stands_in_for(region.as_ref()))
+            }));
             peers.retain(|peer| self.peers[peer].is_complete_source());
             if !peers.iter().any(|peer| self.peers[peer].pending.contains_key(&vnode))
                 && let Some(state) = peers.first().and_then(|peer| self.peers.get_mut(peer))

@@ -26,6 +26,7 @@ fn decide(handover: &mut RegionHandover, is_candidate: bool, roles: &[RegionRole
         has_written: true,
         is_eligible: true,
         is_recovering: false,
+        is_returning: false,
         now: MonotonicMs(0),
     };
     let situation = VnodeSituation {

@@ -361,6 +361,17 @@ impl Cluster {
         }
     }
 
+    /// Whether requests wait for a failover whose exchanges take long.
+    pub(in crate::node) fn has_slow_failover(&self) -> bool {
+        self.peers().any(|lost| {
+            self.routes.reachability(lost) == Reachability::Reconnecting
+                && self.members.entries[usize::from(lost)]
+                    .lock()
+                    .succession
+                    .is_slow(self.monotonic_now())
+        })
+    }
+
     /// After an exchange, checks whether lost members can now be replaced.
     pub(in crate::node) fn on_exchange_finished(&self) {
         let is_awaited =

@@ -33,7 +33,7 @@ pub(super) enum CatchUpKind {
     Writes,
     /// It also has what they were about to write, and what they hold of unreachable neighbours. Of
     /// a peer in its own region, it has everything.
-    Handover,
+    Handover { predecessor: Option<u8> },
     /// It has all that the peers hold, which may be from a region that has died since.
     Merge,
     /// The peers have caught up with the region of this member.
@@ -75,6 +75,12 @@ impl CatchUp {
         }
         let RegionService { cluster, replication, repair, .. } = service;
         let region_of = |node| cluster.routes.index(node).map(|peer| cluster.routes.region(peer));
+        // An exchange with such a peer would last until its own repair is over.
+        let counts_as_lost = |links: &RegionLinks, node| {
+            let is_in_third_region = matches!(kind, CatchUpKind::Handover { predecessor: Some(last) }
+                if region_of(node) != Some(last));
+            links.is_recovering(node) || links.is_returning(node) && is_in_third_region
+        };
         for (&node, stage) in &mut self.stages {
             let Some(peer) = cluster.routes.index(node) else { return false };
             // The reply was all that a delegated catch-up waits for.
@@ -86,10 +92,10 @@ impl CatchUp {
             {
                 let is_lost_neighbour = |&other: &NodeId| {
                     region_of(other) == region_of(node)
-                        && (!links.is_awaited(other) || links.is_recovering(other))
+                        && (!links.is_awaited(other) || counts_as_lost(links, other))
                 };
                 let must_compare = kind == CatchUpKind::Merge
-                    || kind == CatchUpKind::Handover
+                    || matches!(kind, CatchUpKind::Handover { .. })
                         && (!cluster.routes.is_remote(peer)
                             || sources.iter().any(is_lost_neighbour));
                 let has_lost_writes =
@@ -102,8 +108,7 @@ impl CatchUp {
                 }
                 *stage = CatchUpStage::Exchanges { since, lost_writes };
             }
-            // A peer that has lost data counts as lost: an exchange would last until it is refilled.
-            let is_lost = cluster.routes.is_remote(peer) && links.is_recovering(node);
+            let is_lost = cluster.routes.is_remote(peer) && counts_as_lost(links, node);
             if let CatchUpStage::Exchanges { since, lost_writes } = *stage
                 && (is_lost
                     || cluster.unsettled.read(|pending| pending.has_compared(node, vnodes, since)))
@@ -129,7 +134,7 @@ impl CatchUp {
             CatchUpKind::Writes => {
                 RegionMessage::PositionRequest { id, waits_for_requests: false, lost }
             }
-            CatchUpKind::Handover | CatchUpKind::Merge => {
+            CatchUpKind::Handover { .. } | CatchUpKind::Merge => {
                 RegionMessage::PositionRequest { id, waits_for_requests: true, lost: Vec::new() }
             }
             CatchUpKind::Delegated(origin) => RegionMessage::CatchUpRequest { id, origin },

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::base::id::{MemberIndex, NodeId};
 use crate::base::time::MonotonicMs;
 use crate::coordinator::reachability::Reachability;
-use crate::coordinator::region_report::RegionMessage;
+use crate::coordinator::region_report::{RegionMessage, RegionReport};
 use crate::node::cluster::Cluster;
 use crate::node::cluster::capabilities::Capability;
 use crate::node::replication::Replication;
@@ -22,6 +22,7 @@ pub(super) struct RegionLinks {
     replication: Arc<Replication>,
     ids: BTreeMap<NodeId, u64>,
     recovering: BTreeSet<NodeId>,
+    returning: BTreeSet<NodeId>,
     /// For each peer, its count of the lost members' writes as of the last finished comparison.
     pub(super) compared_lost_writes: BTreeMap<NodeId, u64>,
     last_id: u64,
@@ -37,6 +38,7 @@ impl RegionLinks {
             replication,
             ids: BTreeMap::new(),
             recovering: BTreeSet::new(),
+            returning: BTreeSet::new(),
             compared_lost_writes: BTreeMap::new(),
             last_id: 0,
             started_at: None,
@@ -49,9 +51,11 @@ impl RegionLinks {
         self.last_id
     }
 
-    pub(super) fn on_report(&mut self, peer: NodeId, is_recovering: bool) {
+    pub(super) fn on_report(&mut self, peer: NodeId, report: &RegionReport) {
         self.recovering.remove(&peer);
-        self.recovering.extend(is_recovering.then_some(peer));
+        self.recovering.extend(report.is_recovering.then_some(peer));
+        self.returning.remove(&peer);
+        self.returning.extend(report.is_returning.then_some(peer));
         let id = self.next_id();
         self.ids.entry(peer).or_insert(id);
     }
@@ -67,6 +71,10 @@ impl RegionLinks {
 
     pub(super) fn is_recovering(&self, peer: NodeId) -> bool {
         self.recovering.contains(&peer)
+    }
+
+    pub(super) fn is_returning(&self, peer: NodeId) -> bool {
+        self.returning.contains(&peer)
     }
 
     pub(super) fn peers(&self) -> Vec<NodeId> {

@@ -130,7 +130,7 @@ impl RegionService {
             let kind = match attempt.is_hand_back() {
                 true => CatchUpKind::Delegated(self.cluster.id()),
                 false if attempt.is_merge() => CatchUpKind::Merge,
-                false => CatchUpKind::Handover,
+                false => CatchUpKind::Handover { predecessor: attempt.predecessor() },
             };
             catch_ups.entry(**id).or_default().poll(self, links, kind, scope)
         });
@@ -168,6 +168,7 @@ impl RegionService {
             has_written: self.has_written(),
             is_eligible: cluster.is_quorum_eligible(&self.executor.engine),
             is_recovering: cluster.vnodes_recovering() > 0,
+            is_returning: cluster.unsettled.read(|pending| pending.is_returning()),
             now: cluster.monotonic_now(),
         };
         let is_supported = !cluster.peers().any(|peer| state.links.is_outdated(peer));
@@ -228,7 +229,7 @@ impl RegionService {
         let peer = self.cluster.routes.node(from);
         match RegionMessage::decode(body) {
             Ok(RegionMessage::Report(report)) => self.on_event(|state| {
-                state.links.on_report(peer, report.is_recovering);
+                state.links.on_report(peer, &report);
                 state.reports.insert(peer, report);
             }),
             Ok(RegionMessage::PositionRequest { id, waits_for_requests, lost }) => {

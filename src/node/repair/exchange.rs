@@ -46,6 +46,7 @@ use crate::storage::store::vnode_read::VnodeRead;
 use super::RepairService;
 use super::commands::{DivergenceCheck, Repair};
 use super::held_entries::{HeldEntries, HeldOutput, HeldStep};
+use super::last_writes::find_last_writes;
 use super::transfer::{EntryCost, EntryTransfer, ExchangeWork};
 use super::txn_resend::TxnResender;
 
@@ -595,13 +596,32 @@ impl RepairService {
         vnode: VnodeId,
         message: &Message,
     ) {
-        if let ExchangeBody::RangeSync(hash, part) = &message.body {
-            self.renew_exchange_lock(session.peer, vnode);
-            return self.on_range_sync_message(session, vnode, message.exchange, *hash, part).await;
-        }
-        if let ExchangeBody::Collected(watermark, hashes) = &message.body {
-            self.renew_exchange_lock(session.peer, vnode);
-            self.purge_dead_keys(vnode, watermark, hashes).await;
+        match &message.body {
+            ExchangeBody::RangeSync(hash, part) => {
+                self.renew_exchange_lock(session.peer, vnode);
+                return self
+                    .on_range_sync_message(session, vnode, message.exchange, *hash, part)
+                    .await;
+            }
+            ExchangeBody::Collected(watermark, hashes) => {
+                self.renew_exchange_lock(session.peer, vnode);
+                self.purge_dead_keys(vnode, watermark, hashes).await;
+            }
+            ExchangeBody::LastWritesRequest { known, ignored_authors } => {
+                if let Some(hashes) =
+                    find_last_writes(&self.engine.store, vnode, known, ignored_authors).await
+                {
+                    self.send_last_writes(session, vnode, message.exchange, hashes).await;
+                }
+                return;
+            }
+            ExchangeBody::LastWritesSent => {
+                let node = self.cluster.routes.node(session.peer);
+                return self.update_pending_sync_for(0..0, |pending, _| {
+                    pending.on_last_writes(node, vnode, message.exchange)
+                });
+            }
+            _ => {}
         }
         let mut effects = Vec::new();
         match responder_input(message) {
@@ -653,6 +673,24 @@ impl RepairService {
             ResponderInput::Nothing => return self.on_exchange_reply(session, vnode, message),
         }
         self.apply_exchange_effects(session, vnode, None, effects);
+    }
+
+    /// Answers the request `number` ahead of the queued work, since clients wait for it.
+    async fn send_last_writes(
+        &self,
+        session: &mut ExchangeSession,
+        vnode: VnodeId,
+        number: u32,
+        hashes: Vec<u64>,
+    ) {
+        self.lead_with_flush_markers(session, vnode).await;
+        let reply = Message { exchange: number, body: ExchangeBody::LastWritesSent };
+        if hashes.is_empty() {
+            return self.send_exchange_message(session, vnode, &reply);
+        }
+        let then = vec![Effect::Send(reply)];
+        let transfer = EntryTransfer { vnode, own_number: None, hashes, read: 0, then };
+        session.work_queue.push_front(ExchangeWork::Transfer(transfer));
     }
 
     /// Handles an exchange of `vnode` that the peer starts. Returns whether it may proceed.

@@ -10,6 +10,7 @@ pub(super) mod expiry;
 pub mod gc_watermark;
 pub(super) mod handoff;
 mod held_entries;
+pub(super) mod last_writes;
 pub(super) mod part_transfer;
 pub(super) mod peer_state;
 mod range_sync;

@@ -192,7 +192,12 @@ impl RepairService {
         too: bool,
     ) {
         let [third, gone] = [peer, lost].map(|index| self.cluster.routes.node(index));
-        self.update_pending_sync(|pending, out| pending.on_fenced_by(gone, third, out));
+        self.update_pending_sync(|pending, out| {
+            pending.on_fenced_by(gone, third, out);
+            if !too {
+                pending.on_failure_seen_by(gone, third);
+            }
+        });
         self.cluster.on_declared_dead(peer, lost, too);
     }
 

@@ -311,11 +311,13 @@ impl RepairService {
 
     /// The writes to the vnodes shared with `peer` that this node is sure to have.
     pub(in crate::node) fn known_writes(&self, peer: MemberIndex) -> KnownWrites {
-        let of = |vnode| {
-            let reported = self.gc.progress.lock().watermark(vnode);
-            (vnode, reported.union(&self.engine.store.watermark(vnode)))
-        };
+        let of = |vnode| (vnode, self.known_writes_of(vnode));
         KnownWrites(self.cluster.shared_vnodes(peer).map(of).collect())
+    }
+
+    pub(super) fn known_writes_of(&self, vnode: VnodeId) -> Watermark {
+        let reported = self.gc.progress.lock().watermark(vnode);
+        reported.union(&self.engine.store.watermark(vnode))
     }
 
     pub(in crate::node) fn on_known_writes(&self, peer: MemberIndex, body: &[u8]) {

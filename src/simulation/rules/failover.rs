@@ -1,10 +1,13 @@
 //! A key has one coordinator at a time, and it knows every acknowledged write.
 
+use std::time::Duration;
+
+use crate::platform::{Instant, thread};
 use crate::simulation::seeds::simulate;
 use crate::support::client::Value;
 use crate::support::cluster::Cluster;
 
-use super::{EVENTUAL, run, slow_down_links, start};
+use super::{EVENTUAL, run, run_each, settle, slow_down_links, start};
 
 /// n1 grants a lock that only n3 learns of, and fails. n2 must not grant it again.
 fn check_lock_survives(fail: impl FnOnce(&mut Cluster)) {
@@ -38,5 +41,38 @@ fn successor_of_a_coordinator_that_restarts_at_once_knows_its_last_write() {
             run(cluster, 1, "PING");
             cluster.heal();
         });
+    });
+}
+
+/// Only n3 gets the last writes. It is far behind, and its repair takes half a minute.
+#[test]
+fn successor_gets_the_last_writes_ahead_of_a_long_repair() {
+    simulate(|| {
+        for node in [2, 3] {
+            let cluster = &mut start(3, EVENTUAL, "--stream-backlog-size 1mb --exchange-rate 1mb");
+            run_each(cluster, 1, 0..20, "KV.QUORUM W 3 SET released:# 1");
+            cluster.partition(&[3], &[1, 2]);
+            settle();
+            let ballast = String::from_iter((0..20_000).map(|_| fastrand::alphanumeric()));
+            run_each(cluster, 1, 0..1_500, &format!("SET ballast:# {ballast}"));
+            cluster.heal();
+            thread::sleep(Duration::from_secs(4));
+            cluster.stall(&[1], &[2]);
+            run_each(cluster, 1, 0..20, "KV.QUORUM W 1 SET held:# 1");
+            run_each(cluster, 1, 0..20, "KV.QUORUM W 1 DEL released:#");
+            thread::sleep(Duration::from_millis(100));
+            cluster.partition(&[1], &[2]);
+            cluster.kill(1);
+            cluster.heal();
+            let killed_at = Instant::now();
+            for nth in 0..20 {
+                let take =
+                    |lock| run(cluster, node, &format!("KV.QUORUM W 1 SETNX {lock}:{nth} 2"));
+                assert_eq!(["held", "released"].map(take), [0, 1].map(Value::Integer));
+                assert!(nth > 0 || killed_at.elapsed().as_secs() < 3, "{:?}", killed_at.elapsed());
+            }
+            let problems = run(cluster, 3, "KV.DIAGNOSE").lines().concat();
+            assert!(problems.contains("n3 is catching up"), "{problems}");
+        }
     });
 }

@@ -913,3 +913,29 @@ fn fallback_replicas_take_an_mset_and_hand_it_off() {
         assert_eq!(common_value(run(cluster, 1, &on_keys("MGET", ""))), Value::bulk("new"));
     });
 }
+
+/// `eu` restarts far behind, and `us` dies while it repairs that.
+#[test]
+fn complete_third_region_serves_at_once_and_completes_the_repair_of_the_home() {
+    simulate(|| {
+        let options = Options::new(9, 3, 1, 2).together().regions("eu eu eu us us us ap ap ap");
+        let args = "--vnodes 8 --exchange-interval 0 --stream-backlog-size 1mb --exchange-rate 1mb";
+        let (cluster, value) = (&mut Cluster::with(options.args(args)), long_value());
+        EU.into_iter().for_each(|node| cluster.kill(node));
+        run(cluster, 4, &on_keys("MSET", &value));
+        let ballast = String::from_iter((0..20_000).map(|_| fastrand::alphanumeric()));
+        run_each(cluster, 4, 0..1_000, &format!("SET ballast:# {ballast}"));
+        settle();
+        EU.into_iter().for_each(|node| cluster.launch(node));
+        run(cluster, 1, "PING");
+        await_entries(&mut cluster.client(1));
+        US.into_iter().for_each(|node| cluster.kill(node));
+        let killed_at = Instant::now();
+        run(cluster, 8, "SET a 1");
+        assert!(killed_at.elapsed().as_secs() < 3, "{:?}", killed_at.elapsed());
+
+        thread::sleep(WITHIN);
+        (7..=9).for_each(|node| cluster.kill(node));
+        assert_eq!(common_value(run(cluster, 1, &on_keys("MGET", ""))), Value::bulk(&value));
+    });
+}

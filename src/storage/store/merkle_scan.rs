@@ -15,7 +15,7 @@ use crate::anti_entropy::merkle::{BUCKETS, BucketSet, MerkleTree, fold};
 use crate::anti_entropy::message::ExchangeScope;
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::id::VnodeId;
-use crate::base::time::{Hlc, UnixMs};
+use crate::base::time::{Dot, Hlc, UnixMs};
 use crate::value::entry::Entry;
 
 use super::Store;
@@ -23,7 +23,7 @@ use super::accounting::decoded;
 use super::block::{Block, Encoding};
 use super::cold_read::ColdRecord;
 use super::table::PREFETCH_BATCH;
-use super::vnode_read::{VnodeRead, record_of, state_digest};
+use super::vnode_read::{VnodeRead, context_of, record_of, state_digest};
 
 /// Keys whose digests are computed per lock acquisition.
 pub const DIGESTS_PER_LOCK: usize = 8192;
@@ -59,6 +59,28 @@ impl VnodeRead<'_> {
             }
         });
         KeyList::new(front, found, limit).with_large(large)
+    }
+
+    /// The hashes of the keys in `buckets` that may have a write after `since` that `is_wanted`.
+    /// `None` if one of them is compared by range sync.
+    pub fn written_after(
+        &self,
+        buckets: BucketSet,
+        since: Hlc,
+        is_wanted: &dyn Fn(Dot) -> bool,
+    ) -> Option<Vec<u64>> {
+        let (mut hashes, mut has_large) = (Vec::new(), false);
+        self.for_each(buckets, |hash, block| {
+            if hlc_of(block) > since
+                && context_of(block).is_none_or(|context| {
+                    context.vector().iter().chain(context.cloud()).any(|mark| is_wanted(mark.dot))
+                })
+            {
+                has_large |= block.large_ref().is_some_and(uses_range_sync);
+                hashes.push(hash);
+            }
+        });
+        (!has_large).then_some(hashes)
     }
 
     /// The key with this hash and its entry, if the key is unique and is compared by range sync.

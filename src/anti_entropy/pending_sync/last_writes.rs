@@ -1,0 +1,116 @@
+//! A failover's shortcut past a long repair.
+//!
+//! An exchange repairs in both directions, so one with a replica that is far behind takes long. But
+//! a successor needs only the writes that it lacks itself. It tells that replica which ones it is
+//! sure to have, and gets the entries with any others: the *last writes*.
+//!
+//! Invariant: they stand in for the one pending exchange for which they were requested, and only
+//! for a failover. The vnode stays unsettled.
+
+use crate::base::id::{NodeId, VnodeId};
+
+use super::{PeerSync, PendingSync, StreamState, SyncSeq};
+
+/// A request for the last writes of a vnode.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LastWritesRequest {
+    /// The vnode.
+    pub vnode: VnodeId,
+    /// Echoed in the reply.
+    pub number: u32,
+    /// The linked replicas in other regions, whose writes no failover waits for.
+    pub ignored_authors: Vec<NodeId>,
+}
+
+/// The state of such a request on the present link.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LastWrites {
+    unsettled_at: SyncSeq,
+    has_arrived: bool,
+}
+
+impl PeerSync {
+    /// The request that stands in for the exchange which would settle `vnode`.
+    fn last_writes_of(&self, vnode: VnodeId) -> Option<&LastWrites> {
+        let since = self.unsettling.get(&vnode)?;
+        self.last_writes.get(&vnode).filter(|it| it.unsettled_at == *since)
+    }
+
+    /// The vnodes whose request has no reply. The peer may have left them to the exchange.
+    pub(super) fn awaiting_last_writes(&self) -> impl Iterator<Item = &VnodeId> {
+        let is_awaited =
+            |vnode: &&VnodeId| self.last_writes_of(**vnode).is_some_and(|it| !it.has_arrived);
+        self.last_writes.keys().filter(is_awaited)
+    }
+}
+
+impl PendingSync {
+    /// Whether other replicas may have writes of `lost` that this node needs as a successor, or more
+    /// of them may still arrive. If that node `is_back`, only the writes that it began earlier matter.
+    pub fn may_lack_writes_of(&self, lost: NodeId, is_back: bool) -> bool {
+        let stream = self.peers.get(&lost).map(|state| state.stream);
+        // A peer that was disconnected when `lost` was declared dead gets a pending exchange
+        // as soon as its stream has caught up.
+        let is_open = stream == Some(StreamState::DeclaredDead { unresolved: true });
+        let may_lack_in = |vnode: VnodeId| {
+            let is_ignored_author = is_back && self.quorums.remote.contains(vnode, lost);
+            let has_last_writes = |state: &PeerSync| {
+                !is_ignored_author && state.last_writes_of(vnode).is_some_and(|it| it.has_arrived)
+            };
+            let linked = || {
+                let others = self.local_replicas(vnode).filter(|&peer| peer != lost || is_back);
+                others.filter_map(|peer| self.peers.get(&peer)).filter(|state| state.is_linked())
+            };
+            let only_forwards = self.is_behind()
+                && !self.moving.contains_key(&vnode)
+                && linked().any(|state| state.can_coordinate() && state.delivered_at.is_some());
+            !only_forwards
+                && linked().any(|state| {
+                    state.unsettling.contains_key(&vnode) && !has_last_writes(state)
+                        || is_open && state.stream == StreamState::CatchingUp
+                })
+        };
+        let may_send = match stream {
+            Some(StreamState::CatchingUp) => true,
+            Some(StreamState::CaughtUp) => !is_back,
+            _ => false,
+        };
+        let mut shared = self.other_replicas.iter().filter(|(_, others)| others.contains(&lost));
+        may_send || shared.any(|(&vnode, _)| may_lack_in(vnode))
+    }
+
+    /// Whether this node leaves coordination to others until no vnode is unsettled.
+    fn is_behind(&self) -> bool {
+        self.is_far_behind || self.is_returning
+    }
+
+    /// The requests that `peer` has not been sent yet. A node that is behind would only get its
+    /// repair twice.
+    pub fn request_last_writes(&mut self, peer: NodeId) -> Vec<LastWritesRequest> {
+        let is_successor = !self.is_behind() && self.is_quorum_eligible();
+        let Some(state) = self.peers.get(&peer).filter(|_| is_successor) else { return Vec::new() };
+        let is_linked = |peer: &NodeId| self.peers.get(peer).is_some_and(PeerSync::is_linked);
+        let (mut requests, mut requested) = (Vec::new(), Vec::new());
+        for (&vnode, &unsettled_at) in &state.unsettling {
+            if state.last_writes_of(vnode).is_none()
+                && self.is_serving(vnode)
+                && !self.quorums.remote.contains(vnode, peer)
+            {
+                let ignored_authors = self.remote_replicas(vnode).filter(is_linked).collect();
+                let number = unsettled_at.0 as u32;
+                requests.push(LastWritesRequest { vnode, number, ignored_authors });
+                requested.push((vnode, LastWrites { unsettled_at, has_arrived: false }));
+            }
+        }
+        self.peers.entry(peer).and_modify(|state| state.last_writes.extend(requested));
+        requests
+    }
+
+    /// `peer` has sent all entries for the request with this number.
+    pub fn on_last_writes(&mut self, peer: NodeId, vnode: VnodeId, number: u32) {
+        let request = self.peers.get_mut(&peer).and_then(|state| state.last_writes.get_mut(&vnode));
+        if let Some(request) = request.filter(|it| it.unsettled_at.0 as u32 == number) {
+            request.has_arrived = !self.wal_unwritable;
+        }
+    }
+}
