@@ -171,15 +171,15 @@ impl Admission<'_> {
             None if self.routes.expected_coordinator(vnode).is_some() => {
                 RouteDecision::Rejected(AdmissionError::CoordinatorReconnecting)
             }
-            None => match self
-                .routes
-                .fallback_coordinator(vnode)
-                .filter(|_| self.can_use_fallback(request))
-            {
-                Some(peer) if peer == me => RouteDecision::Local,
-                Some(to) => RouteDecision::Forward { to, is_fallback: true },
-                None => RouteDecision::Rejected(AdmissionError::NoReplica),
-            },
+            None => {
+                match self.routes.fallback_coordinator(vnode).filter(|_| {
+                    self.can_use_fallback(request) && !self.has_returning_replicas(vnode)
+                }) {
+                    Some(peer) if peer == me => RouteDecision::Local,
+                    Some(to) => RouteDecision::Forward { to, is_fallback: true },
+                    None => RouteDecision::Rejected(AdmissionError::NoReplica),
+                }
+            }
         }
     }
 
@@ -342,6 +342,14 @@ impl Admission<'_> {
             && !self.is_left_to_home(vnode)
             && self.routes.is_serving(vnode, me)
             && self.routes.reachability(me).is_quorum_eligible()
+    }
+
+    /// Whether most replicas are reachable, and only catch up with each other. That is no partition,
+    /// so a fallback replica must not answer an INCR as if the key were new.
+    fn has_returning_replicas(&self, vnode: VnodeId) -> bool {
+        let replicas = self.routes.replicas(vnode);
+        let linked = replicas.iter().filter(|&&peer| self.routes.reachability(peer).is_linked());
+        linked.count() > (replicas.len() / 2).max(1)
     }
 
     fn can_use_fallback(&self, request: &RequestTraits<impl Fn() -> bool>) -> bool {

@@ -76,3 +76,20 @@ fn successor_gets_the_last_writes_ahead_of_a_long_repair() {
         }
     });
 }
+
+/// An operator restarts the replicas in turn, without waiting until they are ready.
+#[test]
+fn counter_does_not_start_again_while_its_replicas_catch_up() {
+    simulate(|| {
+        let cluster = &mut start(5, EVENTUAL, "--stream-backlog-size 1mb --exchange-rate 1mb");
+        run(cluster, 1, "KV.QUORUM W 3 INCRBY counter 1000");
+        cluster.kill(1);
+        let ballast = String::from_iter((0..20_000).map(|_| fastrand::alphanumeric()));
+        run_each(cluster, 2, 0..1_000, &format!("SET ballast:# {ballast}"));
+        cluster.kill(2);
+        [1, 2].into_iter().for_each(|node| cluster.launch(node));
+        thread::sleep(Duration::from_secs(2));
+        cluster.kill(3);
+        assert_eq!(run(cluster, 4, "INCR counter"), Value::Integer(1001));
+    });
+}
