@@ -170,6 +170,9 @@ struct PeerSync {
     last_compared: Option<VnodeId>,
     /// Whether it is in another region, and the pending exchanges are for a dropped backlog.
     is_link_overloaded: bool,
+    /// Whether it is in another region, its link has ended with writes left to fetch, and no other
+    /// replica outside this region has been compared since.
+    has_left_backlog: bool,
     /// When it last turned out that the streams from its region have left out writes.
     missed_at: SyncSeq,
     /// When the last finished exchange of each vnode began.
@@ -199,6 +202,7 @@ impl PeerSync {
             was_eligible: None,
             last_compared: None,
             is_link_overloaded: false,
+            has_left_backlog: false,
             missed_at: SyncSeq::default(),
             compared_at: BTreeMap::new(),
         }
@@ -405,6 +409,7 @@ impl PendingSync {
     pub fn on_tick(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) {
         self.ineligible_until = self.ineligible_until.filter(|until| now < *until);
         self.recovery.on_tick(now);
+        self.poll_left_backlogs();
         self.poll_remote_repair(out);
         self.check_eligibility(out);
     }
@@ -418,6 +423,7 @@ impl PendingSync {
         self.renew_unrepaired();
         if let Some(state) = self.peers.get_mut(&peer) {
             (state.is_eligible, state.was_eligible) = (false, None);
+            state.has_left_backlog = false;
             state.last_writes.clear();
         }
         self.set_stream(peer, StreamState::CatchingUp);
@@ -426,6 +432,7 @@ impl PendingSync {
     /// The link to `peer` is gone.
     pub fn on_link_lost(&mut self, peer: NodeId, now: MonotonicMs) {
         self.recovery.on_unlinked(peer, now);
+        self.record_left_backlog(peer);
         self.set_stream(peer, StreamState::Disconnected);
         self.on_undelivered(peer);
         self.interrupt_repair(peer);

@@ -122,6 +122,8 @@ pub struct RegionView<'a> {
     pub is_recovering: bool,
     /// Whether it was offline, and has not caught up since.
     pub is_returning: bool,
+    /// Whether it was behind a region that is gone, and still catches up from a third one.
+    pub is_lagging: bool,
     /// The current time.
     pub now: MonotonicMs,
 }
@@ -164,8 +166,8 @@ impl HandoverAttempt {
         self.purpose == Purpose::HandBack
     }
 
-    /// The region that it takes over from, if that is known. The returning nodes of a third region
-    /// then count as still down: they have served no client since, and their repair may take long.
+    /// The region that it takes over from, if that is known. A third region's nodes that are behind
+    /// then count as down: they have served no client since, and their repair may take long.
     pub fn predecessor(&self) -> Option<u8> {
         match self.purpose {
             Purpose::TakeOver { predecessor } => predecessor,
@@ -256,9 +258,11 @@ impl<'a> Contest<'a> {
             Sharing => true,
             Serving => {
                 // A home that has written nothing since its restart has only been late to connect.
+                // Nor has any region that has written nothing a side of a cut to keep.
                 let is_in_charge = |rival: &PeerStanding<'_>| {
                     rival.standing.has_quorum
-                        && (!has_quorum || !self.has_written && self.outranks(rival))
+                        && (!has_quorum
+                            || !self.has_written && (rival.has_written || self.outranks(rival)))
                 };
                 let is_cut_off = self.peers.iter().all(|peer| peer.region == OWN);
                 self.is_preempted()
@@ -520,6 +524,7 @@ impl RegionHandover {
         let (known, mut started) = (self.vnodes.len(), BTreeMap::<Goal, u64>::new());
         self.vnodes.resize_with(situations.len(), VnodeHandover::default);
         self.attempts.values_mut().for_each(|attempt| attempt.vnodes.clear());
+        let mut is_behind = view.is_returning;
         for (vnode, own) in (0..).map(VnodeId).zip(situations) {
             let peers = reports.iter().map(|&(node, region, report)| PeerStanding {
                 node,
@@ -528,9 +533,13 @@ impl RegionHandover {
                 has_written: report.has_written,
                 standing: report.standing(vnode),
             });
-            let contest =
-                Contest { view, own, has_written: self.has_written, peers: peers.collect() };
             let state = &mut self.vnodes[vnode.index()];
+            // A region that has kept up succeeds first. One that serves keeps its clients.
+            let yields = view.is_lagging && state.predecessor.is_some() && !own.has_global_quorums;
+            let demoted = yields.then(|| VnodeSituation { has_quorum: false, ..own.clone() });
+            is_behind |= yields;
+            let (own, has_written) = (demoted.as_ref().unwrap_or(own), self.has_written);
+            let contest = Contest { view, own, has_written, peers: peers.collect() };
             let running = std::mem::take(&mut state.attempts);
             for goal in state.decide(&contest, vnode.index() >= known) {
                 let is_for_goal = |id: &u64| {
@@ -553,7 +562,7 @@ impl RegionHandover {
         RegionReport {
             has_written: self.has_written,
             is_recovering: view.is_recovering,
-            is_returning: view.is_returning,
+            is_behind,
             links: view.links.clone(),
             standings,
         }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  report    | 1 | flags u8 | links u16 | node u16 … | one standing per vnode … |
-//!  flags     1: has written    2: is recovering    4: is returning
+//!  flags     1: has written    2: is recovering    4: is behind
 //!  standing  bits 0 to 2: role    8: has a quorum    16: is the candidate    32: forwards
 //!            64: is merging
 //!  request   | 2 | id u64 | waits for requests u8 |
@@ -80,8 +80,8 @@ pub struct RegionReport {
     pub has_written: bool,
     /// Whether it is restoring lost data.
     pub is_recovering: bool,
-    /// Whether it was offline, and has not caught up since.
-    pub is_returning: bool,
+    /// Whether it was offline or behind a region that is gone, and has not caught up since.
+    pub is_behind: bool,
     /// The peers that it has links to.
     pub links: Vec<NodeId>,
     /// Indexed by vnode.
@@ -135,7 +135,7 @@ impl RegionMessage {
             RegionMessage::Report(ref report) => {
                 let flags = u8::from(report.has_written)
                     | u8::from(report.is_recovering) << 1
-                    | u8::from(report.is_returning) << 2;
+                    | u8::from(report.is_behind) << 2;
                 out.extend([1, flags]);
                 out.put_u16(report.links.len() as u16);
                 report.links.iter().for_each(|node| out.put_u16(node.0));
@@ -168,15 +168,14 @@ impl RegionMessage {
         Ok(match at.u8()? {
             1 => {
                 let (flags, count) = (at.u8()?, at.u16()?);
-                let [has_written, is_recovering, is_returning] =
-                    [1, 2, 4].map(|bit| flags & bit != 0);
+                let [has_written, is_recovering, is_behind] = [1, 2, 4].map(|bit| flags & bit != 0);
                 let links = (0..count).map(|_| at.u16().map(NodeId)).collect::<Result<_, _>>()?;
                 let standings = at.rest().iter().copied().map(VnodeStanding::decode);
                 let standings = standings.collect::<Result<_, _>>()?;
                 RegionMessage::Report(RegionReport {
                     has_written,
                     is_recovering,
-                    is_returning,
+                    is_behind,
                     links,
                     standings,
                 })
@@ -210,7 +209,7 @@ mod tests {
         let report = RegionMessage::Report(RegionReport {
             has_written: true,
             is_recovering: false,
-            is_returning: true,
+            is_behind: true,
             links,
             standings,
         });

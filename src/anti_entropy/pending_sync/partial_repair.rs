@@ -43,7 +43,7 @@ impl RepairStatus {
 
 impl PeerSync {
     /// The stream of a new process resumes with a gap too, but at its start.
-    fn has_dropped_writes(&self) -> bool {
+    pub(super) fn has_dropped_writes(&self) -> bool {
         self.is_linked() && self.gap.is_some_and(|after| after > 0)
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use crate::base::id::{NodeId, VnodeId};
 
-use super::{Effect, PendingSync, SyncSeq, schedule_sync};
+use super::{Effect, PeerSync, PendingSync, StreamState, SyncSeq, schedule_sync};
 
 impl PendingSync {
     /// The other replicas of `vnode` that are in this node's quorums.
@@ -77,6 +77,43 @@ impl PendingSync {
         let mut vnodes =
             vnodes.iter().filter(|vnode| self.quorums.remote.vnodes.contains_key(vnode));
         vnodes.all(|vnode| !state.pending.contains_key(vnode) || compared_at(vnode) >= since)
+    }
+
+    /// The replicas outside this node's region, each with its region.
+    fn remote_peers(&self) -> impl Iterator<Item = (u8, &PeerSync)> {
+        let regions = self.quorums.remote.peers.iter();
+        regions.filter_map(|(peer, &region)| Some((region, self.peers.get(peer)?)))
+    }
+
+    /// The link to `peer` is ending.
+    pub(super) fn record_left_backlog(&mut self, peer: NodeId) {
+        if let Some(state) = self.peers.get_mut(&peer) {
+            state.has_left_backlog |= self.quorums.remote.peers.contains_key(&peer)
+                && (state.has_dropped_writes() || state.stream == StreamState::CatchingUp);
+        }
+    }
+
+    /// A peer's death makes exchanges pending, and those with one complete replica bring its backlog.
+    pub(super) fn poll_left_backlogs(&mut self) {
+        let is_compared = |(_, state): (u8, &PeerSync)| {
+            state.stream == StreamState::CaughtUp
+                && state.can_coordinate()
+                && state.unsettling.is_empty()
+                && !state.compared_at.is_empty()
+        };
+        if self.remote_peers().any(is_compared) {
+            for state in self.peers.values_mut() {
+                state.has_left_backlog &= !matches!(state.stream, StreamState::DeclaredDead { .. });
+            }
+        }
+    }
+
+    /// Whether this node was behind a region that is gone, and can catch up from a third one.
+    pub fn lags_behind_third_region(&self) -> bool {
+        let linked = || self.remote_peers().filter(|(_, state)| state.is_linked());
+        let is_gone = |region| linked().all(|(other, _)| other != region);
+        self.remote_peers().any(|(region, state)| state.has_left_backlog && is_gone(region))
+            && linked().any(|(_, state)| state.can_coordinate() && !state.compared_at.is_empty())
     }
 
     /// `peer` has said whether it is quorum-eligible.

@@ -27,6 +27,7 @@ fn decide(handover: &mut RegionHandover, is_candidate: bool, roles: &[RegionRole
         is_eligible: true,
         is_recovering: false,
         is_returning: false,
+        is_lagging: false,
         now: MonotonicMs(0),
     };
     let situation = VnodeSituation {

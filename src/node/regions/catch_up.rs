@@ -79,7 +79,7 @@ impl CatchUp {
         let counts_as_lost = |links: &RegionLinks, node| {
             let is_in_third_region = matches!(kind, CatchUpKind::Handover { predecessor: Some(last) }
                 if region_of(node) != Some(last));
-            links.is_recovering(node) || links.is_returning(node) && is_in_third_region
+            links.is_recovering(node) || links.is_behind(node) && is_in_third_region
         };
         for (&node, stage) in &mut self.stages {
             let Some(peer) = cluster.routes.index(node) else { return false };

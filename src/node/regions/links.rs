@@ -22,7 +22,7 @@ pub(super) struct RegionLinks {
     replication: Arc<Replication>,
     ids: BTreeMap<NodeId, u64>,
     recovering: BTreeSet<NodeId>,
-    returning: BTreeSet<NodeId>,
+    behind: BTreeSet<NodeId>,
     /// For each peer, its count of the lost members' writes as of the last finished comparison.
     pub(super) compared_lost_writes: BTreeMap<NodeId, u64>,
     last_id: u64,
@@ -38,7 +38,7 @@ impl RegionLinks {
             replication,
             ids: BTreeMap::new(),
             recovering: BTreeSet::new(),
-            returning: BTreeSet::new(),
+            behind: BTreeSet::new(),
             compared_lost_writes: BTreeMap::new(),
             last_id: 0,
             started_at: None,
@@ -54,8 +54,8 @@ impl RegionLinks {
     pub(super) fn on_report(&mut self, peer: NodeId, report: &RegionReport) {
         self.recovering.remove(&peer);
         self.recovering.extend(report.is_recovering.then_some(peer));
-        self.returning.remove(&peer);
-        self.returning.extend(report.is_returning.then_some(peer));
+        self.behind.remove(&peer);
+        self.behind.extend(report.is_behind.then_some(peer));
         let id = self.next_id();
         self.ids.entry(peer).or_insert(id);
     }
@@ -73,8 +73,8 @@ impl RegionLinks {
         self.recovering.contains(&peer)
     }
 
-    pub(super) fn is_returning(&self, peer: NodeId) -> bool {
-        self.returning.contains(&peer)
+    pub(super) fn is_behind(&self, peer: NodeId) -> bool {
+        self.behind.contains(&peer)
     }
 
     pub(super) fn peers(&self) -> Vec<NodeId> {

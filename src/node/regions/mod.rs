@@ -49,6 +49,8 @@ struct RegionState {
     own_report: Option<RegionReport>,
     /// The version of the routing table at the last decision.
     routes_version: u64,
+    /// [`RegionView::is_lagging`] at that decision.
+    was_lagging: bool,
     /// Whether queued requests may have a route now.
     has_new_routes: bool,
     /// Whether a keyspace has `HOME any`.
@@ -76,6 +78,7 @@ impl RegionService {
             reports: BTreeMap::new(),
             own_report: None,
             routes_version: 0,
+            was_lagging: false,
             has_new_routes: false,
             has_shared_vnodes: false,
         };
@@ -118,6 +121,7 @@ impl RegionService {
         let state = &mut *self.state.lock();
         let has_reported_write = state.own_report.as_ref().is_some_and(|own| own.has_written);
         if state.routes_version != self.cluster.routes.version()
+            || state.was_lagging != self.is_lagging()
             || state.handover.is_contested()
             || !has_reported_write && self.has_written()
         {
@@ -145,6 +149,10 @@ impl RegionService {
         std::mem::take(&mut state.has_new_routes)
     }
 
+    fn is_lagging(&self) -> bool {
+        self.cluster.unsettled.read(|pending| pending.lags_behind_third_region())
+    }
+
     fn has_written(&self) -> bool {
         self.executor.metrics.deltas_sent.value() > 0
     }
@@ -155,7 +163,7 @@ impl RegionService {
         if state.own_report.is_none() && cluster.topology().scope_of(None).is_none() {
             return;
         }
-        state.routes_version = routes.version();
+        (state.routes_version, state.was_lagging) = (routes.version(), self.is_lagging());
         state.has_shared_vnodes = cluster.used_vnodes().any(|vnode| routes.is_home_any(vnode));
         state.reports.retain(|&peer, _| state.links.is_awaited(peer));
         let links = state.links.peers();
@@ -169,6 +177,7 @@ impl RegionService {
             is_eligible: cluster.is_quorum_eligible(&self.executor.engine),
             is_recovering: cluster.vnodes_recovering() > 0,
             is_returning: cluster.unsettled.read(|pending| pending.is_returning()),
+            is_lagging: state.was_lagging,
             now: cluster.monotonic_now(),
         };
         let is_supported = !cluster.peers().any(|peer| state.links.is_outdated(peer));

@@ -107,3 +107,27 @@ fn message_follows_its_write_while_the_link_to_the_coordinator_is_cut() {
         }
     });
 }
+
+/// `us` comes first, but has not caught up after a cut when the home dies.
+#[test]
+fn region_that_has_kept_up_succeeds_before_one_that_is_behind() {
+    simulate(|| {
+        let options = Options::new(9, 3, 1, 2).together().regions("eu eu eu us us us ap ap ap");
+        let args = "--vnodes 8 --exchange-interval 0 --stream-backlog-size 1mb --exchange-rate 1mb";
+        let cluster = &mut Cluster::with(options.args(args));
+        cluster.partition(&[4, 5, 6], &[1, 2, 3, 7, 8, 9]);
+        settle();
+        let ballast = String::from_iter((0..20_000).map(|_| fastrand::alphanumeric()));
+        run_each(cluster, 1, 0..1_000, &format!("SET lock:# {ballast}"));
+        settle();
+        cluster.heal();
+        thread::sleep(Duration::from_secs(4));
+        (1..=3).for_each(|node| cluster.kill(node));
+        let killed_at = Instant::now();
+        run(cluster, 8, "SET other 1");
+        assert!(killed_at.elapsed().as_secs() < 3, "{:?}", killed_at.elapsed());
+        for nth in 0..300 {
+            assert_eq!(run(cluster, 5, &format!("SETNX lock:{nth} 2")), Value::Integer(0));
+        }
+    });
+}
