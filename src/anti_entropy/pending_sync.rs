@@ -369,6 +369,20 @@ impl PendingSync {
         self.check_eligibility(out);
     }
 
+    /// A peer that was dead before a pause may have returned, coordinated and failed again unseen.
+    fn schedule_after_pause(&mut self, out: &mut Vec<Effect>) {
+        for state in self.peers.values_mut() {
+            if let StreamState::DeclaredDead { unresolved } = &mut state.stream {
+                *unresolved = true;
+            }
+        }
+        let linked = self.peers.iter().filter(|(_, state)| state.is_linked());
+        for peer in Vec::from_iter(linked.map(|(&peer, _)| peer)) {
+            self.schedule_for_dead_peers(peer);
+        }
+        self.start_pending_exchanges(out);
+    }
+
     /// This node may have lost data; `lost` says how much for each vnode. Earlier and running
     /// exchanges do not restore it.
     pub fn on_data_loss(
@@ -407,7 +421,9 @@ impl PendingSync {
 
     /// Advances the timers.
     pub fn on_tick(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) {
-        self.ineligible_until = self.ineligible_until.filter(|until| now < *until);
+        if self.ineligible_until.take_if(|until| *until <= now).is_some() {
+            self.schedule_after_pause(out);
+        }
         self.recovery.on_tick(now);
         self.poll_left_backlogs();
         self.poll_remote_repair(out);

@@ -53,7 +53,8 @@ impl PendingSync {
         // as soon as its stream has caught up.
         let is_open = stream == Some(StreamState::DeclaredDead { unresolved: true });
         let may_lack_in = |vnode: VnodeId| {
-            let is_ignored_author = is_back && self.quorums.remote.contains(vnode, lost);
+            let is_remote = self.quorums.remote.contains(vnode, lost);
+            let is_ignored_author = is_back && is_remote;
             let has_last_writes = |state: &PeerSync| {
                 !is_ignored_author && state.last_writes_of(vnode).is_some_and(|it| it.has_arrived)
             };
@@ -61,9 +62,10 @@ impl PendingSync {
                 let others = self.local_replicas(vnode).filter(|&peer| peer != lost || is_back);
                 others.filter_map(|peer| self.peers.get(&peer)).filter(|state| state.is_linked())
             };
-            let only_forwards = self.is_behind()
-                && !self.moving.contains_key(&vnode)
-                && linked().any(|state| state.can_coordinate() && state.delivered_at.is_some());
+            let only_forwards = self.is_returning && is_remote
+                || self.is_behind()
+                    && !self.moving.contains_key(&vnode)
+                    && linked().any(|state| state.can_coordinate() && state.delivered_at.is_some());
             !only_forwards
                 && linked().any(|state| {
                     state.unsettling.contains_key(&vnode) && !has_last_writes(state)

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use rustix::process::Signal;
+
 use crate::platform::{Instant, thread};
 use crate::simulation::seeds::simulate;
 use crate::support::client::Value;
@@ -91,5 +93,23 @@ fn counter_does_not_start_again_while_its_replicas_catch_up() {
         thread::sleep(Duration::from_secs(2));
         cluster.kill(3);
         assert_eq!(run(cluster, 4, "INCR counter"), Value::Integer(1001));
+    });
+}
+
+/// Neither n1 nor n2 ever sees the other run again.
+#[test]
+fn thawed_coordinator_knows_the_writes_of_one_that_it_still_believes_dead() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        slow_down_links();
+        cluster.signal(1, Signal::STOP);
+        settle();
+        for (count, [running, frozen]) in (1..).zip([[2, 1], [1, 2], [2, 1]]) {
+            assert_eq!(run(cluster, running, "INCR counter"), Value::Integer(count));
+            settle();
+            cluster.signal(running, Signal::STOP);
+            cluster.signal(frozen, Signal::CONT);
+        }
+        cluster.signal(2, Signal::CONT);
     });
 }
