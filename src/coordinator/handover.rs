@@ -183,6 +183,14 @@ impl Failover {
         self.is_catching_up() && self.catch_up_deadline.is_some_and(is_late)
     }
 
+    /// Acknowledged writes may be on their way, so a slow catch-up does not time out.
+    pub fn prolong(&mut self, now: MonotonicMs) {
+        if self.is_slow(now) {
+            self.catch_up_deadline =
+                Some(MonotonicMs(now.0 + CATCH_UP_TIMEOUT_MS - CATCH_UP_USUAL_MS));
+        }
+    }
+
     /// The catch-up has finished.
     pub fn on_caught_up(&mut self) {
         self.catch_up_deadline = None;

@@ -108,6 +108,12 @@ impl PendingSync {
         requests
     }
 
+    /// Whether requests are open at a `peer` that has counted toward W.
+    pub fn awaits_acknowledged_writes(&self, peer: NodeId) -> bool {
+        let state = self.peers.get(&peer).filter(|state| state.can_coordinate());
+        state.is_some_and(|state| state.awaiting_last_writes().next().is_some())
+    }
+
     /// `peer` has sent all entries for the request with this number.
     pub fn on_last_writes(&mut self, peer: NodeId, vnode: VnodeId, number: u32) {
         let request = self.peers.get_mut(&peer).and_then(|state| state.last_writes.get_mut(&vnode));

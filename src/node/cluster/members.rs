@@ -372,6 +372,13 @@ impl Cluster {
         })
     }
 
+    /// Keeps those failovers from timing out.
+    pub(in crate::node) fn prolong_slow_failovers(&self) {
+        for lost in self.peers() {
+            self.members.entries[usize::from(lost)].lock().succession.prolong(self.monotonic_now());
+        }
+    }
+
     /// After an exchange, checks whether lost members can now be replaced.
     pub(in crate::node) fn on_exchange_finished(&self) {
         let is_awaited =

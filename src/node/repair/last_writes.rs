@@ -24,10 +24,13 @@ pub(in crate::node) fn request_last_writes(repair: &RepairService) {
         let can_ask =
             replication.supports(peer, Capability::MultiKey) && replication.can_exchange(peer);
         let Some(link) = replication.outbox(peer).filter(|_| can_ask) else { continue };
-        let mut requests = Vec::new();
+        let (node, mut requests) = (cluster.routes.node(peer), Vec::new());
         repair.update_pending_sync_for(0..0, |pending, _| {
-            requests = pending.request_last_writes(cluster.routes.node(peer));
+            requests = pending.request_last_writes(node);
         });
+        if cluster.unsettled.read(|pending| pending.awaits_acknowledged_writes(node)) {
+            cluster.prolong_slow_failovers();
+        }
         for LastWritesRequest { vnode, number, mut ignored_authors } in requests {
             ignored_authors.push(cluster.id());
             let (known, mut bytes) = (repair.known_writes_of(vnode), Vec::new());

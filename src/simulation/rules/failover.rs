@@ -113,3 +113,20 @@ fn thawed_coordinator_knows_the_writes_of_one_that_it_still_believes_dead() {
         cluster.signal(2, Signal::CONT);
     });
 }
+
+/// Only n3 has acknowledged the last writes, and takes over ten seconds to pass them on.
+#[test]
+fn successor_awaits_acknowledged_writes_however_long_they_take() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "--exchange-rate 1mb");
+        let ballast = String::from_iter((0..100_000).map(|_| fastrand::alphanumeric()));
+        cluster.stall(&[1], &[2]);
+        run_each(cluster, 1, 0..120, &format!("SET lock:# {ballast}"));
+        cluster.partition(&[1], &[2]);
+        cluster.kill(1);
+        cluster.heal();
+        for nth in 0..120 {
+            assert_eq!(run(cluster, 2, &format!("SETNX lock:{nth} 2")), Value::Integer(0));
+        }
+    });
+}
