@@ -348,8 +348,8 @@ impl<'a> Follower<'a> {
         }
         if !self.target.is_empty()? {
             return Err(io::Error::other(format!(
-                "the cluster has keys that are not from the move in {}; run FLUSHALL to replace \
-                 them",
+                "the cluster has keys but not the mark of the move in {}, so they may be a client's; \
+                 run FLUSHALL to replace them",
                 self.spool.path().display()
             )));
         }
