@@ -170,8 +170,8 @@ struct PeerSync {
     last_compared: Option<VnodeId>,
     /// Whether it is in another region, and the pending exchanges are for a dropped backlog.
     is_link_overloaded: bool,
-    /// Whether it is in another region, its link has ended with writes left to fetch, and no other
-    /// replica outside this region has been compared since.
+    /// Whether its link has ended with writes left to fetch. For a remote peer, that holds until
+    /// another replica outside this region has been compared.
     has_left_backlog: bool,
     /// When it last turned out that the streams from its region have left out writes.
     missed_at: SyncSeq,
@@ -448,7 +448,10 @@ impl PendingSync {
     /// The link to `peer` is gone.
     pub fn on_link_lost(&mut self, peer: NodeId, now: MonotonicMs) {
         self.recovery.on_unlinked(peer, now);
-        self.record_left_backlog(peer);
+        if let Some(state) = self.peers.get_mut(&peer) {
+            state.has_left_backlog |=
+                state.has_dropped_writes() || state.stream == StreamState::CatchingUp;
+        }
         self.set_stream(peer, StreamState::Disconnected);
         self.on_undelivered(peer);
         self.interrupt_repair(peer);

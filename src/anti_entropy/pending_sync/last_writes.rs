@@ -78,7 +78,23 @@ impl PendingSync {
             _ => false,
         };
         let mut shared = self.other_replicas.iter().filter(|(_, others)| others.contains(&lost));
-        may_send || shared.any(|(&vnode, _)| may_lack_in(vnode))
+        may_send || self.awaits_hints_of(lost) || shared.any(|(&vnode, _)| may_lack_in(vnode))
+    }
+
+    /// Whether `lost` has failed before this node had caught up with it, and fallback replicas may
+    /// have acknowledged the rest.
+    fn awaits_hints_of(&self, lost: NodeId) -> bool {
+        let is_ahead = |state: &PeerSync| state.has_left_backlog || state.gap.is_some();
+        !self.quorums.remote.peers.contains_key(&lost)
+            && self.peers.get(&lost).is_some_and(is_ahead)
+            && self.is_receiving_hints()
+    }
+
+    /// Whether a linked peer has hints that this node can take.
+    fn is_receiving_hints(&self) -> bool {
+        self.recovery.is_eligible()
+            && !self.wal_unwritable
+            && self.peers.values().any(|state| state.is_linked() && state.repair_status.has_hints)
     }
 
     /// Whether this node leaves coordination to others until no vnode is unsettled.
@@ -108,10 +124,11 @@ impl PendingSync {
         requests
     }
 
-    /// Whether requests are open at a `peer` that has counted toward W.
+    /// Whether requests are open at a `peer` that has counted toward W, or hints are arriving.
     pub fn awaits_acknowledged_writes(&self, peer: NodeId) -> bool {
         let state = self.peers.get(&peer).filter(|state| state.can_coordinate());
         state.is_some_and(|state| state.awaiting_last_writes().next().is_some())
+            || self.is_receiving_hints()
     }
 
     /// `peer` has sent all entries for the request with this number.

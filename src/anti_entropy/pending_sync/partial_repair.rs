@@ -33,6 +33,8 @@ pub struct RepairStatus {
     pub is_far_behind: bool,
     /// It may have a part of a transaction that another region could not resend.
     pub has_remote_parts: bool,
+    /// It has hints that the recipient has not acknowledged.
+    pub has_hints: bool,
 }
 
 impl RepairStatus {
@@ -154,6 +156,7 @@ impl PendingSync {
             has_sole_copies,
             is_far_behind: self.is_far_behind,
             has_remote_parts: self.has_remote_parts(),
+            has_hints: false,
         }
     }
 

@@ -85,14 +85,6 @@ impl PendingSync {
         regions.filter_map(|(peer, &region)| Some((region, self.peers.get(peer)?)))
     }
 
-    /// The link to `peer` is ending.
-    pub(super) fn record_left_backlog(&mut self, peer: NodeId) {
-        if let Some(state) = self.peers.get_mut(&peer) {
-            state.has_left_backlog |= self.quorums.remote.peers.contains_key(&peer)
-                && (state.has_dropped_writes() || state.stream == StreamState::CatchingUp);
-        }
-    }
-
     /// A peer's death makes exchanges pending, and those with one complete replica bring its backlog.
     pub(super) fn poll_left_backlogs(&mut self) {
         let is_compared = |(_, state): (u8, &PeerSync)| {
@@ -102,7 +94,8 @@ impl PendingSync {
                 && !state.compared_at.is_empty()
         };
         if self.remote_peers().any(is_compared) {
-            for state in self.peers.values_mut() {
+            let remote = &self.quorums.remote.peers;
+            for (_, state) in self.peers.iter_mut().filter(|(peer, _)| remote.contains_key(peer)) {
                 state.has_left_backlog &= !matches!(state.stream, StreamState::DeclaredDead { .. });
             }
         }

@@ -32,6 +32,10 @@ const REFILLING: u8 = 32;
 const SOLE_COPIES: u8 = 64;
 const FAR_BEHIND: u8 = 128;
 
+/// The flags in the last byte.
+const REMOTE_PARTS: u8 = 1;
+const HINTS: u8 = 2;
+
 /// A gap of this many milliseconds between gossip ticks means that the process was paused. Peers
 /// declare a node dead only after more than twice that.
 const PAUSE_THRESHOLD_MS: u64 = 500;
@@ -95,12 +99,13 @@ impl StatusMessage {
         ]);
         status[6..14].copy_from_slice(&self.applied_epoch.0.to_le_bytes());
         status[14..22].copy_from_slice(&self.fenced.0.to_le_bytes());
-        status[22] = self.repair.has_remote_parts.into();
+        status[22] = (u8::from(self.repair.has_remote_parts) * REMOTE_PARTS)
+            | (u8::from(self.repair.has_hints) * HINTS);
         status
     }
 
     pub(in crate::node) fn decode(body: &[u8]) -> StatusMessage {
-        let handover = body.get(2).copied().unwrap_or_default();
+        let [handover, last] = [2, 22].map(|at| body.get(at).copied().unwrap_or_default());
         let belief = match body.get(3) {
             Some(1) => Some(DeathVote::Dead),
             Some(2) => Some(DeathVote::DeadAck),
@@ -121,7 +126,8 @@ impl StatusMessage {
                 is_refilling: handover & REFILLING != 0,
                 has_sole_copies: handover & SOLE_COPIES != 0,
                 is_far_behind: handover & FAR_BEHIND != 0,
-                has_remote_parts: body.get(22) == Some(&1),
+                has_remote_parts: last & REMOTE_PARTS != 0,
+                has_hints: last & HINTS != 0,
             },
             step_back: handover & STEP_BACK != 0,
             stepped_back: handover & STEPPED_BACK != 0,
@@ -152,6 +158,8 @@ pub(in crate::node) struct HandoverState {
     supports_handover: [AtomicBool; MEMBERS_MAX],
     /// Peers that are waiting for this node to step back.
     awaits_step_back: [AtomicBool; MEMBERS_MAX],
+    /// Peers that have not acknowledged all of their hints.
+    is_owed_hints: [AtomicBool; MEMBERS_MAX],
     /// What the last status message for each peer has said.
     sent_repair_status: Mutex<[RepairStatus; MEMBERS_MAX]>,
 }
@@ -167,6 +175,7 @@ impl HandoverState {
             shutdown_phase: AtomicU8::new(RUNNING),
             supports_handover: none(),
             awaits_step_back: none(),
+            is_owed_hints: none(),
             sent_repair_status: Mutex::new([RepairStatus::default(); MEMBERS_MAX]),
         }
     }
@@ -370,15 +379,26 @@ impl Cluster {
         RepairStatus { is_far_behind: self.is_far_behind(self.routes.me()), ..status }
     }
 
-    /// The repair status in the last status message for `peer`.
-    pub(in crate::node) fn sent_repair_status(&self, peer: MemberIndex) -> RepairStatus {
+    /// Records whether this node has hints that `peer` has not acknowledged.
+    pub(in crate::node) fn set_owed_hints(&self, peer: MemberIndex, is_owed: bool) {
+        self.handover.is_owed_hints[usize::from(peer)].store(is_owed, Ordering::Release);
+    }
+
+    fn with_hints_for(&self, peer: MemberIndex, status: RepairStatus) -> RepairStatus {
+        let has_hints = self.handover.is_owed_hints[usize::from(peer)].load(Ordering::Acquire);
+        RepairStatus { has_hints, ..status }
+    }
+
+    /// Whether the last status message for `peer` had this repair status.
+    pub(in crate::node) fn has_announced(&self, peer: MemberIndex, status: RepairStatus) -> bool {
         self.handover.sent_repair_status.lock()[usize::from(peer)]
+            == self.with_hints_for(peer, status)
     }
 
     /// Builds this node's status message for `peer`.
     pub(in crate::node) fn status_for(&self, peer: MemberIndex, engine: &Engine) -> StatusMessage {
         let is_silent = self.handover.shutdown_phase.load(Ordering::Acquire) == DRAINING;
-        let repair = self.repair_status(engine);
+        let repair = self.with_hints_for(peer, self.repair_status(engine));
         self.handover.sent_repair_status.lock()[usize::from(peer)] = repair;
         StatusMessage {
             is_eligible: self.is_quorum_eligible(engine) || is_silent,
@@ -400,7 +420,7 @@ mod tests {
 
     #[test]
     fn status_round_trips_and_decodes_older_formats() {
-        for bits in 0..2_048u16 {
+        for bits in 0..4_096u16 {
             let [is_eligible, is_full, step_back, stepped_back, is_log_failing] =
                 [1, 2, 4, 8, 16].map(|bit| bits & bit != 0);
             for belief in [DeathVote::Dead, DeathVote::DeadAck, DeathVote::Alive] {
@@ -417,6 +437,7 @@ mod tests {
                         has_sole_copies: bits & 256 != 0,
                         is_far_behind: bits & 512 != 0,
                         has_remote_parts: bits & 1_024 != 0,
+                        has_hints: bits & 2_048 != 0,
                     },
                     step_back,
                     stepped_back,
@@ -426,7 +447,8 @@ mod tests {
                 };
                 assert_eq!(StatusMessage::decode(&status.encode()), status);
                 let none = Epoch(0);
-                let repair = RepairStatus { has_remote_parts: false, ..status.repair };
+                let repair =
+                    RepairStatus { has_remote_parts: false, has_hints: false, ..status.repair };
                 let earlier = StatusMessage { repair, applied_epoch: none, fenced: none, ..status };
                 assert_eq!(StatusMessage::decode(&status.encode()[..6]), earlier);
                 let before = StatusMessage {

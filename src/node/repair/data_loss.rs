@@ -88,8 +88,7 @@ impl RepairService {
     /// Sends this node's repair status to the peers that were last sent another.
     pub(super) fn announce_repair_status(&self) {
         let status = self.cluster.repair_status(&self.engine);
-        for peer in self.cluster.peers().filter(|&it| self.cluster.sent_repair_status(it) != status)
-        {
+        for peer in self.cluster.peers().filter(|&it| !self.cluster.has_announced(it, status)) {
             self.replication.send_status(peer, &self.engine);
         }
     }

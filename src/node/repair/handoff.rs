@@ -154,7 +154,9 @@ impl RepairService {
         }
         for peer in self.cluster.peers() {
             let counts = self.cluster.routes.reachability(peer).is_quorum_eligible();
-            machine.set_reachable(self.cluster.routes.node(peer), counts, now);
+            let node = self.cluster.routes.node(peer);
+            machine.set_reachable(node, counts, now);
+            self.cluster.set_owed_hints(peer, machine.hints_for(node).0 > 0);
         }
         let (keys, bytes) = machine.stored();
         let before = self.metrics.hints_keys.value();

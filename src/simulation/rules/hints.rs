@@ -5,7 +5,7 @@ use crate::support::client::Value;
 use crate::support::cluster::Cluster;
 use crate::support::poll::until;
 
-use super::{EVENTUAL, WITHIN, drop_backlogs, run, settle, start};
+use super::{EVENTUAL, WITHIN, drop_backlogs, run, run_each, settle, start};
 
 /// Beside them, n4 and n5 are fallback replicas.
 const REPLICAS: [usize; 3] = [1, 2, 3];
@@ -49,6 +49,24 @@ fn second_increment_on_a_fallback_keeps_the_first() {
             cluster.await_all();
             await_hints(cluster, "0");
             assert_eq!(run(cluster, 1, "GET counter"), Value::bulk(count));
+        }
+    });
+}
+
+/// n1 dies while it repairs the other replicas. Only fallback replicas have the rest.
+#[test]
+fn successor_that_was_catching_up_awaits_its_hints() {
+    simulate(|| {
+        let cluster = &mut start(5, EVENTUAL, "--stream-backlog-size 1mb --exchange-rate 1mb");
+        [2, 3].into_iter().for_each(|node| cluster.kill(node));
+        let ballast = String::from_iter((0..20_000).map(|_| fastrand::alphanumeric()));
+        run_each(cluster, 1, 0..200, &format!("SET lock:# {ballast}"));
+        [4, 5].into_iter().for_each(|node| cluster.throttle(node, 500_000));
+        [2, 3].into_iter().for_each(|node| cluster.launch(node));
+        [2, 3].into_iter().for_each(|node| drop(run(cluster, node, "EXISTS lock:0")));
+        cluster.kill(1);
+        for nth in 0..200 {
+            assert_eq!(run(cluster, 2, &format!("SETNX lock:{nth} 2")), Value::Integer(0));
         }
     });
 }
