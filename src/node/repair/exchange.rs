@@ -10,10 +10,9 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::sync::Notify;
 use tracing::{debug, warn};
 
 use crate::anti_entropy::cpu_budget::CpuBudget;
@@ -45,6 +44,7 @@ use crate::storage::store::vnode_read::VnodeRead;
 
 use super::RepairService;
 use super::commands::{DivergenceCheck, Repair};
+use super::exchange_mailbox::ExchangeMailbox;
 use super::held_entries::{HeldEntries, HeldOutput, HeldStep};
 use super::last_writes::find_last_writes;
 use super::transfer::{EntryCost, EntryTransfer, ExchangeWork};
@@ -68,58 +68,6 @@ const LOCK_TIMEOUTS: ExchangeLockTimeouts =
 /// Maximum concurrent exchanges per peer, and as many dry runs. Most are waiting for a reply,
 /// whatever the link's latency.
 const EXCHANGES_AT_ONCE: usize = 16;
-
-/// The input queue of one peer's exchange task, and the times of its last activity.
-#[derive(Debug, Default)]
-pub(in crate::node) struct ExchangeMailbox {
-    messages: Mutex<VecDeque<(VnodeId, Message)>>,
-    dry_runs: Mutex<VecDeque<(VnodeId, Arc<DivergenceCheck>)>>,
-    /// The ids and keys of the peer's requests for whole entries.
-    entry_requests: Mutex<VecDeque<(u64, Vec<u8>)>>,
-    link_lost: AtomicBool,
-    /// Whether the task has been spawned.
-    has_task: AtomicBool,
-    /// Monotonic time of the last message or entry.
-    last_received: AtomicU64,
-    /// When an exchange last completed; 0: never.
-    last_completed: AtomicU64,
-    wake: Notify,
-}
-
-impl ExchangeMailbox {
-    fn post(&self, vnode: VnodeId, message: Message) {
-        self.messages.lock().push_back((vnode, message));
-        self.wake.notify_one();
-    }
-
-    /// Queues the peer's request for the entry of `key`.
-    pub(in crate::node) fn post_entry_request(&self, id: u64, key: &[u8]) {
-        self.entry_requests.lock().push_back((id, key.to_vec()));
-        self.wake.notify_one();
-    }
-
-    pub(super) fn has_entry_requests(&self) -> bool {
-        !self.entry_requests.lock().is_empty()
-    }
-
-    /// Queues a dry-run comparison of `vnode`. The link may close before it finishes.
-    pub(in crate::node) fn queue_dry_run(&self, vnode: VnodeId, dry_run: Arc<DivergenceCheck>) {
-        self.dry_runs.lock().push_back((vnode, dry_run));
-        self.wake.notify_one();
-    }
-
-    /// Signals that the link has closed, and drops the messages that came over it.
-    pub(super) fn link_lost(&self) {
-        self.messages.lock().clear();
-        self.entry_requests.lock().clear();
-        self.link_lost.store(true, Ordering::Release);
-        self.wake.notify_one();
-    }
-
-    pub(in crate::node) fn wake(&self) {
-        self.wake.notify_one();
-    }
-}
 
 /// State shared by all exchanges of this node.
 #[derive(Debug)]

@@ -6,6 +6,7 @@ pub(super) mod check_reply;
 pub(super) mod commands;
 pub mod data_loss;
 pub(super) mod exchange;
+mod exchange_mailbox;
 pub(super) mod expiry;
 pub mod gc_watermark;
 pub(super) mod handoff;
