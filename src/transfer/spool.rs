@@ -333,7 +333,7 @@ mod tests {
 
     #[test]
     fn checkpoint_keeps_its_format() {
-        let text = r#"{"copy":2,"format":1,"gaps":true,"held":[true,false],"owner":"o","phase":1,"scopes":7,"shards":[{"db":3,"id":"i","marker":[5,8,1],"offset":9,"slots":[[0,16383]]}],"source":"h:1"}"#;
+        let text = r#"{"copy":2,"format":1,"gaps":true,"held":[true,false],"marked":16,"owner":"o","phase":1,"scopes":7,"shards":[{"db":3,"id":"i","marker":[5,8,1],"offset":9,"slots":[[0,16383]]}],"source":"h:1"}"#;
         let checkpoint = FollowCheckpoint::parse(text.as_bytes()).unwrap();
         assert_eq!(checkpoint.to_json().to_string(), text);
     }

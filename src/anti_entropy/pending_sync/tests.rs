@@ -194,7 +194,10 @@ fn returning_node_is_eligible_after_meeting_a_peer_and_syncing() {
         [Effect::EligibilityChanged]
     );
     assert!(node.apply(|sync, out| sync.on_tick(MonotonicMs(T.0 + 99), out)).is_empty());
-    assert_eq!(node.apply(|sync, out| sync.on_tick(until, out)), [Effect::EligibilityChanged]);
+    assert_eq!(node.apply(|sync, out| sync.on_tick(until, out)), [Effect::StartExchange(P)]);
+    assert!(!node.sync.is_quorum_eligible(), "Q may have served during the pause");
+    let started_at = node.sync.seq();
+    assert!(node.finish_exchange(BOTH, P, started_at, false).contains(&Effect::EligibilityChanged));
 
     let mut alone = Fixture::new();
     alone.apply(|sync, out| sync.on_start(&past, T, out));
