@@ -45,7 +45,7 @@ pub const STEP_DOWN_TIMEOUT_MS: u64 = 10_000;
 const FENCE_TIMEOUT_MS: u64 = 1_000;
 
 /// How long to wait for the catch-up exchange, which may have more to repair than the failed node's
-/// last writes.
+/// last writes. It does not run out while [acknowledged ones arrive](Failover::prolong).
 const CATCH_UP_TIMEOUT_MS: u64 = 5_000;
 
 /// Replicas that were in step have compared within this time.

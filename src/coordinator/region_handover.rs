@@ -258,7 +258,7 @@ impl<'a> Contest<'a> {
             Sharing => true,
             Serving => {
                 // A home that has written nothing since its restart has only been late to connect.
-                // Nor has any region that has written nothing a side of a cut to keep.
+                // Any other such region has no writes that its clients could miss.
                 let is_in_charge = |rival: &PeerStanding<'_>| {
                     rival.standing.has_quorum
                         && (!has_quorum

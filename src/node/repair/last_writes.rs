@@ -14,7 +14,7 @@ use crate::storage::store::Store;
 
 use super::RepairService;
 
-/// Sends the requests that are due. Call on every tick.
+/// Sends the requests that are due, and keeps the failovers that need them open. Call on every tick.
 pub(in crate::node) fn request_last_writes(repair: &RepairService) {
     let RepairService { cluster, replication, .. } = repair;
     if !cluster.has_slow_failover() {
