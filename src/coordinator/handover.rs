@@ -185,10 +185,7 @@ impl Failover {
 
     /// Acknowledged writes may be on their way, so a slow catch-up does not time out.
     pub fn prolong(&mut self, now: MonotonicMs) {
-        if self.is_slow(now) {
-            self.catch_up_deadline =
-                Some(MonotonicMs(now.0 + CATCH_UP_TIMEOUT_MS - CATCH_UP_USUAL_MS));
-        }
+        self.catch_up_deadline = Some(MonotonicMs(now.0 + CATCH_UP_TIMEOUT_MS - CATCH_UP_USUAL_MS));
     }
 
     /// The catch-up has finished.

@@ -258,6 +258,8 @@ struct HandoffPeer {
     is_up: bool,
     /// How much it may be sent now.
     allowance: usize,
+    /// Since when every hint for it has failed.
+    failing_since: Option<MonotonicMs>,
 }
 
 /// The last scanned page, and each replica's progress through it.
@@ -331,6 +333,7 @@ impl HintedHandoff {
     /// Sets whether `node` is reachable and quorum-eligible.
     pub fn set_reachable(&mut self, node: NodeId, up: bool, now: MonotonicMs) {
         let peer = self.peers.entry(node).or_default();
+        peer.failing_since = peer.failing_since.filter(|_| up && peer.is_up);
         match (std::mem::replace(&mut peer.is_up, up), up) {
             (false, true) => self.vnodes.values_mut().for_each(|hints| hints.is_dirty = true),
             (true, false) => self.on_link_lost(node, now),
@@ -496,6 +499,8 @@ impl HintedHandoff {
             return;
         }
         progress.in_flight &= !bit;
+        let peer = self.peers.entry(from).or_default();
+        peer.failing_since = (!is_stored).then(|| peer.failing_since.unwrap_or(now));
         if !is_stored {
             // Retry with the next scan rather than at once.
             hints.is_dirty = true;
@@ -520,6 +525,14 @@ impl HintedHandoff {
             sum.bytes += hints.stored.bytes.saturating_sub(hints.acked_totals[position].bytes);
         }
         (sum.keys, sum.bytes)
+    }
+
+    /// Whether `node` can expect more hints. Those that keep failing, such as an unreadable one,
+    /// are not worth waiting for.
+    pub fn is_delivering_to(&self, node: NodeId, now: MonotonicMs) -> bool {
+        let failing_since = self.peers.get(&node).and_then(|peer| peer.failing_since);
+        failing_since.is_none_or(|since| now.since(since) < self.options.retry_after_ms)
+            && self.hints_for(node).0 > 0
     }
 
     /// Whether the hints have reached the limit of `max` bytes. If the node `was_full` full, they

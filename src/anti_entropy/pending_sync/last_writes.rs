@@ -48,6 +48,28 @@ impl PendingSync {
     /// Whether other replicas may have writes of `lost` that this node needs as a successor, or more
     /// of them may still arrive. If that node `is_back`, only the writes that it began earlier matter.
     pub fn may_lack_writes_of(&self, lost: NodeId, is_back: bool) -> bool {
+        let may_send = match self.peers.get(&lost).map(|state| state.stream) {
+            Some(StreamState::CatchingUp) => true,
+            Some(StreamState::CaughtUp) => !is_back,
+            _ => false,
+        };
+        may_send || self.awaits_writes_of(lost, is_back, |_| true)
+    }
+
+    /// Whether this node could take over, and those writes may be at a peer that counts toward W.
+    /// Any other peer has failed too, and may never deliver them.
+    pub fn awaits_acknowledged_writes(&self, lost: NodeId, is_back: bool) -> bool {
+        self.is_quorum_eligible()
+            && !self.wal_unwritable
+            && self.awaits_writes_of(lost, is_back, |state| state.is_eligible)
+    }
+
+    fn awaits_writes_of(
+        &self,
+        lost: NodeId,
+        is_back: bool,
+        is_source: fn(&PeerSync) -> bool,
+    ) -> bool {
         let stream = self.peers.get(&lost).map(|state| state.stream);
         // A peer that was disconnected when `lost` was declared dead gets a pending exchange
         // as soon as its stream has caught up.
@@ -67,18 +89,13 @@ impl PendingSync {
                     && !self.moving.contains_key(&vnode)
                     && linked().any(|state| state.can_coordinate() && state.delivered_at.is_some());
             !only_forwards
-                && linked().any(|state| {
+                && linked().filter(|state| is_source(state)).any(|state| {
                     state.unsettling.contains_key(&vnode) && !has_last_writes(state)
                         || is_open && state.stream == StreamState::CatchingUp
                 })
         };
-        let may_send = match stream {
-            Some(StreamState::CatchingUp) => true,
-            Some(StreamState::CaughtUp) => !is_back,
-            _ => false,
-        };
         let mut shared = self.other_replicas.iter().filter(|(_, others)| others.contains(&lost));
-        may_send || self.awaits_hints_of(lost) || shared.any(|(&vnode, _)| may_lack_in(vnode))
+        self.awaits_hints_of(lost) || shared.any(|(&vnode, _)| may_lack_in(vnode))
     }
 
     /// Whether `lost` has failed before this node had caught up with it, and fallback replicas may
@@ -122,13 +139,6 @@ impl PendingSync {
         }
         self.peers.entry(peer).and_modify(|state| state.last_writes.extend(requested));
         requests
-    }
-
-    /// Whether requests are open at a `peer` that has counted toward W, or hints are arriving.
-    pub fn awaits_acknowledged_writes(&self, peer: NodeId) -> bool {
-        let state = self.peers.get(&peer).filter(|state| state.can_coordinate());
-        state.is_some_and(|state| state.awaiting_last_writes().next().is_some())
-            || self.is_receiving_hints()
     }
 
     /// `peer` has sent all entries for the request with this number.

@@ -80,7 +80,7 @@ impl PendingSync {
     }
 
     /// The replicas outside this node's region, each with its region.
-    fn remote_peers(&self) -> impl Iterator<Item = (u8, &PeerSync)> {
+    pub(super) fn remote_peers(&self) -> impl Iterator<Item = (u8, &PeerSync)> {
         let regions = self.quorums.remote.peers.iter();
         regions.filter_map(|(peer, &region)| Some((region, self.peers.get(peer)?)))
     }

@@ -78,8 +78,7 @@ impl PendingSync {
     /// A replica in this region has begun such a repair, and its exchanges pass the keys on. With a
     /// link of its own, this node learns from the other region whether it lacks anything.
     pub(super) fn on_neighbour_repair(&mut self) {
-        let mut remote = self.quorums.remote.peers.keys().filter_map(|peer| self.peers.get(peer));
-        if !self.has_remote_parts() && !remote.any(PeerSync::is_linked) {
+        if !self.has_remote_parts() && !self.remote_peers().any(|(_, state)| state.is_linked()) {
             self.await_regions(|_| true, RemoteRepair::Inherited);
         }
     }

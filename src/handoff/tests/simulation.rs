@@ -541,3 +541,14 @@ fn batches_are_bounded() {
         forgotten += some.len();
     }
 }
+
+#[test]
+fn hint_that_keeps_failing_is_kept_but_not_awaited() {
+    let (mut machine, found, node) = (with_hints(1, &[0]), hint_page(1), NodeId(0));
+    for (now, is_awaited) in [(1_000, true), (4_000, true), (7_000, false)] {
+        assert_eq!(scan(&mut machine, &found, now).len(), 1);
+        machine.on_ack(VNODE, (0, digest(0)), node, false, MonotonicMs(now));
+        assert_eq!(machine.is_delivering_to(node, MonotonicMs(now)), is_awaited);
+    }
+    assert_eq!(machine.hints_for(node).0, 1);
+}

@@ -271,6 +271,12 @@ impl Cluster {
         } else if before != PeerStatus::Up && status == PeerStatus::Up {
             entry.succession.end();
         }
+        let (node, is_back) = (self.routes.node(peer), status == PeerStatus::Returning);
+        if entry.succession.is_slow(now)
+            && self.unsettled.read(|pending| pending.awaits_acknowledged_writes(node, is_back))
+        {
+            entry.succession.prolong(now);
+        }
         entry.succession.on_tick(now);
         self.check_succession_synced(peer, &mut entry);
         self.publish_reachability(peer, &entry);
@@ -278,7 +284,6 @@ impl Cluster {
         if status == before {
             return None;
         }
-        let node = self.routes.node(peer);
         info!(peer = %node, standing = ?status, "peer status changed");
         Some((status, linked))
     }
@@ -370,13 +375,6 @@ impl Cluster {
                     .succession
                     .is_slow(self.monotonic_now())
         })
-    }
-
-    /// Keeps those failovers from timing out.
-    pub(in crate::node) fn prolong_slow_failovers(&self) {
-        for lost in self.peers() {
-            self.members.entries[usize::from(lost)].lock().succession.prolong(self.monotonic_now());
-        }
     }
 
     /// After an exchange, checks whether lost members can now be replaced.

@@ -156,7 +156,7 @@ impl RepairService {
             let counts = self.cluster.routes.reachability(peer).is_quorum_eligible();
             let node = self.cluster.routes.node(peer);
             machine.set_reachable(node, counts, now);
-            self.cluster.set_owed_hints(peer, machine.hints_for(node).0 > 0);
+            self.cluster.set_owed_hints(peer, machine.is_delivering_to(node, now));
         }
         let (keys, bytes) = machine.stored();
         let before = self.metrics.hints_keys.value();

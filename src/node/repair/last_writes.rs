@@ -8,13 +8,12 @@ use crate::base::time::Dot;
 use crate::causality::watermark::Watermark;
 use crate::node::cluster::capabilities::Capability;
 use crate::node::common::clock;
-use crate::peer::message::Message as Frame;
 use crate::runtime::task::yield_now;
 use crate::storage::store::Store;
 
 use super::RepairService;
 
-/// Sends the requests that are due, and keeps the failovers that need them open. Call on every tick.
+/// Sends the requests that are due. Call on every tick.
 pub(in crate::node) fn request_last_writes(repair: &RepairService) {
     let RepairService { cluster, replication, .. } = repair;
     if !cluster.has_slow_failover() {
@@ -28,16 +27,11 @@ pub(in crate::node) fn request_last_writes(repair: &RepairService) {
         repair.update_pending_sync_for(0..0, |pending, _| {
             requests = pending.request_last_writes(node);
         });
-        if cluster.unsettled.read(|pending| pending.awaits_acknowledged_writes(node)) {
-            cluster.prolong_slow_failovers();
-        }
         for LastWritesRequest { vnode, number, mut ignored_authors } in requests {
             ignored_authors.push(cluster.id());
-            let (known, mut bytes) = (repair.known_writes_of(vnode), Vec::new());
+            let known = repair.known_writes_of(vnode);
             let body = ExchangeBody::LastWritesRequest { known, ignored_authors };
-            Message { exchange: number, body }.encode(&mut bytes);
-            // The exchange stays pending, so a lost request only costs time.
-            let _ = link.send(&Frame::Tree { vnode, kind: 0, body: &bytes });
+            repair.send_on_link(peer, &link, vnode, &Message { exchange: number, body });
         }
     }
 }

@@ -482,16 +482,26 @@ impl RepairService {
         vnode: VnodeId,
         message: &Message,
     ) {
+        self.send_on_link(session.peer, &session.link, vnode, message);
+    }
+
+    pub(super) fn send_on_link(
+        &self,
+        peer: MemberIndex,
+        link: &Outbox,
+        vnode: VnodeId,
+        message: &Message,
+    ) {
         let mut body = Vec::new();
         message.encode(&mut body);
         self.metrics.exchange_bytes_sent.add(body.len() as u64);
         self.metrics.exchange_walk_bytes_sent.add(body.len() as u64);
         if message.is_rate_limited() {
             self.exchanges.budget.lock().spend(body.len());
-            self.replication.rate_limiter(session.peer).on_spent(LIST_COST * body.len());
+            self.replication.rate_limiter(peer).on_spent(LIST_COST * body.len());
         }
-        if session.link.send(&Frame::Tree { vnode, kind: 0, body: &body }).is_err() {
-            session.link.close(DownReason::Aborted);
+        if link.send(&Frame::Tree { vnode, kind: 0, body: &body }).is_err() {
+            link.close(DownReason::Aborted);
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::simulation::seeds::simulate;
 use crate::support::client::Value;
 use crate::support::cluster::Cluster;
 
-use super::{EVENTUAL, run, run_each, settle, slow_down_links, start};
+use super::{EVENTUAL, QUORUM, random_text, run, run_each, settle, slow_down_links, start};
 
 /// n1 grants a lock that only n3 learns of, and fails. n2 must not grant it again.
 fn check_lock_survives(fail: impl FnOnce(&mut Cluster)) {
@@ -55,7 +55,7 @@ fn successor_gets_the_last_writes_ahead_of_a_long_repair() {
             run_each(cluster, 1, 0..20, "KV.QUORUM W 3 SET released:# 1");
             cluster.partition(&[3], &[1, 2]);
             settle();
-            let ballast = String::from_iter((0..20_000).map(|_| fastrand::alphanumeric()));
+            let ballast = random_text(20_000);
             run_each(cluster, 1, 0..1_500, &format!("SET ballast:# {ballast}"));
             cluster.heal();
             thread::sleep(Duration::from_secs(4));
@@ -86,7 +86,7 @@ fn counter_does_not_start_again_while_its_replicas_catch_up() {
         let cluster = &mut start(5, EVENTUAL, "--stream-backlog-size 1mb --exchange-rate 1mb");
         run(cluster, 1, "KV.QUORUM W 3 INCRBY counter 1000");
         cluster.kill(1);
-        let ballast = String::from_iter((0..20_000).map(|_| fastrand::alphanumeric()));
+        let ballast = random_text(20_000);
         run_each(cluster, 2, 0..1_000, &format!("SET ballast:# {ballast}"));
         cluster.kill(2);
         [1, 2].into_iter().for_each(|node| cluster.launch(node));
@@ -119,7 +119,7 @@ fn thawed_coordinator_knows_the_writes_of_one_that_it_still_believes_dead() {
 fn successor_awaits_acknowledged_writes_however_long_they_take() {
     simulate(|| {
         let cluster = &mut start(3, EVENTUAL, "--exchange-rate 1mb");
-        let ballast = String::from_iter((0..100_000).map(|_| fastrand::alphanumeric()));
+        let ballast = random_text(100_000);
         cluster.stall(&[1], &[2]);
         run_each(cluster, 1, 0..120, &format!("SET lock:# {ballast}"));
         cluster.partition(&[1], &[2]);
@@ -127,6 +127,31 @@ fn successor_awaits_acknowledged_writes_however_long_they_take() {
         cluster.heal();
         for nth in 0..120 {
             assert_eq!(run(cluster, 2, &format!("SETNX lock:{nth} 2")), Value::Integer(0));
+        }
+    });
+}
+
+/// Each has acknowledged the locks that the other has missed.
+#[test]
+fn successor_knows_all_locks_although_both_survivors_are_far_behind() {
+    simulate(|| {
+        for contract in [EVENTUAL, QUORUM] {
+            let cluster = &mut start(3, contract, "--stream-backlog-size 1mb --exchange-rate 1mb");
+            let ballast = random_text(100_000);
+            for (lagging, locks) in [(3, 0..200), (2, 200..400)] {
+                cluster.stall(&[1], &[lagging]);
+                run_each(cluster, 1, locks, &format!("SET lock:# {ballast}"));
+                cluster.heal();
+                thread::sleep(Duration::from_secs(1));
+            }
+            for node in [2, 3] {
+                let problems = run(cluster, node, "KV.DIAGNOSE").lines().concat();
+                assert!(problems.contains(&format!("n{node} is catching up")), "{problems}");
+            }
+            cluster.kill(1);
+            for nth in (0..400).rev() {
+                assert_eq!(run(cluster, 2, &format!("SETNX lock:{nth} 2")), Value::Integer(0));
+            }
         }
     });
 }

@@ -5,7 +5,7 @@ use crate::support::client::Value;
 use crate::support::cluster::Cluster;
 use crate::support::poll::until;
 
-use super::{EVENTUAL, WITHIN, drop_backlogs, run, run_each, settle, start};
+use super::{EVENTUAL, WITHIN, drop_backlogs, random_text, run, run_each, settle, start};
 
 /// Beside them, n4 and n5 are fallback replicas.
 const REPLICAS: [usize; 3] = [1, 2, 3];
@@ -59,7 +59,7 @@ fn successor_that_was_catching_up_awaits_its_hints() {
     simulate(|| {
         let cluster = &mut start(5, EVENTUAL, "--stream-backlog-size 1mb --exchange-rate 1mb");
         [2, 3].into_iter().for_each(|node| cluster.kill(node));
-        let ballast = String::from_iter((0..20_000).map(|_| fastrand::alphanumeric()));
+        let ballast = random_text(20_000);
         run_each(cluster, 1, 0..200, &format!("SET lock:# {ballast}"));
         [4, 5].into_iter().for_each(|node| cluster.throttle(node, 500_000));
         [2, 3].into_iter().for_each(|node| cluster.launch(node));

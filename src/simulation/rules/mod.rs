@@ -54,6 +54,11 @@ fn fill_vnodes(cluster: &Cluster) {
     run_each(cluster, 1, 0..FILLERS, "KV.QUORUM W 3 SET filler:# 1");
 }
 
+/// A value that compression does not shorten.
+fn random_text(len: usize) -> String {
+    String::from_iter((0..len).map(|_| fastrand::alphanumeric()))
+}
+
 /// Widens the time between two steps of a protocol.
 fn slow_down_links() {
     network::set_round_trip(ROUND_TRIP);

@@ -13,8 +13,8 @@ use crate::support::cluster::{Cluster, Options};
 use crate::support::poll::until;
 
 use super::{
-    EVENTUAL, QUORUM, VNODES, WITHIN, await_equal, drop_backlogs, run, run_each, settle, start,
-    try_run,
+    EVENTUAL, QUORUM, VNODES, WITHIN, await_equal, drop_backlogs, random_text, run, run_each,
+    settle, start, try_run,
 };
 
 const KEYS: usize = 100;
@@ -520,9 +520,13 @@ fn whole_replica_coordinates_while_another_is_far_behind() {
             if node == 2 {
                 cluster.kill(1);
             }
-            // A failover waits up to five seconds for its exchanges.
-            thread::sleep(Duration::from_secs(6));
-            assert_eq!(read_by_script(&mut cluster.client(3), ["a", "b"]).error_code(), None);
+            // The node counts toward W, so a failover needs its answer over the slow link.
+            until("n3 serves", WITHIN, || {
+                match read_by_script(&mut cluster.client(3), ["a", "b"]) {
+                    Value::Error(why) => Err(why),
+                    _ => Ok(()),
+                }
+            });
             let problems = run(cluster, node, "KV.DIAGNOSE").lines().concat();
             assert!(problems.contains(&format!("n{node} is catching up")), "{problems}");
             cluster.throttle(node, 0);
@@ -923,7 +927,7 @@ fn complete_third_region_serves_at_once_and_completes_the_repair_of_the_home() {
         let (cluster, value) = (&mut Cluster::with(options.args(args)), long_value());
         EU.into_iter().for_each(|node| cluster.kill(node));
         run(cluster, 4, &on_keys("MSET", &value));
-        let ballast = String::from_iter((0..20_000).map(|_| fastrand::alphanumeric()));
+        let ballast = random_text(20_000);
         run_each(cluster, 4, 0..1_000, &format!("SET ballast:# {ballast}"));
         settle();
         EU.into_iter().for_each(|node| cluster.launch(node));

@@ -7,7 +7,7 @@ use crate::simulation::seeds::simulate;
 use crate::support::client::Value;
 use crate::support::cluster::{Cluster, Options};
 
-use super::{WITHIN, run, run_each, settle, try_run};
+use super::{WITHIN, random_text, run, run_each, settle, try_run};
 
 fn start(args: &str) -> Cluster {
     let options = Options::new(6, 3, 1, 2).together().regions("eu eu eu us us us");
@@ -15,7 +15,7 @@ fn start(args: &str) -> Cluster {
 }
 
 fn take_lock_behind_ballast(cluster: &Cluster, node: usize) {
-    let ballast = String::from_iter((0..20_000).map(|_| fastrand::alphanumeric()));
+    let ballast = random_text(20_000);
     run_each(cluster, node, 0..50, &format!("SET ballast:# {ballast}"));
     assert_eq!(run(cluster, node, "SETNX lock 1"), Value::Integer(1));
 }
@@ -117,7 +117,7 @@ fn region_that_has_kept_up_succeeds_before_one_that_is_behind() {
         let cluster = &mut Cluster::with(options.args(args));
         cluster.partition(&[4, 5, 6], &[1, 2, 3, 7, 8, 9]);
         settle();
-        let ballast = String::from_iter((0..20_000).map(|_| fastrand::alphanumeric()));
+        let ballast = random_text(20_000);
         run_each(cluster, 1, 0..1_000, &format!("SET lock:# {ballast}"));
         settle();
         cluster.heal();
