@@ -88,7 +88,7 @@ const AFTER_PAUSE_MS: u64 = 1_000;
 const FIRST_HEARTBEAT_WAIT_MS: u64 = 10_000;
 
 /// While all is well, other regions get rumours in one of so many rounds.
-const ROUNDS_PER_REMOTE_RUMOUR: u64 = 10;
+const ROUNDS_PER_REMOTE_RUMOUR: u64 = 50;
 
 /// One more witness is required per this many members.
 const MEMBERS_PER_EXTRA_WITNESS: usize = 75;

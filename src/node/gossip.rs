@@ -184,7 +184,7 @@ impl Node {
                 let mut bytes = Vec::new();
                 message.encode(&mut bytes);
                 // A heartbeat that cannot be sent now is useless later.
-                let _ = links.gossip().send(to, &bytes);
+                let _ = links.gossip().send_with(to, &bytes, supports(Capability::GossipDeltas));
             }
             Effect::Changed { node, state } => {
                 if state != MemberState::Alive {

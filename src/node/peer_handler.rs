@@ -572,6 +572,7 @@ impl Node {
             Message::Ping { .. }
             | Message::Pong { .. }
             | Message::Gossip { .. }
+            | Message::GossipDelta { .. }
             | Message::Goodbye => {}
         }
     }

@@ -41,6 +41,7 @@ use crate::runtime::time::{sleep, timeout};
 use super::address_book::AddressBook;
 use super::counters::LinkCounter;
 use super::frame::{self, MessageBatch};
+use super::gossip_delta::DeltaBase;
 use super::handshake;
 use super::handshake_error::{HandshakeError, RejectReason};
 use super::identity::{HandshakeIdentity, LinkChannel, RemoteIdentity};
@@ -111,6 +112,7 @@ struct OutgoingGossip {
     format: u16,
     /// What the socket has not taken of the last message.
     unsent: BytesMut,
+    base: DeltaBase,
 }
 
 /// State shared with the gossip thread.
@@ -168,8 +170,13 @@ impl GossipLinks {
     /// Sends one gossip message of at most [`GOSSIP_SIZE_MAX`] bytes, or drops it. Never blocks;
     /// may be called from any thread.
     pub fn send(&self, to: NodeId, body: &[u8]) -> GossipSendResult {
+        self.send_with(to, body, false)
+    }
+
+    /// The same, as a delta if that is shorter and the peer `reads_deltas`.
+    pub fn send_with(&self, to: NodeId, body: &[u8], reads_deltas: bool) -> GossipSendResult {
         assert!(body.len() <= GOSSIP_SIZE_MAX, "a gossip message fits the size limit");
-        self.peer(to).map_or(GossipSendResult::NoLink, |peer| peer.send(body))
+        self.peer(to).map_or(GossipSendResult::NoLink, |peer| peer.send(body, reads_deltas))
     }
 
     /// The newest protocol format that this node and `node` both support; 0 without a connection.
@@ -233,9 +240,9 @@ impl GossipPeer {
         *self.outgoing.lock() = None;
     }
 
-    fn send(&self, body: &[u8]) -> GossipSendResult {
+    fn send(&self, body: &[u8], reads_deltas: bool) -> GossipSendResult {
         let mut sending = self.outgoing.lock();
-        let sent = match sending.as_mut().map(|sending| sending.send(body)) {
+        let sent = match sending.as_mut().map(|sending| sending.send(body, reads_deltas)) {
             None => GossipSendResult::NoLink,
             Some(Ok(sent)) => sent,
             Some(Err(_)) => {
@@ -256,13 +263,17 @@ impl GossipPeer {
 }
 
 impl OutgoingGossip {
-    fn send(&mut self, body: &[u8]) -> io::Result<GossipSendResult> {
+    fn send(&mut self, body: &[u8], reads_deltas: bool) -> io::Result<GossipSendResult> {
         self.write()?;
         if !self.unsent.is_empty() {
             return Ok(GossipSendResult::Dropped);
         }
         let mut frame_bytes = BytesMut::new();
-        Message::Gossip { body }.encode(&mut frame_bytes);
+        match self.base.delta_to(body).filter(|_| reads_deltas) {
+            Some(delta) => Message::GossipDelta { delta: &delta }.encode(&mut frame_bytes),
+            None => Message::Gossip { body }.encode(&mut frame_bytes),
+        }
+        self.base.record(body);
         let header = frame::envelope_header(&frame_bytes);
         self.unsent.extend_from_slice(&header);
         self.unsent.extend_from_slice(&frame_bytes);
@@ -290,8 +301,8 @@ async fn connect_loop(shared: Arc<GossipShared>, peer: Arc<GossipPeer>) {
         let mut password_changes = shared.options.keyring.changes();
         match connect(&shared, &peer).await {
             Ok((PeerSocket { stream: Stream { mut reader, writer }, binding }, format)) => {
-                let unsent = BytesMut::new();
-                *peer.outgoing.lock() = Some(OutgoingGossip { writer, format, unsent });
+                let (unsent, base) = Default::default();
+                *peer.outgoing.lock() = Some(OutgoingGossip { writer, format, unsent, base });
                 tokio::select! {
                     biased;
                     // It is closed or broken, or the peer has sent what it never should.
@@ -406,13 +417,14 @@ async fn read_all(
         return;
     }
     let mut buffer = BytesMut::with_capacity(SOCKET_BUFFER_SIZE);
+    let mut base = DeltaBase::default();
     let reading = async {
         while let Ok(Ok(count)) = timeout(IDLE_MAX, stream.reader.read_buf(&mut buffer)).await {
             // Another process may have established the data link after this connection.
             if count == 0 || slot.check_duplicate(&remote).is_err() {
                 break;
             }
-            if deliver(&shared, &peer, &mut buffer).is_none() {
+            if deliver(&shared, &peer, &mut buffer, &mut base).is_none() {
                 break;
             }
         }
@@ -425,14 +437,26 @@ async fn read_all(
 }
 
 /// Delivers the complete gossip messages. Returns `None` on a protocol error.
-fn deliver(shared: &GossipShared, peer: &GossipPeer, buffer: &mut BytesMut) -> Option<()> {
+fn deliver(
+    shared: &GossipShared,
+    peer: &GossipPeer,
+    buffer: &mut BytesMut,
+    base: &mut DeltaBase,
+) -> Option<()> {
     let found = frame::scan(buffer, FRAME_SIZE_MAX).ok()?;
     if buffer.len() - found.complete + found.missing > 2 * FRAME_SIZE_MAX {
         return None;
     }
     let mut batch = MessageBatch::from_envelopes(&buffer[..found.complete], 0, FRAME_SIZE_MAX);
     for message in batch.by_ref() {
-        let Message::Gossip { body } = message else { return None };
+        let body = match message {
+            Message::Gossip { body } => {
+                base.record(body);
+                body
+            }
+            Message::GossipDelta { delta } => base.apply(delta)?,
+            _ => return None,
+        };
         peer.counters.received.add(1);
         shared.inbox.on_gossip(peer.node, body);
     }

@@ -87,6 +87,7 @@ mod kind {
     pub(super) const KNOWN_WRITES: u8 = 41;
     pub(super) const READ_REPORT: u8 = 42;
     pub(super) const TXNS_OMITTED: u8 = 43;
+    pub(super) const GOSSIP_DELTA: u8 = 44;
 }
 
 /// How the receiver of a forwarded request routes it.
@@ -432,6 +433,11 @@ pub enum Message<'a> {
         /// The payload from the membership state machine.
         body: &'a [u8],
     },
+    /// The same as a change of the previous one.
+    GossipDelta {
+        /// The changed bytes.
+        delta: &'a [u8],
+    },
     /// Changes in the sender's subscriber counts per channel and pattern; the first message has all
     /// of them. Like the next two, sent only to peers that support it.
     Subscriptions {
@@ -659,6 +665,9 @@ impl<'a> Message<'a> {
             }
             Message::Status { body } => MessageHeader::new(kind::STATUS).finish(body, out),
             Message::Gossip { body } => MessageHeader::new(kind::GOSSIP).finish(body, out),
+            Message::GossipDelta { delta } => {
+                MessageHeader::new(kind::GOSSIP_DELTA).finish(delta, out)
+            }
             Message::Goodbye => MessageHeader::new(kind::GOODBYE).finish(&[], out),
             Message::FallenBehind => MessageHeader::new(kind::FALLEN_BEHIND).finish(&[], out),
             Message::Resume { after, gap } => {
@@ -785,6 +794,7 @@ impl<'a> Message<'a> {
             kind::PONG => Message::Pong { sent_at_us: read_final_u64(cursor)? },
             kind::STATUS => Message::Status { body: cursor.rest() },
             kind::GOSSIP => Message::Gossip { body: cursor.rest() },
+            kind::GOSSIP_DELTA => Message::GossipDelta { delta: cursor.rest() },
             kind::GOODBYE => cursor.end().map(|()| Message::Goodbye)?,
             kind::FALLEN_BEHIND => cursor.end().map(|()| Message::FallenBehind)?,
             kind::RESUME => Message::Resume { after: cursor.u64()?, gap: read_final_bool(cursor)? },

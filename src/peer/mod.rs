@@ -20,6 +20,7 @@ pub mod counters;
 pub mod encryption;
 pub mod format;
 pub mod frame;
+mod gossip_delta;
 pub mod gossip_link;
 pub mod handshake;
 pub mod handshake_error;

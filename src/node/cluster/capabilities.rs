@@ -59,6 +59,8 @@ pub(in crate::node) enum Capability {
     ReadReports = 34,
     /// Heartbeats that say that a long command delays the sender.
     BusyReports = 35,
+    /// Heartbeats as changes of the previous one.
+    GossipDeltas = 36,
 }
 
 /// A set of up to 64 capabilities. Bits that this release does not know have no effect.
@@ -95,6 +97,7 @@ impl Capabilities {
         Capability::PeerEviction,
         Capability::ReadReports,
         Capability::BusyReports,
+        Capability::GossipDeltas,
     ]);
 
     /// What is assumed of a peer until its first handshake.

@@ -51,6 +51,7 @@ impl OwnedTestMessage {
             kind::TREE => Message::Tree { vnode, kind: a, body: bytes },
             kind::PING => Message::Ping { sent_at_us: id },
             kind::PONG => Message::Pong { sent_at_us: id },
+            kind::GOSSIP_DELTA => Message::GossipDelta { delta: bytes },
             kind::GOSSIP => Message::Gossip { body: bytes },
             kind::GOODBYE => Message::Goodbye,
             kind::FALLEN_BEHIND => Message::FallenBehind,
