@@ -68,9 +68,27 @@ pub fn purge_huge_allocations_eagerly() -> Option<()> {
     let huge = black_box(Vec::<u8>::with_capacity(HUGE_SIZE));
     // SAFETY: jemalloc has allocated the pointer, and the control is an `unsigned`.
     let arena: c_uint = unsafe { Control::find(c"arenas.lookup")?.call(huge.as_ptr()) }?;
+    set_decay_ms(arena, 0)
+}
+
+/// Sets whether all other free pages do so too, which costs system calls and page faults.
+pub fn set_eager_purging(is_eager: bool) -> Option<()> {
+    IS_GLOBAL.then_some(())?;
+    // SAFETY: the controls are an `unsigned` and an `ssize_t`.
+    let (arenas, usual_ms): (c_uint, isize) = unsafe {
+        (Control::find(c"opt.narenas")?.call(())?, Control::find(c"opt.dirty_decay_ms")?.call(())?)
+    };
+    for arena in 0..arenas {
+        // An arena that no thread has used yet has no control.
+        set_decay_ms(arena, if is_eager { 0 } else { usual_ms });
+    }
+    Some(())
+}
+
+fn set_decay_ms(arena: c_uint, ms: isize) -> Option<()> {
     let decay = Control::find(&CString::new(format!("arena.{arena}.dirty_decay_ms")).ok()?)?;
     // SAFETY: the control is an `ssize_t`.
-    unsafe { decay.call::<isize, isize>(0) }.map(drop)
+    unsafe { decay.call::<isize, isize>(ms) }.map(drop)
 }
 
 /// The allocator's totals, in bytes.

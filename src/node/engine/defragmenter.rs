@@ -5,7 +5,7 @@
 //!  resident memory outgrows the data ──► ask the allocator ──► passes, while they gain enough
 //! ```
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use tracing::warn;
 use crate::runtime::lock::Mutex;
 use crate::runtime::thread::{self, Thread};
 use crate::runtime::time::Instant;
-use crate::storage::allocator::{HeapStats, SlabAdvisor};
+use crate::storage::allocator::{HeapStats, SlabAdvisor, set_eager_purging};
 use crate::storage::store::Store;
 use crate::storage::store::defrag::DefragPass;
 
@@ -27,6 +27,10 @@ const OVERHEAD_STEP: u64 = 1 << 20;
 /// A pass starts if it could gain this many bytes, and this part of all allocations.
 const GAIN_MIN: u64 = 4 << 20;
 const GAIN_DIVISOR: u64 = 16;
+
+/// Memory is tight from this share of a core on. Half of that part is then worth a pass, and free
+/// pages are released at once.
+const TIGHT_CPU_PERCENT: u64 = 40;
 
 /// What is left after a pass that moves fewer bytes cannot be moved.
 const MOVED_MIN: u64 = 256 << 10;
@@ -52,6 +56,8 @@ pub(super) struct Defragmenter {
     overhead: AtomicU64,
     /// The free bytes in slabs that passes cannot gain.
     immovable: AtomicU64,
+    /// Whether the process is well above `maxmemory`.
+    is_tight: AtomicBool,
     /// The running pass's share of a core; 0 if there is none.
     pub(super) cpu_percent: AtomicU64,
 }
@@ -59,6 +65,10 @@ pub(super) struct Defragmenter {
 impl Defragmenter {
     /// Starts passes if they are due. Call periodically, with the process's resident bytes.
     pub(super) fn poll(&self, engine: &Arc<Engine>, resident: u64) {
+        let is_tight = cpu_percent(resident, engine.budget.load(Relaxed)) >= TIGHT_CPU_PERCENT;
+        if self.is_tight.swap(is_tight, Relaxed) != is_tight {
+            set_eager_purging(is_tight);
+        }
         let (overhead, mut running) =
             (resident.saturating_sub(engine.total_used()), self.thread.lock());
         // Some systems do not report resident memory.
@@ -85,7 +95,8 @@ impl Defragmenter {
     fn is_due(&self) -> bool {
         HeapStats::read().is_some_and(|heap| {
             let immovable = self.immovable.fetch_min(heap.fragmented(), Relaxed);
-            heap.fragmented() >= immovable + GAIN_MIN.max(heap.allocated / GAIN_DIVISOR)
+            let divisor = if self.is_tight.load(Relaxed) { 2 * GAIN_DIVISOR } else { GAIN_DIVISOR };
+            heap.fragmented() >= immovable + GAIN_MIN.max(heap.allocated / divisor)
         })
     }
 

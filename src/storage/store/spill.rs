@@ -47,7 +47,7 @@ const APPENDED_PER_LOCK: usize = 64 << 10;
 const APPENDED_MAX: usize = 1 << 20;
 
 /// The same for all calls until then. A pipeline makes one for each command.
-const UNWRITTEN_MAX: usize = 8 << 20;
+const UNWRITTEN_MAX: usize = 3 << 20;
 
 /// Chunks visited, and bytes paged out, per lock acquisition.
 const CHUNKS_PER_LOCK: usize = 1_024;
@@ -94,7 +94,7 @@ const RESERVE_FALL_DIVISOR: usize = 64;
 
 /// A cache keeps its values in memory until the process exceeds the budget by this part of it, and
 /// by so many bytes. With a smaller budget than those, spilling would gain too little.
-const CACHE_OVERHEAD_DIVISOR: usize = 8;
+const CACHE_OVERHEAD_DIVISOR: usize = 12;
 const CACHE_OVERHEAD_BYTES: usize = 32 << 20;
 
 const BUDGET_UNREACHABLE: usize = usize::MAX / 2;

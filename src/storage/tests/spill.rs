@@ -641,7 +641,7 @@ fn cache_spills_only_while_its_process_is_too_large() {
         (0..500).for_each(|_| store.record_resident(megabytes << 20));
         store.memory_limit() >> 20
     };
-    assert_eq!([310, 350, 300].map(limit_at), [272, 208, 272]);
+    assert_eq!([305, 350, 300].map(limit_at), [272, 208, 272]);
 }
 
 /// Values from before the budget must be appended again, and the copies are in memory until a write.
@@ -661,8 +661,8 @@ fn sweeps_append_a_limited_amount_between_two_writes() {
     sweep_until_idle(&store);
     write_out(&store);
     let appended = log.appended(0) - before;
-    assert!((4 << 20..10 << 20).contains(&appended), "{appended}");
-    for _ in 0..8 {
+    assert!((2 << 20..5 << 20).contains(&appended), "{appended}");
+    for _ in 0..16 {
         store.update_growth_reserve(NOW);
         sweep_until_idle(&store);
         write_out(&store);
