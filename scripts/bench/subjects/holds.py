@@ -2,6 +2,7 @@
 
 import contextlib
 import multiprocessing
+import os
 import select
 import signal
 import subprocess
@@ -34,6 +35,9 @@ def thread_times_ms(pid: int) -> dict[str, float]:
 def probe(pid: int, port: int, parent: Connection) -> None:
     """Counts only from a millisecond after the request until before its reply."""
     longest = 0.0
+    # A probe that waits for a core would miss a part of a hold.
+    with contextlib.suppress(PermissionError):
+        os.nice(-20)
     with Client(port) as client:
 
         def is_answered(seconds: float) -> bool:
