@@ -147,8 +147,13 @@ impl Entry {
 
     /// Expands a plain string into a full entry.
     pub fn from_plain(plain: &PlainString<'_>) -> Entry {
+        Entry::with_plain_value(plain, PackedBuf::copy(&plain.value))
+    }
+
+    /// The same with `value` in place of the string's own.
+    pub fn with_plain_value(plain: &PlainString<'_>, value: PackedBuf) -> Entry {
         let meta = KeyMeta { dot: plain.dot, kind: ValueKind::String, expire_at: plain.expire_at };
-        let base = CounterBase::Value(PackedBuf::copy(&plain.value));
+        let base = CounterBase::Value(value);
         Entry {
             context: CausalContext::up_to(plain.dot, plain.n),
             meta: SmallVec::from_buf([meta]),

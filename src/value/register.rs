@@ -66,6 +66,11 @@ impl PackedBuf {
         PackedBuf::copy(&pack(raw, &mut scratch))
     }
 
+    /// Takes stored bytes; the arguments are the fields of [`PackedBytes`].
+    pub const fn new(raw_len: u32, lz4: bool, bytes: Bytes) -> PackedBuf {
+        PackedBuf { raw_len, lz4, bytes }
+    }
+
     /// An owned copy.
     pub fn copy(packed: &PackedBytes<'_>) -> PackedBuf {
         let bytes = Bytes::copy_from_slice(packed.bytes);

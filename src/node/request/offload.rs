@@ -164,6 +164,8 @@ impl LocalExecutor {
         let (mut built, mut prewritten) = (None, None);
         if changes.first().is_some_and(|(_, change, _)| change.size() > LARGE) {
             let (key, change, events) = changes.remove(0);
+            // A buffer that grows is copied, and unused capacity takes no memory.
+            batch.records.bytes.reserve(2 * change.size() + EXTRA_RECORDS_SIZE);
             let Some(copied) = snapshot.lay_out(change) else { return OffLockAttempt::Unsupported };
             let vnode = store.vnode_of(key);
             let dot = store.reserve_dots(vnode, now, self.actor_of(spec), copied.dot_count);

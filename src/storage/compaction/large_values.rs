@@ -38,11 +38,13 @@ impl Store {
     fn move_as_one_frame(&self, vnode: VnodeId, key: &[u8]) -> Option<usize> {
         let _exclusive = self.lock_off_lock_states();
         let entry = self.write(vnode, UnixMs(0), |keys| keys.begin_off_lock_state(key))?;
-        let mut record = BytesMut::new();
+        let mut record = BytesMut::with_capacity(2 * entry.size());
         encode_entry(&mut record, key, &entry);
         // While the entry is shared, concurrent writers have to copy what they change.
         drop(entry);
-        let prewritten = self.prewrite(vnode, &record);
+        // A prewritten frame starts a segment, which a shorter one is not worth.
+        let is_long = record.len() > prewrite::uncopied_size_min();
+        let prewritten = is_long.then(|| self.prewrite(vnode, &record)).flatten();
         self.txn_prewritten(&[vnode], UnixMs(0), prewritten, |txn| {
             txn.write_vnode(vnode)?.finish_off_lock_state(&record)
         })

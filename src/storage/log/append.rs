@@ -106,7 +106,7 @@ impl Log {
                 self.lane(lane),
                 "a transaction stays within one lane"
             );
-            self.appended[vnode.index()].store(end, Ordering::Release);
+            self.on_appended(vnode, position, end);
         }
         position
     }

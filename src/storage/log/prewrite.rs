@@ -43,6 +43,11 @@ pub(in crate::storage) fn size_min() -> usize {
     if cfg!(test) { 200 } else { SIZE_MIN }
 }
 
+/// A longer payload is prewritten to save the memory of its copies, even under the locks.
+pub(in crate::storage) fn uncopied_size_min() -> usize {
+    16 * size_min()
+}
+
 /// Bytes per write(2).
 const WRITE_CHUNK_SIZE: usize = 1 << 20;
 
@@ -103,7 +108,7 @@ impl PrewrittenFrame {
     }
 
     /// The frame's size in bytes.
-    pub(super) fn len(&self) -> u32 {
+    pub(in crate::storage) fn len(&self) -> u32 {
         self.len
     }
 

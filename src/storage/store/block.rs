@@ -545,6 +545,11 @@ impl Block {
         if self.is_large() { self.large_entry(self.header()) } else { None }
     }
 
+    /// Whether it is a plain string of more than 255 bytes. Cheaper than [`Block::encoding`].
+    pub(super) fn is_wide_plain(&self) -> bool {
+        self.flags() & (ENTRY | WIDE_BODY) == WIDE_BODY
+    }
+
     /// Whether it owns a decoded entry.
     pub(super) fn is_large(&self) -> bool {
         self.flags() & LARGE != 0

@@ -88,7 +88,7 @@ impl VnodeLog<'_> {
                 changes.fold(size, |size, change| size + append(FrameKind::Join, change))
             });
         }
-        let position = self.append(FrameKind::State, |out| out.extend_from_slice(state));
+        let position = self.append_bytes(FrameKind::State, state);
         changes.for_each(|change| _ = self.append_bytes(FrameKind::Join, change));
         position
     }

@@ -30,6 +30,7 @@ use super::accounting::{BlockStats, ElementChange, decoded};
 use super::block::{Block, Encoding};
 use super::concurrent_rewrite::capture_change;
 use super::dependent_write::PeerFormats;
+use super::shared_string::long_plain;
 use super::vnode_write::{LoggableRecord, VnodeWrite};
 use super::{VnodeLog, VnodeState};
 
@@ -156,6 +157,13 @@ impl VnodeWrite<'_> {
     ) {
         let (seed, defers_digest) = (self.seed(), self.store.is_single_node());
         let mut block = self.table.find_mut(hash, key, &mut self.vnode.scans);
+        if block
+            .as_deref()
+            .is_some_and(|block| block.is_wide_plain() && long_plain(block).is_some())
+        {
+            self.convert_long_plain(hash, key);
+            block = self.table.find_mut(hash, key, &mut self.vnode.scans);
+        }
         let base = block.as_ref().map(|block| block.position().unwrap_or_default());
         let changed = ChangedKey { hash, key, journal: self.journal, base };
 

@@ -65,6 +65,7 @@ mod packed_change;
 mod page_file;
 pub mod point_in_time;
 mod shard_pair;
+mod shared_string;
 mod single_node;
 mod spill;
 mod state_parts;
@@ -107,9 +108,9 @@ use crate::value::plain_string::PlainString;
 use crate::value::record::plain_size;
 use crate::value::view::ColdMisses;
 
-use super::log::Log;
 use super::log::frame::FrameKind;
 use super::log::position::LogPosition;
+use super::log::{Log, prewrite};
 
 use accounting::BlockStats;
 use block::{Block, Generation};
@@ -968,8 +969,8 @@ impl<'a> VnodeLog<'a> {
     #[inline(never)]
     pub(super) fn append_bytes(self, kind: FrameKind, payload: &[u8]) -> LogPosition {
         if let Some(staged) = self.staged
-            && unlikely!(staged.has_prewritten())
-            && let Some(position) = staged.take_prewritten(self.vnode, kind, payload)
+            && unlikely!(payload.len() >= prewrite::size_min())
+            && let Some(position) = staged.append_prewritten(self, kind, payload)
         {
             return position;
         }

@@ -9,7 +9,7 @@
 //! Invariants: no partial transaction is visible, either to readers or after a crash. Transactions
 //! cannot deadlock: each takes its locks in vnode order, or else no other runs concurrently.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::io;
 use std::iter::once;
 
@@ -26,7 +26,7 @@ use crate::runtime::lock::MutexGuard;
 use crate::storage::log::Log;
 use crate::storage::log::frame::{self, FrameKind, HEADER_SIZE, WalFrameHeader};
 use crate::storage::log::position::LogPosition;
-use crate::storage::log::prewrite::PrewrittenFrame;
+use crate::storage::log::prewrite::{self, PrewrittenFrame};
 use crate::value::context_token::TokenSigner;
 use crate::value::entry::Entry;
 use crate::value::record::{decode_key, is_fragment};
@@ -50,37 +50,38 @@ const PREWRITTEN_POSITION: LogPosition = LogPosition { segment: STAGED_SEGMENT, 
 #[derive(Debug, Default)]
 pub(super) struct StagedFrames {
     frames: RefCell<BytesMut>,
-    prewritten: Option<Box<PrewrittenFrame>>,
+    /// Whether the commit can take a prewritten frame.
+    can_prewrite: bool,
+    prewritten: OnceCell<Box<PrewrittenFrame>>,
     /// The vnode and key of the prewritten frame, once it has been appended.
     prewritten_key: RefCell<Option<(VnodeId, Vec<u8>)>>,
 }
 
 impl StagedFrames {
-    pub(super) const fn has_prewritten(&self) -> bool {
-        self.prewritten.is_some()
-    }
-
-    /// Appends the prewritten frame, if it has this payload. It can only be the first frame; after
-    /// any other, the caller has to append a copy.
-    pub(super) fn take_prewritten(
+    /// Appends a long payload as the prewritten frame, which saves two copies of it. That can only be
+    /// the first frame; after any other, the caller has to append a copy.
+    #[cold]
+    pub(super) fn append_prewritten(
         &self,
-        vnode: VnodeId,
+        journal: VnodeLog<'_>,
         kind: FrameKind,
         payload: &[u8],
     ) -> Option<LogPosition> {
-        let prewritten = self.prewritten.as_ref()?;
-        if kind != FrameKind::State
-            || !prewritten.is_copy_of(payload)
-            || !self.frames.borrow().is_empty()
-        {
+        let mut appended = self.prewritten_key.borrow_mut();
+        let is_first = appended.is_none() && self.frames.borrow().is_empty();
+        if !self.can_prewrite || !is_first || kind != FrameKind::State {
             return None;
         }
-        let key = decode_key(payload).ok()?.to_vec();
-        self.prewritten_key
-            .borrow_mut()
-            .replace((vnode, key))
-            .is_none()
-            .then_some(PREWRITTEN_POSITION)
+        if self.prewritten.get().is_none() && payload.len() > prewrite::uncopied_size_min() {
+            self.prewritten.set(journal.store.prewrite(journal.vnode, payload)?.into()).ok()?;
+        }
+        self.prewritten.get().filter(|frame| frame.is_copy_of(payload))?;
+        *appended = Some((journal.vnode, decode_key(payload).ok()?.to_vec()));
+        Some(PREWRITTEN_POSITION)
+    }
+
+    fn size(&self) -> usize {
+        self.frames.borrow().len() + self.prewritten.get().map_or(0, |frame| frame.len() as usize)
     }
 
     #[inline(never)]
@@ -247,7 +248,8 @@ impl<'a> TxnGuard<'a> {
             tracks_access: store.sweep.has_budget(),
             missing: ColdMisses::default(),
             staged: store.log().map(|_| StagedFrames {
-                prewritten: prewritten.map(Box::new),
+                can_prewrite: true,
+                prewritten: prewritten.map_or_else(OnceCell::new, |frame| Box::new(frame).into()),
                 ..StagedFrames::default()
             }),
             locked,
@@ -383,7 +385,7 @@ impl<'a> TxnGuard<'a> {
 
     /// Bytes of the frames staged so far.
     pub fn size(&self) -> usize {
-        self.staged.as_ref().map_or(0, |staged| staged.frames.borrow().len())
+        self.staged.as_ref().map_or(0, StagedFrames::size)
     }
 
     /// Appends one lane's frames, after their prewritten frame if there is one. Returns the
@@ -445,6 +447,7 @@ impl<'a> TxnGuard<'a> {
         let StagedFrames { prewritten, prewritten_key, .. } =
             self.staged.take().unwrap_or_default();
         let mut prewritten = prewritten
+            .into_inner()
             .zip(prewritten_key.into_inner())
             .map(|(frame, (vnode, key))| PrewrittenState { prewritten: *frame, vnode, key });
         let mut lanes: Vec<usize> = self.vnodes().map(|vnode| log.lane(vnode)).collect();

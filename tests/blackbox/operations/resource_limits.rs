@@ -134,3 +134,33 @@ fn large_string_is_in_memory_only_twice_while_it_is_written() {
     cluster.restart(1);
     assert!(cluster.client(1).run("GET key").expect("an answer") == Value::bulk(&value));
 }
+
+#[test]
+fn commands_on_a_large_string_make_few_copies_of_it() {
+    const SIZE: u64 = 32 << 20;
+    let mut cluster = Cluster::with(Options::new(2, 2, 1, 2).together());
+    let (mut client, value) = (cluster.client(1), noise(1, SIZE as usize));
+    assert_eq!(client.call(&[&b"SET"[..], b"a", &value]).expect("an answer"), Value::ok());
+    // Enough copies stay, so that compaction, which makes its own, does not start.
+    for (command, copies) in [
+        ("COPY a b", 3),
+        ("COPY a x", 3),
+        ("COPY a y", 3),
+        ("COPY a z", 3),
+        ("DEL a", 0),
+        ("RENAME b c", 3),
+        ("EXPIRE c 999", 3),
+    ] {
+        let before = [1, 2].map(|node| (node, cluster.reset_peak_rss(node)));
+        assert_eq!(client.run(command).expect("an answer").error_code(), None);
+        for (node, before) in before {
+            let growth = cluster.peak_rss_bytes(node).saturating_sub(before);
+            assert!(growth < copies * SIZE + SIZE * 3 / 4, "{command} at n{node}: {growth} bytes");
+        }
+    }
+    [1, 2].into_iter().for_each(|node| cluster.kill(node));
+    [1, 2].into_iter().for_each(|node| cluster.launch(node));
+    cluster.await_all();
+    assert_eq!(cluster.client(1).run("EXISTS a b").expect("an answer"), Value::Integer(0));
+    assert!(cluster.client(1).run("GET c").expect("an answer") == Value::bulk(&value));
+}

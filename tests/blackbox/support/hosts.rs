@@ -242,6 +242,12 @@ impl Cluster {
         self.status_bytes(node, "VmHWM:")
     }
 
+    /// Lowers that peak to the current size, and returns it.
+    pub(crate) fn reset_peak_rss(&mut self, node: usize) -> u64 {
+        fs::write(format!("/proc/{}/clear_refs", self.child(node).id()), "5").expect("a reset");
+        self.rss_bytes(node)
+    }
+
     fn status_bytes(&mut self, node: usize, field: &str) -> u64 {
         let path = format!("/proc/{}/status", self.child(node).id());
         let status = fs::read_to_string(path).expect("a running process has a status");

@@ -61,6 +61,7 @@ use crate::storage::store::cold_read::Tier;
 use crate::storage::store::no_touch::TouchGuard;
 use crate::storage::store::txn::TxnGuard;
 use crate::storage::store::vnode_write::VnodeWrite;
+use crate::value::mutation::Mutation;
 use crate::value::view::KeyReader;
 
 use super::group::slot_locks::wanted_slots;
@@ -821,6 +822,10 @@ impl TxnExecutor<'_, '_> {
 
     /// Applies a command's mutations. On failure, an error replaces the reply from `mark` on.
     pub(super) fn apply(&mut self, mutations: &[KeyMutation<'_>], mark: usize, out: &mut Reply) {
+        if let [(_, Mutation::Put { value, .. }, _), _] = mutations {
+            // As in RENAME. Growing the buffer for the second record would copy the first.
+            self.write.records.bytes.reserve(2 * value.len());
+        }
         let mut previous_key = None;
         for mutation @ &(key, ..) in mutations {
             let Some(mut keys) = self.txn.write_key(key) else {

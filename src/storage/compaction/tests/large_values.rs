@@ -8,8 +8,9 @@ use crate::base::id::Actor;
 use crate::base::time::UnixMs;
 use crate::storage::log::frame::FrameKind as Frame;
 use crate::storage::log::position::LogPosition;
+use crate::storage::log::prewrite::uncopied_size_min;
 use crate::storage::log::tests::sim_disk::SimDisk;
-use crate::value::mutation::{Edit, Mutation};
+use crate::value::mutation::{Edit, Expire, Mutation};
 use crate::value::record::{decode, encode_full_state};
 use crate::value::view::ValueKind;
 
@@ -139,4 +140,25 @@ fn replay_skips_delta_for_missing_key() {
     assert_eq!(replay(), 0);
     rig.store.record_missing_frames([vnode]);
     assert_eq!(replay(), 1, "it may be all that is left");
+}
+
+/// The records have one address and length, and only the first can be prewritten.
+#[test]
+fn long_strings_of_one_transaction_survive_compaction_and_a_crash() {
+    let (disk, [_, first]) = (SimDisk::default(), keys());
+    let (rig, vnode) = (rig(&disk, &first), vnode_of(&first));
+    let names = (10..).map(|nth| format!("long:{nth}").into_bytes());
+    let names = Vec::from_iter(names.filter(|name| vnode_of(name) == vnode).take(2));
+    let (mut rng, mut out) = (fastrand::Rng::with_seed(1), BytesMut::new());
+    rig.store.txn(&[vnode], UnixMs(1_000), |txn| {
+        for name in &names {
+            let value = (0..=uncopied_size_min()).map(|_| rng.u8(..)).collect();
+            let (put, actor) = (Mutation::Put { value, expire: Expire::Clear }, rig.store.actor());
+            out.clear();
+            txn.write_vnode(vnode).unwrap().apply(name, &put, actor, &mut out).unwrap();
+        }
+    });
+    let state = rig.state();
+    assert_eq!(compact_and_recover(&disk, rig, &names[0]).as_ref(), Some(&state[&names[0]]));
+    assert_eq!(StoreFixture::open(Arc::new(disk), log_dir()).unwrap().state(), state);
 }
