@@ -410,6 +410,12 @@ impl Engine {
         }
     }
 
+    /// The error for a write of `size` bytes that the disk has no space for.
+    pub(super) fn space_error(&self, vnode: VnodeId, size: usize) -> Option<WriteError> {
+        let lacks_space = !self.log.as_ref()?.has_space_for(vnode, size as u64);
+        lacks_space.then(|| WriteError::Misconf("No space left on device".to_owned()))
+    }
+
     /// Why the WAL is not writable, if it is not.
     pub fn log_error(&self) -> Option<String> {
         self.log.as_ref()?.write_error()

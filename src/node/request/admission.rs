@@ -174,7 +174,9 @@ impl QuorumCoordinator {
         now: UnixMs,
     ) -> Option<WriteError> {
         let error = self.engine.peek_write_error(request.spec.flags, now);
-        error.or_else(|| self.engine.is_too_large(request, vnode, now).then_some(WriteError::Oom))
+        error
+            .or_else(|| self.engine.is_too_large(request, vnode, now).then_some(WriteError::Oom))
+            .or_else(|| self.engine.space_error(vnode, request.writes().then(|| request.size())?))
     }
 
     /// Whether a write must wait for the replication streams. A group does not use them.

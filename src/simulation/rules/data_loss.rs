@@ -121,7 +121,7 @@ fn peer_that_has_returned_is_awaited_again_after_a_power_cut() {
 }
 
 /// Fills the disk of `full` with writes through `writer`, until it notices.
-fn fill_disk(cluster: &Cluster, full: usize, writer: usize) {
+pub(super) fn fill_disk(cluster: &Cluster, full: usize, writer: usize) {
     cluster.set_disk_full(full, true);
     let value = (0..100).map(|_| fastrand::u128(..).to_string()).collect::<String>();
     let has_failed = |nth: usize| {
@@ -230,5 +230,17 @@ fn diagnosis_is_clean_only_when_a_refilled_node_votes_again() {
         cluster.kill(2);
         assert_eq!(run(cluster, 1, "GET bank:0"), Value::bulk(&value));
         run(cluster, 1, "ACL SETUSER reader");
+    });
+}
+
+#[test]
+fn write_beyond_the_preallocated_space_is_rejected_and_reads_continue() {
+    simulate(|| {
+        let cluster = &start(1, (1, 1, 1), "");
+        run(cluster, 1, "SET key old");
+        cluster.set_disk_full(1, true);
+        let reply = try_run(cluster, 1, &format!("SET key {}", super::random_text(10 << 20)));
+        assert_eq!(reply.error_code(), Some("MISCONF"));
+        assert_eq!(try_run(cluster, 1, "GET key"), Value::bulk("old"));
     });
 }

@@ -15,6 +15,13 @@ use super::prewrite::PrewrittenFrame;
 const BUFFERED_SIZE_MAX: u32 = 16 << 20;
 
 impl Log {
+    /// Whether the disk can take a frame of `size` bytes. Only one that fits into the preallocated
+    /// segment has its space for sure.
+    pub fn has_space_for(&self, vnode: VnodeId, size: u64) -> bool {
+        size <= u64::from(self.lane_of(vnode).next_size() / 2)
+            || self.disk().space(self.dir()).map_or(true, |space| space.free >= size)
+    }
+
     /// Appends a frame to its vnode's lane, where it is buffered until written. The caller holds
     /// the vnode's lock.
     pub fn append(

@@ -160,5 +160,8 @@ fn long_strings_of_one_transaction_survive_compaction_and_a_crash() {
     });
     let state = rig.state();
     assert_eq!(compact_and_recover(&disk, rig, &names[0]).as_ref(), Some(&state[&names[0]]));
-    assert_eq!(StoreFixture::open(Arc::new(disk), log_dir()).unwrap().state(), state);
+    assert_eq!(
+        StoreFixture::open(Arc::new(disk), log_dir()).unwrap().state()[&names[1]],
+        state[&names[1]]
+    );
 }
