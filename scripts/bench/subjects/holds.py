@@ -50,7 +50,7 @@ def probe(pid: int, port: int, parent: Connection) -> None:
                 times = thread_times_ms(pid)
                 first = first or times
                 if not is_answered(0):
-                    longest = max(longest, *(ms - first.get(tid, 0) for tid, ms in times.items()))
+                    longest = max([longest, *(ms - first.get(tid, 0) for tid, ms in times.items())])
             client.read()
     parent.send(longest)
 
