@@ -131,6 +131,8 @@ enum StreamState {
 #[derive(Clone, Debug)]
 struct PeerSync {
     stream: StreamState,
+    /// Whether a new link to it is being set up.
+    is_linking: bool,
     /// The position after which its stream resumed, if there was a gap.
     gap: Option<u64>,
     pending: BTreeMap<VnodeId, SyncSeq>,
@@ -183,6 +185,7 @@ impl PeerSync {
     fn new(stream: StreamState) -> PeerSync {
         PeerSync {
             stream,
+            is_linking: false,
             gap: None,
             pending: BTreeMap::new(),
             unsettling: BTreeMap::new(),
@@ -439,7 +442,7 @@ impl PendingSync {
         self.renew_unrepaired();
         if let Some(state) = self.peers.get_mut(&peer) {
             (state.is_eligible, state.was_eligible) = (false, None);
-            state.has_left_backlog = false;
+            (state.is_linking, state.has_left_backlog) = (false, false);
             state.last_writes.clear();
         }
         self.set_stream(peer, StreamState::CatchingUp);

@@ -120,6 +120,8 @@ pub struct Failover {
     unfenced: SmallVec<[MemberIndex; 4]>,
     /// Peers that asked for a vote while this node's link to the failed node was still closing.
     requesters: SmallVec<[MemberIndex; 4]>,
+    /// How many entries repairs had brought this node at the last check.
+    repaired: u64,
 }
 
 impl Failover {
@@ -147,8 +149,18 @@ impl Failover {
         }
         if self.unfenced.contains(&peer) {
             self.unfenced.retain(|other| *other != peer);
-            self.catch_up_deadline = Some(MonotonicMs(now.0 + CATCH_UP_TIMEOUT_MS));
+            self.begin_catch_up(now);
         }
+    }
+
+    /// Also catches up from a peer that is not awaited as a follower.
+    pub fn begin_catch_up(&mut self, now: MonotonicMs) {
+        self.catch_up_deadline = Some(MonotonicMs(now.0 + CATCH_UP_TIMEOUT_MS));
+    }
+
+    /// Records how many entries repairs have brought so far. Returns whether there are new ones.
+    pub fn record_repaired(&mut self, entries: u64) -> bool {
+        std::mem::replace(&mut self.repaired, entries) != entries
     }
 
     /// Queues the request of `peer` until nothing more can arrive from the failed node.

@@ -147,6 +147,7 @@ impl Node {
         lossy: bool,
     ) {
         self.update_gossip(|gossip, _| gossip.on_reached(peer));
+        self.repair.update_pending_sync_for(0..0, |pending, _| pending.on_linking(peer));
         // The previous process may have sent others writes that it did not send to this node.
         self.repair.update_peer_state(index, |peer, now| {
             if peer.replaces_awaited_process(incarnation, lossy) {
@@ -237,7 +238,8 @@ impl Node {
         self.catch_up_after_absence();
     }
 
-    fn catch_up_after_absence(&self) {
+    /// Leaves the quorums until this node has compared its vnodes with the reachable peers.
+    pub(super) fn catch_up_after_absence(&self) {
         let until = MonotonicMs(self.cluster.monotonic_now().0 + INELIGIBLE_AFTER_PAUSE_MS);
         self.repair.update_pending_sync(|pending, out| pending.on_process_pause(until, out));
     }

@@ -180,6 +180,11 @@ impl fmt::Display for TopologyError {
 impl std::error::Error for TopologyError {}
 
 impl Placement {
+    /// The replicas that are read and that coordinate, in preference order.
+    pub(crate) fn read_replicas(&self) -> &[NodeId] {
+        if self.stage == MigrationStage::BothReadNew { &self.pending } else { &self.replicas }
+    }
+
     /// Whether `node` is a current or pending replica.
     pub fn names(&self, node: NodeId) -> bool {
         self.replicas.contains(&node) || self.pending.contains(&node)

@@ -30,6 +30,15 @@ pub(super) struct LastWrites {
 }
 
 impl PeerSync {
+    /// Whether it has counted toward W, and its link is broken but may still come back.
+    fn is_reconnecting(&self) -> bool {
+        self.stream == StreamState::Disconnected && self.is_eligible
+    }
+
+    fn is_expected(&self) -> bool {
+        self.is_linked() || self.is_linking || self.is_reconnecting()
+    }
+
     /// The request that stands in for the exchange which would settle `vnode`.
     fn last_writes_of(&self, vnode: VnodeId) -> Option<&LastWrites> {
         let since = self.unsettling.get(&vnode)?;
@@ -53,7 +62,18 @@ impl PendingSync {
             Some(StreamState::CaughtUp) => !is_back,
             _ => false,
         };
-        may_send || self.awaits_writes_of(lost, is_back, |_| true)
+        may_send || self.awaits_writes_of(lost, is_back, PeerSync::is_expected)
+    }
+
+    /// A link to `peer` is about to come up. Failovers await it, even if its last incarnation is
+    /// declared dead first.
+    pub fn on_linking(&mut self, peer: NodeId) {
+        self.peers.entry(peer).and_modify(|state| state.is_linking = true);
+    }
+
+    /// Whether a peer other than `lost` has a broken link, so that it cannot be asked to fence it.
+    pub fn has_reconnecting_peer(&self, lost: NodeId) -> bool {
+        self.peers.iter().any(|(&peer, state)| peer != lost && state.is_reconnecting())
     }
 
     /// Whether this node could take over, and those writes may be at a peer that counts toward W.
@@ -61,7 +81,7 @@ impl PendingSync {
     pub fn awaits_acknowledged_writes(&self, lost: NodeId, is_back: bool) -> bool {
         self.is_quorum_eligible()
             && !self.wal_unwritable
-            && self.awaits_writes_of(lost, is_back, |state| state.is_eligible)
+            && self.awaits_writes_of(lost, is_back, |state| state.is_linked() && state.is_eligible)
     }
 
     fn awaits_writes_of(
@@ -73,25 +93,29 @@ impl PendingSync {
         let stream = self.peers.get(&lost).map(|state| state.stream);
         // A peer that was disconnected when `lost` was declared dead gets a pending exchange
         // as soon as its stream has caught up.
-        let is_open = stream == Some(StreamState::DeclaredDead { unresolved: true });
+        let is_open = matches!(
+            stream,
+            Some(StreamState::DeclaredDead { unresolved: true } | StreamState::Disconnected)
+        );
         let may_lack_in = |vnode: VnodeId| {
             let is_remote = self.quorums.remote.contains(vnode, lost);
             let is_ignored_author = is_back && is_remote;
             let has_last_writes = |state: &PeerSync| {
                 !is_ignored_author && state.last_writes_of(vnode).is_some_and(|it| it.has_arrived)
             };
-            let linked = || {
+            let replicas = || {
                 let others = self.local_replicas(vnode).filter(|&peer| peer != lost || is_back);
-                others.filter_map(|peer| self.peers.get(&peer)).filter(|state| state.is_linked())
+                others.filter_map(|peer| self.peers.get(&peer))
             };
             let only_forwards = self.is_returning && is_remote
                 || self.is_behind()
                     && !self.moving.contains_key(&vnode)
-                    && linked().any(|state| state.can_coordinate() && state.delivered_at.is_some());
+                    && replicas()
+                        .any(|state| state.can_coordinate() && state.delivered_at.is_some());
             !only_forwards
-                && linked().filter(|state| is_source(state)).any(|state| {
+                && replicas().filter(|state| is_source(state)).any(|state| {
                     state.unsettling.contains_key(&vnode) && !has_last_writes(state)
-                        || is_open && state.stream == StreamState::CatchingUp
+                        || is_open && state.stream != StreamState::CaughtUp
                 })
         };
         let mut shared = self.other_replicas.iter().filter(|(_, others)| others.contains(&lost));
@@ -107,11 +131,11 @@ impl PendingSync {
             && self.is_receiving_hints()
     }
 
-    /// Whether a linked peer has hints that this node can take.
+    /// Whether a live peer has hints that this node can take.
     fn is_receiving_hints(&self) -> bool {
         self.recovery.is_eligible()
             && !self.wal_unwritable
-            && self.peers.values().any(|state| state.is_linked() && state.repair_status.has_hints)
+            && self.peers.values().any(|state| state.is_expected() && state.repair_status.has_hints)
     }
 
     /// Whether this node leaves coordination to others until no vnode is unsettled.

@@ -30,7 +30,7 @@ use crate::membership::gossip::{Effect, Gossip, GossipView, MemberState, Options
 use crate::membership::heartbeat::GossipReport;
 use crate::membership::peer_state::{PeerStateMachine, PeerStatus, RECONNECT_TIMEOUT_MS};
 use crate::node::engine::Engine;
-use crate::ring::topology::MEMBERS_MAX;
+use crate::ring::topology::{MEMBERS_MAX, Topology};
 use crate::runtime::host;
 use crate::runtime::lock::Mutex;
 use crate::runtime::time::{Instant, sleep};
@@ -255,10 +255,12 @@ impl Cluster {
     }
 
     /// Feeds an event to a peer's state machine and updates the routing table. If the peer's status
-    /// changed, returns the new one and whether it is linked.
+    /// changed, returns the new one and whether it is linked. `repaired` counts the entries that
+    /// exchanges have brought.
     pub(in crate::node) fn update_peer_state(
         &self,
         peer: MemberIndex,
+        repaired: u64,
         update: impl FnOnce(&mut PeerStateMachine, MonotonicMs),
     ) -> Option<(PeerStatus, bool)> {
         let mut entry = self.members.entries[usize::from(peer)].lock();
@@ -266,14 +268,21 @@ impl Cluster {
         update(&mut entry.state, now);
         let (status, linked) = (entry.state.status(), entry.state.is_linked());
         self.members.linked[usize::from(peer)].store(linked, Ordering::Release);
+        let (node, is_back) = (self.routes.node(peer), status == PeerStatus::Returning);
         if entry.state.needs_failover(before) {
             entry.succession.begin(self.followers_of(peer), now);
+            if self.unsettled.read(|pending| pending.has_reconnecting_peer(node)) {
+                entry.succession.begin_catch_up(now);
+            }
         } else if before != PeerStatus::Up && status == PeerStatus::Up {
             entry.succession.end();
         }
-        let (node, is_back) = (self.routes.node(peer), status == PeerStatus::Returning);
+        let is_progressing = entry.succession.record_repaired(repaired);
         if entry.succession.is_slow(now)
-            && self.unsettled.read(|pending| pending.awaits_acknowledged_writes(node, is_back))
+            && self.unsettled.read(|pending| {
+                is_progressing && pending.is_quorum_eligible()
+                    || pending.awaits_acknowledged_writes(node, is_back)
+            })
         {
             entry.succession.prolong(now);
         }
@@ -374,6 +383,20 @@ impl Cluster {
                     .lock()
                     .succession
                     .is_slow(self.monotonic_now())
+        })
+    }
+
+    /// Whether `next` routes a vnode of this node past a coordinator whose failover is not over.
+    pub(in crate::node) fn skips_failover(&self, next: &Topology) -> bool {
+        self.replica_vnodes().any(|vnode| {
+            let Some(lost) = self.routes.route(vnode).coordinator else { return false };
+            let rank_in = |topology: &Topology| {
+                let replicas = topology.placement(vnode).read_replicas();
+                replicas.iter().position(|&node| node == self.routes.node(lost))
+            };
+            self.routes.reachability(lost) == Reachability::Reconnecting
+                && !self.has_link(lost)
+                && rank_in(next) != rank_in(&self.topology())
         })
     }
 

@@ -28,7 +28,8 @@ impl RepairService {
         update: impl FnOnce(&mut PeerStateMachine, MonotonicMs),
     ) {
         let live_neighbours = self.cluster.live_neighbours(peer);
-        let changed = self.cluster.update_peer_state(peer, update);
+        let repaired = self.metrics.exchange_entries_received.value();
+        let changed = self.cluster.update_peer_state(peer, repaired, update);
         if self.cluster.live_neighbours(peer) > live_neighbours
             && self.cluster.reclaim_for_region(&self.engine)
         {

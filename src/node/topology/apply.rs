@@ -63,6 +63,12 @@ impl Node {
             }
             return Err(why);
         }
+        if self.cluster.skips_failover(&topology) {
+            info!(
+                "a failed coordinator is being replaced; not counting toward quorums until caught up"
+            );
+            self.catch_up_after_absence();
+        }
         let (epoch, members) = (topology.epoch(), peer_addresses(&topology));
         if let Some(links) = self.replication.running() {
             links.retain_members(&members).await;

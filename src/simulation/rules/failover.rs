@@ -9,6 +9,7 @@ use crate::simulation::seeds::simulate;
 use crate::support::client::Value;
 use crate::support::cluster::Cluster;
 
+use super::data_loss::fill_disk;
 use super::{EVENTUAL, QUORUM, random_text, run, run_each, settle, slow_down_links, start};
 
 /// n1 grants a lock that only n3 learns of, and fails. n2 must not grant it again.
@@ -115,20 +116,57 @@ fn thawed_coordinator_knows_the_writes_of_one_that_it_still_believes_dead() {
 }
 
 /// Only n3 has acknowledged the last writes, and takes over ten seconds to pass them on.
+fn check_slow_failover(nodes: usize, before_kill: fn(&Cluster), after_kill: fn(&Cluster)) {
+    let cluster = &mut start(nodes, EVENTUAL, "--exchange-rate 1mb");
+    let ballast = random_text(100_000);
+    cluster.stall(&[1], &[2]);
+    run_each(cluster, 1, 0..120, &format!("SET lock:# {ballast}"));
+    before_kill(cluster);
+    cluster.partition(&[1], &[2]);
+    cluster.kill(1);
+    cluster.heal();
+    thread::sleep(Duration::from_secs(1));
+    after_kill(cluster);
+    for nth in 0..120 {
+        assert_eq!(run(cluster, 2, &format!("SETNX lock:{nth} 2")), Value::Integer(0));
+    }
+}
+
 #[test]
 fn successor_awaits_acknowledged_writes_however_long_they_take() {
+    simulate(|| check_slow_failover(3, |_| {}, |_| {}));
+}
+
+#[test]
+fn successor_awaits_a_replica_whose_link_breaks_for_a_moment() {
     simulate(|| {
-        let cluster = &mut start(3, EVENTUAL, "--exchange-rate 1mb");
-        let ballast = random_text(100_000);
-        cluster.stall(&[1], &[2]);
-        run_each(cluster, 1, 0..120, &format!("SET lock:# {ballast}"));
-        cluster.partition(&[1], &[2]);
-        cluster.kill(1);
-        cluster.heal();
-        for nth in 0..120 {
-            assert_eq!(run(cluster, 2, &format!("SETNX lock:{nth} 2")), Value::Integer(0));
-        }
+        check_slow_failover(3, |cluster| cluster.partition(&[2], &[3]), |_| {});
+        check_slow_failover(
+            3,
+            |_| {},
+            |cluster| {
+                cluster.partition(&[2], &[3]);
+                thread::sleep(Duration::from_millis(50));
+                cluster.heal();
+            },
+        );
     });
+}
+
+#[test]
+fn successor_catches_up_although_the_dead_coordinator_is_removed() {
+    simulate(|| {
+        check_slow_failover(
+            3,
+            |_| {},
+            |cluster| drop(run(cluster, 3, "KV.CLUSTER COMMIT remove n1")),
+        )
+    });
+}
+
+#[test]
+fn successor_awaits_a_replica_with_a_full_disk_while_it_delivers() {
+    simulate(|| check_slow_failover(5, |cluster| fill_disk(cluster, 3, 1), |_| {}));
 }
 
 /// Each has acknowledged the locks that the other has missed.
