@@ -166,7 +166,12 @@ fn successor_catches_up_although_the_dead_coordinator_is_removed() {
 
 #[test]
 fn successor_awaits_a_replica_with_a_full_disk_while_it_delivers() {
-    simulate(|| check_slow_failover(5, |cluster| fill_disk(cluster, 3, 1), |_| {}));
+    let fill = |cluster: &Cluster| {
+        fill_disk(cluster, 3, 1);
+        // n3 now renews its links, and counts as dead until they are back.
+        thread::sleep(Duration::from_millis(200));
+    };
+    simulate(|| check_slow_failover(5, fill, |_| {}));
 }
 
 /// Each has acknowledged the locks that the other has missed.
