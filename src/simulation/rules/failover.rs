@@ -171,7 +171,7 @@ fn successor_awaits_a_replica_with_a_full_disk_while_it_delivers() {
         // n3 now renews its links, and counts as dead until they are back.
         thread::sleep(Duration::from_millis(200));
     };
-    simulate(|| check_slow_failover(5, fill, |_| {}));
+    simulate(move || check_slow_failover(5, fill, |_| {}));
 }
 
 /// Each has acknowledged the locks that the other has missed.

@@ -138,10 +138,11 @@ fn large_string_is_in_memory_only_twice_while_it_is_written() {
 #[test]
 fn commands_on_a_large_string_make_few_copies_of_it() {
     const SIZE: u64 = 32 << 20;
-    let mut cluster = Cluster::with(Options::new(2, 2, 1, 2).together());
+    let mut cluster =
+        Cluster::with(Options::new(2, 2, 1, 2).together().args("--exchange-interval 0"));
     let (mut client, value) = (cluster.client(1), noise(1, SIZE as usize));
     assert_eq!(client.call(&[&b"SET"[..], b"a", &value]).expect("an answer"), Value::ok());
-    // Enough copies stay, so that compaction, which makes its own, does not start.
+    // Exchanges and compaction make copies of their own. Enough keys stay for the latter not to start.
     for (command, copies) in [
         ("COPY a b", 3),
         ("COPY a x", 3),
@@ -161,6 +162,7 @@ fn commands_on_a_large_string_make_few_copies_of_it() {
     [1, 2].into_iter().for_each(|node| cluster.kill(node));
     [1, 2].into_iter().for_each(|node| cluster.launch(node));
     cluster.await_all();
+    cluster.await_settled();
     assert_eq!(cluster.client(1).run("EXISTS a b").expect("an answer"), Value::Integer(0));
     assert!(cluster.client(1).run("GET c").expect("an answer") == Value::bulk(&value));
 }
