@@ -133,6 +133,7 @@ struct PeerSync {
     stream: StreamState,
     /// Whether a new link to it is being set up.
     is_linking: bool,
+    has_heartbeats: bool,
     /// The position after which its stream resumed, if there was a gap.
     gap: Option<u64>,
     pending: BTreeMap<VnodeId, SyncSeq>,
@@ -186,6 +187,7 @@ impl PeerSync {
         PeerSync {
             stream,
             is_linking: false,
+            has_heartbeats: false,
             gap: None,
             pending: BTreeMap::new(),
             unsettling: BTreeMap::new(),

@@ -199,6 +199,9 @@ impl Node {
                 if matches!(state, MemberState::Suspect) {
                     self.metrics.suspicions.bump();
                 }
+                self.repair.update_pending_sync_for(0..0, |pending, _| {
+                    pending.on_heartbeats(node, state == MemberState::Alive)
+                });
                 if let Some(index) = self.cluster.routes.index(node) {
                     let suspicion = suspicion_of(state);
                     self.repair

@@ -30,9 +30,11 @@ pub(super) struct LastWrites {
 }
 
 impl PeerSync {
-    /// Whether it has counted toward W, and its link is broken but may still come back.
+    /// Whether its link is broken but may still come back: it has counted toward W and is not
+    /// declared dead, or its heartbeats show that only the link has failed.
     fn is_reconnecting(&self) -> bool {
         self.stream == StreamState::Disconnected && self.is_eligible
+            || self.has_heartbeats && !self.is_linked()
     }
 
     fn is_expected(&self) -> bool {
@@ -69,6 +71,11 @@ impl PendingSync {
     /// declared dead first.
     pub fn on_linking(&mut self, peer: NodeId) {
         self.peers.entry(peer).and_modify(|state| state.is_linking = true);
+    }
+
+    /// The heartbeats of `peer` have begun or ceased to arrive.
+    pub fn on_heartbeats(&mut self, peer: NodeId, are_arriving: bool) {
+        self.peers.entry(peer).and_modify(|state| state.has_heartbeats = are_arriving);
     }
 
     /// Whether a peer other than `lost` has a broken link, so that it cannot be asked to fence it.

@@ -166,10 +166,10 @@ fn successor_catches_up_although_the_dead_coordinator_is_removed() {
 
 #[test]
 fn successor_awaits_a_replica_with_a_full_disk_while_it_delivers() {
+    // n3 renews its links when its disk fills, and is declared dead until they are back.
     let fill = |cluster: &Cluster| {
         fill_disk(cluster, 3, 1);
-        // n3 now renews its links, and counts as dead until they are back.
-        thread::sleep(Duration::from_millis(200));
+        thread::sleep(Duration::from_millis([0, 0, 10, 30, 200][fastrand::usize(..5)]));
     };
     simulate(move || check_slow_failover(5, fill, |_| {}));
 }
