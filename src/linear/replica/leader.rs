@@ -20,7 +20,7 @@ use super::pacing::EntryPacer;
 use super::{Environment, Replica};
 
 /// No command starts while this many bytes are uncommitted.
-const UNCOMMITTED_SIZE_MAX: usize = 16 << 20;
+const UNCOMMITTED_SIZE_MAX: usize = 8 << 20;
 
 /// While this many entries are uncommitted, the open one grows instead of being sealed. Each entry
 /// costs every replica a message, a write and an fsync, however many commands it carries.

@@ -48,7 +48,7 @@ const SILENT_TIMEOUTS_MAX: u64 = 16;
 
 /// Committed entries stay in memory up to this many, for followers that lag a little.
 const WINDOW_ENTRIES_MAX: u64 = 2_048;
-const WINDOW_SIZE_MAX: usize = 16 << 20;
+const WINDOW_SIZE_MAX: usize = 8 << 20;
 
 /// The fixed parameters of a replica.
 #[derive(Clone, Copy, Debug)]

@@ -63,10 +63,10 @@ fn large_write_times_out_as_usual_while_no_majority_takes_entries() {
 }
 
 #[test]
-fn commands_wait_while_16_mib_are_uncommitted() {
+fn commands_wait_while_8_mib_are_uncommitted() {
     let (me, now, wall) = (NodeId(1), MonotonicMs(1_000), UnixMs(1_000));
     let (mut replica, mut lane) = loaded_replica(Seal::first(Term(0), RaftConfig::of([me])), now);
-    for _ in 0..16 {
+    for _ in 0..8 {
         replica.flush(&mut Environment { now, wall, lane: &mut lane });
         assert_eq!(replica.route(now), GroupRoute::Serve);
         (0..(1 << 20) / Frame::SIZE + 1).for_each(|_| lane.write(Frame::Set(0, 1)));
