@@ -65,6 +65,8 @@ pub enum ApplyError {
     TooManyInsertions,
     /// A member runs a release that cannot read streams.
     StreamsUnsupported,
+    /// The disk has no space for the write's record.
+    NoSpace,
 }
 
 impl std::fmt::Display for ApplyError {
@@ -88,6 +90,9 @@ impl std::fmt::Display for ApplyError {
             ApplyError::StreamsUnsupported => f.write_str(
                 "ERR streams need all nodes of the cluster to be upgraded, nothing was done",
             ),
+            ApplyError::NoSpace => {
+                f.write_str("MISCONF Errors writing to the AOF file: No space left on device")
+            }
             ApplyError::CollectionTooLarge => write!(
                 f,
                 "ERR the collection would be larger than {} MB, nothing was done",

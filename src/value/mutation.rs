@@ -288,6 +288,18 @@ impl<'a> Mutation<'a> {
         }
     }
 
+    /// Approximate number of bytes that it stores, before compression.
+    #[inline]
+    pub fn written_size(&self) -> usize {
+        match self {
+            Mutation::Put { value, .. } => value.len(),
+            Mutation::Edit(edits) => edits.size(),
+            Mutation::Patch(edit) => edit.pieces.iter().map(|(_, bytes)| bytes.len()).sum(),
+            Mutation::WithContext(write) => write.put.as_ref().map_or(0, |(value, _)| value.len()),
+            _ => self.size(),
+        }
+    }
+
     /// Whether it writes a stream.
     pub fn writes_stream(&self) -> bool {
         match self {

@@ -412,7 +412,7 @@ impl Engine {
 
     /// The error for a write of `size` bytes that the disk has no space for.
     pub(super) fn space_error(&self, vnode: VnodeId, size: usize) -> Option<WriteError> {
-        let lacks_space = !self.log.as_ref()?.has_space_for(vnode, size as u64);
+        let lacks_space = !self.store.has_space_for(vnode, size);
         lacks_space.then(|| WriteError::Misconf("No space left on device".to_owned()))
     }
 

@@ -12,6 +12,7 @@
 //! otherwise hold all those locks, run the same way.
 
 use super::local::LocalExecutor;
+use super::write::written_size;
 use crate::base::events::EventClass;
 use crate::base::id::VnodeId;
 use crate::base::limits::KEY_SIZE_MAX;
@@ -161,6 +162,10 @@ impl LocalExecutor {
         if snapshot.is_incomplete() {
             return OffLockAttempt::Unsupported;
         }
+        let vnodes = self.vnodes_of(request);
+        if !store.has_space_for(vnodes[0], written_size(spec, changes)) {
+            return OffLockAttempt::Unsupported;
+        }
         let (mut built, mut prewritten) = (None, None);
         if changes.first().is_some_and(|(_, change, _)| change.size() > LARGE) {
             let (key, change, events) = changes.remove(0);
@@ -178,7 +183,6 @@ impl LocalExecutor {
             batch.records.bytes.reserve(EXTRA_RECORDS_SIZE);
             prewritten = store.prewrite(vnode, &batch.records.bytes);
         }
-        let vnodes = self.vnodes_of(request);
         let mut write = self.write_context(&vnodes, &mut batch.records, &mut batch.events);
         write.actor = self.actor_of(spec);
         let before = {

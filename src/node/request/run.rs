@@ -413,7 +413,7 @@ impl<'r> RunRequest<'r> {
     }
 
     /// Bytes of its arguments.
-    #[cold]
+    #[inline(never)]
     fn size(&self) -> usize {
         let size_of = |args: &[&[u8]]| args.iter().map(|arg| arg.len()).sum::<usize>();
         match self.body {
@@ -435,6 +435,10 @@ impl<'r> RunRequest<'r> {
         keys: &[LocatedKey<'_>],
         out: &mut Reply,
     ) -> Option<()> {
+        // The permit was issued for another request, or for the first key.
+        if self.request.writes() && !router.engine.store.has_space_for(keys[0].vnode, self.size()) {
+            return None;
+        }
         if matches!(self.request.spec.run, ExecKind::PerKey { .. }) {
             return MultiKeyCommand::new(&router.local, self.request, keys).run(batch, out).ok();
         }

@@ -5,10 +5,10 @@ use bytes::BytesMut;
 use super::local::LocalExecutor;
 use crate::base::id::{Actor, VnodeId};
 use crate::base::time::UnixMs;
-use crate::command::spec::Spec;
 use crate::command::spec::event::{KeyEvents, KeyMutation};
 use crate::command::spec::fast_path::FastPath;
 use crate::command::spec::flags::Flag;
+use crate::command::spec::{ExecKind, Spec};
 use crate::coordinator::replica_set::Coordination;
 use crate::node::common::batch::{Batch, CommandRecords};
 use crate::node::common::blocked_clients::BlockedClients;
@@ -83,6 +83,10 @@ impl WriteContext<'_> {
             let mut cold = keys.missing();
             cold.extend(call.mutations.iter().filter(needs_load).map(|(key, ..)| key.to_vec()));
             return Err(cold);
+        }
+        if !keys.has_space_for(written_size(spec, &call.mutations)) {
+            replace_reply(out, mark, ApplyError::NoSpace);
+            return Ok(());
         }
         if unlikely!(self.events.is_enabled()) {
             self.events.emit_all(&call.events);
@@ -213,7 +217,7 @@ fn write_plain(
     out: &mut Reply,
 ) -> bool {
     match (spec.fast_path, args) {
-        (FastPath::Put, [_, key, value]) => {
+        (FastPath::Put, [_, key, value]) if keys.has_space_for(value.len()) => {
             keys.put_plain(key, value, actor, record).then(|| out.ok())
         }
         (FastPath::Increment(amount_of), [_, key, ..]) => amount_of(args)
@@ -222,6 +226,16 @@ fn write_plain(
         _ => None,
     }
     .is_some()
+}
+
+/// The disk space that a command needs. One that runs key by key was admitted as a whole, and must
+/// not fail midway.
+#[inline]
+pub(super) fn written_size(spec: &Spec, mutations: &[KeyMutation<'_>]) -> usize {
+    match spec.run {
+        ExecKind::PerKey { .. } => 0,
+        _ => mutations.iter().map(|(_, change, _)| change.written_size()).sum(),
+    }
 }
 
 /// The locked vnode of `key`.

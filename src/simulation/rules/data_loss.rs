@@ -7,8 +7,8 @@ use crate::support::hosts::Backup;
 use crate::support::poll::until;
 
 use super::{
-    EVENTUAL, FILLERS, QUORUM, WITHIN, assert_never_wrong, await_equal, run, run_each, settle,
-    slow_down_links, start, try_run,
+    EVENTUAL, FILLERS, QUORUM, WITHIN, assert_never_wrong, await_equal, random_text, run, run_each,
+    settle, slow_down_links, start, try_run,
 };
 
 fn await_log(cluster: &Cluster, node: usize, text: &str) {
@@ -236,11 +236,34 @@ fn diagnosis_is_clean_only_when_a_refilled_node_votes_again() {
 #[test]
 fn write_beyond_the_preallocated_space_is_rejected_and_reads_continue() {
     simulate(|| {
-        let cluster = &start(1, (1, 1, 1), "");
-        run(cluster, 1, "SET key old");
-        cluster.set_disk_full(1, true);
-        let reply = try_run(cluster, 1, &format!("SET key {}", super::random_text(10 << 20)));
-        assert_eq!(reply.error_code(), Some("MISCONF"));
-        assert_eq!(try_run(cluster, 1, "GET key"), Value::bulk("old"));
+        for level in ["eventual", "linear"] {
+            let (cluster, long) =
+                (&start(1, (1, 1, 1), "--segment-size 1mb"), random_text(3 << 20));
+            run(cluster, 1, &format!("KV.KEYSPACE CREATE k: LEVEL {level}"));
+            for command in ["SET k:string", "HSET k:hash field", "RPUSH k:list"] {
+                run(cluster, 1, &format!("{command} {long}"));
+            }
+            run(cluster, 1, "SET k:key old");
+            settle();
+            cluster.set_disk_full(1, true);
+            for command in [
+                "SET k:key LONG",
+                "MSET k:key new k:other LONG",
+                "APPEND k:string LONG",
+                "COPY k:string k:key REPLACE",
+                "RENAME k:string k:key",
+                "RENAME k:hash k:key",
+                "EXPIRE k:string 1000",
+                "BITOP NOT k:key k:string",
+                "LMOVE k:list k:other LEFT LEFT",
+                "EVAL redis.call('set',KEYS[1],redis.call('get',KEYS[2])) 2 k:key k:string",
+            ] {
+                let reply = try_run(cluster, 1, &command.replace("LONG", &long));
+                assert_eq!(reply.error_code(), Some("MISCONF"), "{level}: {command}");
+                assert_eq!(try_run(cluster, 1, "GET k:key"), Value::bulk("old"), "{command}");
+                let left = try_run(cluster, 1, "EXISTS k:string k:hash k:list k:other");
+                assert_eq!(left, Value::Integer(3), "{command}");
+            }
+        }
     });
 }

@@ -17,9 +17,13 @@ const BUFFERED_SIZE_MAX: u32 = 16 << 20;
 impl Log {
     /// Whether the disk can take a frame of `size` bytes. Only one that fits into the preallocated
     /// segment has its space for sure.
+    #[cold]
     pub fn has_space_for(&self, vnode: VnodeId, size: u64) -> bool {
-        size <= u64::from(self.lane_of(vnode).next_size() / 2)
-            || self.disk().space(self.dir()).map_or(true, |space| space.free >= size)
+        let lane = self.lane_of(vnode);
+        // The frame may begin a segment, and the one after it the next.
+        let needed = || size + lane.bytes_pending() + u64::from(lane.next_size());
+        size <= u64::from(lane.next_size() / 2)
+            || self.disk().space(self.dir()).map_or(true, |space| space.free >= needed())
     }
 
     /// Appends a frame to its vnode's lane, where it is buffered until written. The caller holds

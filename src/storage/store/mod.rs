@@ -45,6 +45,7 @@ mod compressed_pages;
 mod concurrent_rewrite;
 pub mod defrag;
 pub mod dependent_write;
+mod disk_space;
 mod entry_change;
 pub mod eviction;
 pub mod expire;

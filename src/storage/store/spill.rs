@@ -508,7 +508,11 @@ impl VnodeWrite<'_> {
             }
             match decide_spill(block, before, journal) {
                 SpillDecision::Keep => continue,
-                SpillDecision::Append if !appends => continue,
+                SpillDecision::Append
+                    if !appends || !store.has_space_for(journal.vnode, before.bytes) =>
+                {
+                    continue;
+                }
                 SpillDecision::SecondChance => {
                     let size = before.bytes - before.min_bytes;
                     store.sweep.largest.fetch_max(size, Ordering::Relaxed);

@@ -80,8 +80,13 @@ impl StagedFrames {
         Some(PREWRITTEN_POSITION)
     }
 
+    /// Bytes of the frames that are not on disk yet.
+    pub(super) fn buffered_size(&self) -> usize {
+        self.frames.borrow().len()
+    }
+
     fn size(&self) -> usize {
-        self.frames.borrow().len() + self.prewritten.get().map_or(0, |frame| frame.len() as usize)
+        self.buffered_size() + self.prewritten.get().map_or(0, |frame| frame.len() as usize)
     }
 
     #[inline(never)]

@@ -44,6 +44,7 @@ use super::accounting::{BlockStats, decoded};
 use super::block::{Block, Encoding, Generation};
 use super::cold_read::block_of;
 use super::dependent_write::{PeerFormats, may_be_dependent};
+use super::disk_space::relogged_size;
 use super::footprint::Footprint;
 use super::table::TableMut;
 use super::vnode_read::{VnodeRead, state_digest};
@@ -129,7 +130,11 @@ impl LocalWrite<'_> {
         entry: &mut Entry,
         out: &mut BytesMut,
     ) -> Result<RecordCoverage, ApplyError> {
-        let LocalWrite { key, change, dot, now, .. } = *self;
+        let LocalWrite { store, key, change, dot, now, .. } = *self;
+        let relogged = relogged_size(entry, change);
+        if relogged > 0 && !store.has_space_for(store.vnode_of(key), relogged) {
+            return Err(ApplyError::NoSpace);
+        }
         let delta = match self.role {
             LocalRole::Replica => entry.apply(change, dot, now),
             LocalRole::Fallback(forgotten) => entry.apply_as_fallback(change, dot, now, forgotten),

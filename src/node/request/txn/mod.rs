@@ -61,6 +61,7 @@ use crate::storage::store::cold_read::Tier;
 use crate::storage::store::no_touch::TouchGuard;
 use crate::storage::store::txn::TxnGuard;
 use crate::storage::store::vnode_write::VnodeWrite;
+use crate::value::apply::ApplyError;
 use crate::value::mutation::Mutation;
 use crate::value::view::KeyReader;
 
@@ -68,7 +69,7 @@ use super::group::slot_locks::wanted_slots;
 use super::invoke::Invocation;
 use super::router::{PART_REPLY_SIZE, Router};
 use super::slowlog::is_timed;
-use super::write::{WriteContext, replace_reply};
+use super::write::{WriteContext, replace_reply, written_size};
 
 /// A transaction makes no more changes once its frames reach this size, because they go to the WAL
 /// and to peers in one piece.
@@ -807,6 +808,9 @@ impl TxnExecutor<'_, '_> {
                 }
             }
             if cold.is_empty() {
+                if !self.txn.has_space_for(written_size(spec, &call.mutations)) {
+                    return replace_reply(out, mark, ApplyError::NoSpace);
+                }
                 match records_misses {
                     true => self.write.events.emit_misses(&absent),
                     false => self.write.events.emit_all(&call.events),
