@@ -1,6 +1,7 @@
 """The longest hold of a serving thread: the CPU time that it uses while a PING waits."""
 
 import contextlib
+import functools
 import multiprocessing
 import os
 import select
@@ -22,13 +23,23 @@ BATCH, PHASE_SECONDS_MAX = 200, 1_800
 FLAGS = "--threads 1 --layout spread --maxmemory 16gb --maxmemory-policy allkeys-lru"
 
 
+@functools.cache
+def open_schedstat(pid: int, tid: str) -> int | None:
+    """Only for a thread of the runtime. It stays open, or the probes would take most of a core."""
+    task = Path(f"/proc/{pid}/task/{tid}")
+    is_runtime = (task / "comm").read_text() == "kvorum\n"
+    return os.open(task / "schedstat", os.O_RDONLY) if is_runtime else None
+
+
 def thread_times_ms(pid: int) -> dict[str, float]:
     """The CPU time of each thread of the runtime. The kernel updates it every 1 to 4 ms."""
     times = {}
-    for task in Path(f"/proc/{pid}/task").iterdir():
-        with contextlib.suppress(OSError):
-            if (task / "comm").read_text() == "kvorum\n":
-                times[task.name] = int((task / "schedstat").read_text().split()[0]) / 1e6
+    for tid in os.listdir(f"/proc/{pid}/task"):
+        try:
+            if file := open_schedstat(pid, tid):
+                times[tid] = int(os.pread(file, 64, 0).split()[0]) / 1e6
+        except (FileNotFoundError, ProcessLookupError):
+            continue
     return times
 
 
